@@ -1,8 +1,6 @@
 //! Migrations in the log: order, outcome, and who holds the right to run at every entry.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,10 +1,6 @@
 //! What guests see of their hosts' CPUs beyond their profile, and where they can go with it.
 
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,8 +1,6 @@
 //! VMs that run without a lease, and what becomes of VMs whose hosts are lost again and again.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ConfirmHostOffRequest, CreateVm, HostSpec, RaiseFeatureLevel, ReportVmRequest, RestartPolicy,

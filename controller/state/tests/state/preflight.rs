@@ -1,8 +1,6 @@
 //! What is looked at before a VM is moved, and that the plan and its dry run look at the same.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,10 +1,6 @@
 //! Networks with NAT: what they choose by themselves, and which host their VMs reach the outside by.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CreateNetwork, DrainHostRequest, Network, NetworkKind, RaiseFeatureLevel};
 use drover_proto::{ApiError, Code};

@@ -1,13 +1,9 @@
 //! Random faults against a model of what really executes: hosts that lose power, are cut off, are installed anew; VMs with a lease and without. Whatever the
 //! cluster decides, no VM executes twice.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ConfirmHostOffRequest, FailOverVm, HostSpec, RaiseFeatureLevel, ReleaseHostRequest, ReportVmRequest,

@@ -1,10 +1,6 @@
 //! Where VMs may be: their placement rules, the cluster's policy, and hosts that come and go.
 
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ChangeVmRequest, CordonHostRequest, CreateVm, DrainHostRequest, FailOverVm, HostDown, PlacementRule,

@@ -1,6 +1,4 @@
 //! A small cluster's state and short words for its commands.
-#![allow(dead_code, reason = "each test binary uses its part of this")]
-#![allow(clippy::unwrap_used, reason = "test support: a panic is the test's failure")]
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

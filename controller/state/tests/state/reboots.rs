@@ -1,10 +1,6 @@
 //! A host's reboots: what they end, and that news from before one comes too late to be another.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::VmState;
 use drover_proto::v1::command::Kind;

@@ -1,13 +1,9 @@
 //! Random logs keep the invariants: at most one runner, epochs that only rise by one, room respected, phases forward,
 //! refusals without trace, replicas equal with and without a snapshot between.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

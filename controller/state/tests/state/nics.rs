@@ -1,10 +1,6 @@
 //! NICs that are attached and given up: what the specification says at each step, and whose addresses are whose.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AttachDisk, AttachNic, DetachDisk, DetachNic, ReportVmRequest, VmDevice, VmDeviceState, VmDevices,

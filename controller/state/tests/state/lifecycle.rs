@@ -1,8 +1,6 @@
 //! VMs and hosts: what each command does, and what it refuses.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CreateVm, HostState, InitCluster, RaiseFeatureLevel, RestartPolicy, ShutdownVm, VmSpec, VmState,

@@ -1,10 +1,6 @@
 //! Volumes on exports of NBD servers: what one is, and where its VM can be.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CreateVolume, DeleteVolume, HostSpec, ResizeVolume, Volume};

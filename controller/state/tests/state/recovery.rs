@@ -1,8 +1,6 @@
 //! A cluster that was formed anew goes on from a backup, which is older than what its hosts know.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,10 +1,6 @@
 //! Volumes: who may have one, where a VM that has one may be, and when it goes.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     DeleteVolume, HostSpec, Image, PlanMigration, ReportVolumeRequest, ResizeVolume, VmState, VolumeUpdate,

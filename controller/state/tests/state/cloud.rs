@@ -1,10 +1,6 @@
 //! What a guest's cloud-init is told: the files of its seed disk, fixed with the run, and shown to nobody who does not ask.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

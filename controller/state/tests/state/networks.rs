@@ -1,10 +1,6 @@
 //! Networks and the NICs of VMs: addresses that are chosen, refused and given back, and the hosts that a VM may come to.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AttachNic, ForwardDelay, MigrationPhase, Network, NetworkKind, NoteControllers, PlanMigration,

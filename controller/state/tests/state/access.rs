@@ -1,10 +1,6 @@
 //! Users, tokens and join tokens, the audit log, changes that name a revision, and labels of VMs.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

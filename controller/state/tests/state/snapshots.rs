@@ -1,10 +1,6 @@
 //! Snapshots and restores: what each command does and refuses, and what is whose at each step.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,10 +1,6 @@
 //! VMs start only on hosts that can use their images.
 
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CreateVm, HostSpec, Image, RaiseFeatureLevel, VmSpec};

@@ -1,8 +1,6 @@
 //! Post-copy in the log: who holds what between the commit and the last page, and how it ends.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,10 +1,6 @@
 //! What the log keeps of hosts that are emptied and given back.
 
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortDrainRequest, CordonHostRequest, DrainHostRequest, DrainPhase, EndDrain, HostDown, NoteDrain,

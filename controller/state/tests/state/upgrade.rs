@@ -1,10 +1,6 @@
 //! Upgrades in the log: a migration whose source and target are two VMMs of one host, by the same rules.
 
-#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
-
-mod common;
-
-use common::*;
+use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -1,0 +1,29 @@
+//! What each command of the replicated state does and refuses, a file for each subject.
+
+#![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
+
+mod access;
+mod cloud;
+mod common;
+mod cpu;
+mod devices;
+mod drains;
+mod exports;
+mod fencing;
+mod gateways;
+mod images;
+mod leases;
+mod lifecycle;
+mod memory;
+mod migration;
+mod networks;
+mod nics;
+mod placement;
+mod post_copy;
+mod preflight;
+mod properties;
+mod reboots;
+mod recovery;
+mod snapshots;
+mod upgrade;
+mod volumes;
