@@ -39,6 +39,15 @@ pub fn run(total: &mut TestSummary) {
     }
 }
 
+/// Writes `web/dist`, which the next build of the controllers embeds.
+pub fn build() -> Outcome<()> {
+    if let Some(problem) = node_problem() {
+        return Err(problem);
+    }
+    install()?;
+    show(npm().args(["run", "build"]))
+}
+
 /// The packages that the lock file names, unless they are there.
 fn install() -> Outcome<()> {
     let modules = folder().join("node_modules/.package-lock.json");

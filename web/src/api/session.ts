@@ -34,6 +34,16 @@ export async function logIn(user: string, password: string): Promise<void> {
   enter(await change<Session>("POST", "/session", options));
 }
 
+/** Whether the controller has an OpenID Connect provider. In doubt it has none: passwords work regardless. */
+export async function offersSingleSignOn(): Promise<boolean> {
+  try {
+    const answer = await fetch("/sso", { cache: "no-store" });
+    return ((await answer.json()) as { enabled?: unknown }).enabled === true;
+  } catch {
+    return false;
+  }
+}
+
 export async function logOut(): Promise<void> {
   await change("DELETE", "/session");
   leave(false);

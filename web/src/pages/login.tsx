@@ -2,7 +2,7 @@ import "./login.css";
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
-import { logIn } from "../api/session";
+import { logIn, offersSingleSignOn } from "../api/session";
 import { useAction } from "../parts/action";
 import { Button } from "../parts/button";
 import { TextField } from "../parts/field";
@@ -12,11 +12,13 @@ import { Notice, Problem } from "../parts/notice";
 export function LoginPage({ ended }: { ended: boolean }) {
   const [user, setUser] = useState("");
   const [password, setPassword] = useState("");
+  const [singleSignOn, setSingleSignOn] = useState(false);
   const action = useAction({ quiet: true });
   const form = useRef<HTMLFormElement>(null);
   useEffect(() => {
     document.title = "Log in · Drover";
     form.current?.querySelector("input")?.focus();
+    void offersSingleSignOn().then(setSingleSignOn);
   }, []);
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
@@ -49,6 +51,9 @@ export function LoginPage({ ended }: { ended: boolean }) {
         <Button type="submit" look="main" busy={action.busy}>
           Log in
         </Button>
+        {singleSignOn && (
+          <Button onClick={() => window.location.assign("/sso/start")}>Log in with single sign-on</Button>
+        )}
       </form>
     </main>
   );
