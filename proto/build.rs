@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "drover.v1.CreateUserRequest",
             "drover.v1.CreatedJoinToken",
             "drover.v1.CreatedToken",
+            "drover.v1.JoinClusterRequest",
             "drover.v1.JoinToken",
             "drover.v1.LogInRequest",
             "drover.v1.RestoreClusterRequest",

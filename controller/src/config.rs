@@ -9,6 +9,7 @@ use drover_proto::v1;
 use serde::Deserialize;
 
 use crate::consensus::{Peer, Tuning};
+use crate::roles::NewRole;
 
 /// Largest configuration file, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -66,6 +67,9 @@ pub struct Config {
     pub advertise: SocketAddr,
     /// The initial members.
     pub members: Vec<MemberConfig>,
+    /// It joins an existing cluster and never forms one; `members` are its first contacts.
+    #[serde(default)]
+    pub join: bool,
     /// Its certificate files.
     pub tls: TlsFiles,
     /// The address for browsers and for programs without a certificate; absent: there is no such port.
@@ -77,6 +81,9 @@ pub struct Config {
     /// Its private key, PEM, mode 0600.
     #[serde(default)]
     pub api_key: Option<PathBuf>,
+    /// Single sign-on at that port; absent: only passwords and tokens.
+    #[serde(default)]
+    pub oidc: Option<drover_oidc::Config<NewRole>>,
     /// Settings of a new cluster; missing ones have defaults.
     #[serde(default)]
     pub settings: Option<SettingsConfig>,
@@ -151,6 +158,7 @@ impl Config {
         config.tls = config.tls.resolve(folder);
         config.api_cert = config.api_cert.map(|path| folder.join(path));
         config.api_key = config.api_key.map(|path| folder.join(path));
+        config.oidc = config.oidc.map(|oidc| oidc.resolve(folder));
         config.check().map_err(|(field, problem)| ConfigError::Field {
             path: path.to_owned(),
             field,
@@ -164,7 +172,7 @@ impl Config {
         check_name("cluster_id", &self.cluster_id)?;
         check_name("name", &self.name)?;
         let count = self.members.len();
-        if ![1, 3, 5].contains(&count) {
+        if !self.join && ![1, 3, 5].contains(&count) {
             let problem = format!("has {count} controllers, expected 1, 3 or 5");
             return wrong("members", problem);
         }
@@ -226,6 +234,10 @@ impl Config {
                     "is missing, expected an address such as 0.0.0.0:7443 for the certificate api_cert";
                 wrong("api_listen", problem.to_owned())
             }
+            (_, _, None) if self.oidc.is_some() => wrong(
+                "api_listen",
+                "is missing, expected an address such as 0.0.0.0:7443 for oidc".to_owned(),
+            ),
             (_, _, Some(listen)) if listen == self.listen && listen.port() != 0 => wrong(
                 "api_listen",
                 format!("is {listen}, as listen is; expected another port"),

@@ -87,6 +87,7 @@ impl Controller {
             },
             installation: folder.installation().to_owned(),
             admitted: folder.is_admitted(),
+            only_joins: config.join,
             members: config.peers(),
             cluster_id: config.cluster_id.clone(),
             settings: config.settings(),

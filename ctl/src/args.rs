@@ -13,6 +13,7 @@ mod network;
 mod parse;
 mod placement;
 mod pool;
+mod setup;
 mod snapshot;
 mod vm;
 mod volume;
@@ -32,8 +33,10 @@ pub use self::host::{DrainArgs, HostCommand, MaintenanceArgs, MaintenanceCommand
 pub use self::image::{ImageCommand, ImportArgs};
 pub use self::migrate::{MigrateArgs, MigrationCommand, MigrationState};
 pub use self::network::{NetworkArgs, NetworkCommand, SetNetworkArgs};
+pub use self::parse::parse_name;
 pub use self::placement::{PlacementCommand, PolicyCommand, RuleArgs, Switch};
 pub use self::pool::PoolCommand;
+pub use self::setup::{InitArgs, JoinArgs, JoinTokenArgs, MachineArgs};
 pub use self::snapshot::SnapshotCommand;
 use self::vm::VM_GROUPS;
 pub use self::vm::{
@@ -59,7 +62,10 @@ const COMMAND_GROUPS: &[Group] = &[
     ("Hosts", &["host", "maintenance", "placement", "balance"]),
     ("Cluster", &["cluster", "controller", "events", "ca"]),
     ("Users", &["user", "token", "whoami", "audit"]),
-    ("This machine", &["pool", "dev", "completion"]),
+    (
+        "This machine",
+        &["join", "pool", "support-bundle", "dev", "completion"],
+    ),
 ];
 
 /// Drover's command line.
@@ -90,7 +96,7 @@ pub struct Global {
     /// Print only names in lists, and nothing for actions
     #[arg(short, long, global = true, help_heading = GLOBAL)]
     pub quiet: bool,
-    /// Context file [default: development cluster]
+    /// Context file [default: this machine's cluster]
     #[arg(long, global = true, env = "DROVER_CONTEXT", hide_env_values = true, value_name = "FILE", help_heading = GLOBAL)]
     pub context: Option<PathBuf>,
 }
@@ -111,7 +117,7 @@ pub enum Command {
     /// Run a cluster for development on this machine: 3 controllers and 3 hosts
     #[command(subcommand)]
     Dev(DevCommand),
-    /// Show the cluster's status, change its policy, back up and restore its state
+    /// Create a cluster, show its status, change its policy, back it up
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Add, replace and remove controllers, or change the leader
@@ -170,6 +176,20 @@ pub enum Command {
     Whoami,
     /// Show who changed what
     Audit(AuditArgs),
+    /// Set this machine up as a member of an existing cluster
+    Join(JoinArgs),
+    /// Collect the cluster's state and this machine's logs, without secrets
+    SupportBundle {
+        /// File to create
+        #[arg(default_value = "drover-support.tar.gz")]
+        file: PathBuf,
+    },
+    /// Write the manual pages of all commands
+    #[command(hide = true)]
+    Man {
+        /// Folder for them
+        dir: PathBuf,
+    },
     /// Print a shell completion script
     Completion {
         /// bash, zsh or fish

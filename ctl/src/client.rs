@@ -13,10 +13,12 @@
 //! Console input has no such id: an attempt whose outcome is unknown is not repeated.
 
 mod access;
+mod channels;
 pub mod connect;
 mod controllers;
 mod hosts;
 mod images;
+pub mod joining;
 mod placement;
 mod snapshots;
 
@@ -26,25 +28,21 @@ use std::io::Read;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use drover_pki::{Credentials, controller_dns, dial, tls_fault};
+use drover_pki::tls_fault;
 use drover_proto::codes::CODE_KEY;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::{ApiError, Code, v1};
-use tonic::codegen::http::uri::Authority;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Request, Response, Status};
 
+use self::channels::{channels, endpoint_port};
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 
-/// The port of an address that names none.
-const HTTPS_PORT: u16 = 443;
-/// A controller that does not accept a connection by then counts as not answering.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A controller that does not answer a call by then counts as not answering; long polls get this on top.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a guest is watched for a dry run, and a little more.
@@ -139,7 +137,7 @@ impl Client {
     pub fn new(context: &Context) -> Result<Self> {
         let channels = channels(context)?;
         let bearer = match &context.identity {
-            Identity::Certificate { .. } => Bearer(None),
+            Identity::Certificate { .. } | Identity::Newcomer(_) => Bearer(None),
             Identity::Token { token, .. } => {
                 let mut value = MetadataValue::try_from(format!("Bearer {}", token.text()))
                     .map_err(|_| CliError::new(Exit::Usage, "context", "the token has invalid characters"))?;
@@ -705,52 +703,6 @@ impl Client {
     ) -> Result<T> {
         self.call(RetryPolicy::default(), CALL_TIMEOUT, ask).await
     }
-}
-
-/// A channel to each controller.
-fn channels(context: &Context) -> Result<Vec<Channel>> {
-    let wrong = |addr: &str, cause: String| {
-        let message = format!("invalid controller address \"{addr}\": {cause}");
-        CliError::new(Exit::Usage, "context", message)
-    };
-    let endpoint = |scheme: &str, addr: &String| {
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{addr}"));
-        let endpoint = endpoint.map_err(|error| wrong(addr, root_cause(&error)))?;
-        Ok::<_, CliError>(endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true))
-    };
-    let addrs = context.controllers.iter();
-    match &context.identity {
-        Identity::Certificate { cluster_id, tls } => {
-            let credentials = Credentials::load(tls, cluster_id).map_err(ApiError::from)?;
-            let tls = credentials.tonic_client(&controller_dns(None));
-            let channel = |addr| {
-                let secured = endpoint("https", addr)?.tls_config(tls.clone());
-                let secured = secured.map_err(|error| wrong(addr, root_cause(&error)))?;
-                Ok(secured.connect_lazy())
-            };
-            addrs.map(channel).collect()
-        }
-        Identity::Token { servers, .. } => {
-            let channel = |addr: &String| {
-                let host = addr
-                    .parse::<Authority>()
-                    .map(|authority| authority.host().to_owned());
-                let host = host.map_err(|error| wrong(addr, error.to_string()))?;
-                let port = endpoint_port(addr).unwrap_or(HTTPS_PORT);
-                let at = format!("{host}:{port}");
-                let dial = move || dial(at.clone());
-                servers
-                    .channel(&endpoint("http", addr)?, host.trim_matches(['[', ']']), dial)
-                    .map_err(|error| wrong(addr, error.to_string()))
-            };
-            addrs.map(channel).collect()
-        }
-    }
-}
-
-/// The port that `HOST:PORT` names.
-fn endpoint_port(addr: &str) -> Option<u16> {
-    addr.parse::<Authority>().ok()?.port_u16()
 }
 
 fn wait_ms(wait: Duration) -> u32 {

@@ -1,8 +1,8 @@
 //! The context file: which cluster to talk to, and as whom: with a certificate, or with a token at the controllers' other
 //! port.
 //!
-//! It is found by `--context`, else `$DROVER_CONTEXT`, else the development cluster's `client.json`. Relative paths in
-//! it are taken from its own folder, so that the folder can be moved.
+//! It is found by `--context`, else `$DROVER_CONTEXT`, else the development cluster's `client.json`, else the one that
+//! `ctl cluster init` or `ctl join` wrote. Relative paths in it are taken from its own folder, so that the folder can be moved.
 
 use std::fmt;
 use std::os::unix::fs::PermissionsExt;
@@ -18,6 +18,9 @@ pub const DEV_DIR_VAR: &str = "DROVER_DEV_DIR";
 
 /// Name of the context file in the development cluster's folder.
 pub const DEV_CONTEXT_FILE: &str = "client.json";
+
+/// The context of root on a machine that was set up as a controller.
+pub const MACHINE_CONTEXT: &str = "/etc/drover/context.json";
 
 /// The environment variable with a token, for contexts without one.
 pub const TOKEN_VAR: &str = "DROVER_TOKEN";
@@ -54,6 +57,8 @@ pub enum Identity {
         /// The controllers' certificates.
         servers: KnownServers,
     },
+    /// Not at all: this machine joins the cluster of these controllers.
+    Newcomer(KnownServers),
 }
 
 /// A token, which no message shows.
@@ -223,6 +228,19 @@ fn check_private(path: &Path) -> std::result::Result<(), String> {
 fn read_token(path: &Path) -> std::result::Result<String, String> {
     check_private(path)?;
     std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// The context file to use. Commands that were meant for a development cluster must not reach the machine's own.
+pub fn find(given: Option<&Path>) -> Result<PathBuf> {
+    if let Some(path) = given {
+        return Ok(path.to_owned());
+    }
+    let dev = default_dev_dir(env_path).map(|dir| dir.join(DEV_CONTEXT_FILE));
+    let means_dev = env_path(DEV_DIR_VAR).is_some() || dev.as_ref().is_ok_and(|path| path.exists());
+    if means_dev || !Path::new(MACHINE_CONTEXT).exists() {
+        return dev;
+    }
+    Ok(MACHINE_CONTEXT.into())
 }
 
 /// The folder of the development cluster: `$DROVER_DEV_DIR`, else `$XDG_STATE_HOME/drover/dev`, else

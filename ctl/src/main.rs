@@ -1,5 +1,5 @@
 //! `ctl`: Drover's command line. It owns nothing: everything it shows and changes is the cluster's, except for
-//! `ctl dev`, which runs a whole cluster on this machine.
+//! `ctl dev`, which runs a whole cluster on this machine, and `setup`, which makes this machine a member of one.
 //!
 //! ```text
 //! args ──→ commands / dev ──→ client ──→ any controller
@@ -14,6 +14,8 @@ mod context;
 mod dev;
 mod failure;
 mod output;
+mod setup;
+mod support;
 mod text;
 mod units;
 mod view;
@@ -101,12 +103,17 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Ca(command) => return ca::run(command, out),
         Command::Pool(command) => return pool::run(command, out),
         Command::Completion { shell } => return completion(*shell),
+        Command::Man { dir } => return manual(dir),
+        Command::Cluster(ClusterCommand::Init(args)) => return setup::init(args, out).await,
+        Command::Join(args) => return setup::join(args, out).await,
+        Command::SupportBundle { file } => return support::bundle(&cli.global, file, out).await,
         _ => {}
     }
     let session = Session::open(&cli.global)?;
     match &cli.command {
         Command::Cluster(ClusterCommand::Status) => objects::cluster_status(&session).await,
         Command::Cluster(ClusterCommand::Set(command)) => placement::set_policy(&session, command).await,
+        Command::Cluster(ClusterCommand::JoinToken(args)) => token::create_join_token(&session, args).await,
         Command::Controller(command) => controller::run(&session, command).await,
         Command::Cluster(ClusterCommand::Backup { file, stale }) => {
             backup::backup(&session, file, *stale).await
@@ -147,7 +154,14 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Token(command) => token::run(&session, command).await,
         Command::Whoami => user::who_am_i(&session).await,
         Command::Audit(args) => audit::run(&session, args).await,
-        Command::Dev(_) | Command::Ca(_) | Command::Pool(_) | Command::Completion { .. } => Ok(()),
+        Command::Dev(_)
+        | Command::Ca(_)
+        | Command::Pool(_)
+        | Command::Completion { .. }
+        | Command::Man { .. }
+        | Command::Cluster(ClusterCommand::Init(_))
+        | Command::Join(_)
+        | Command::SupportBundle { .. } => Ok(()),
     }
 }
 
@@ -160,4 +174,10 @@ fn completion(shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "ctl", &mut script);
     io::Write::write_all(&mut io::stdout(), &script).map_err(|error| CliError::output(&error))
+}
+
+fn manual(dir: &std::path::Path) -> Result<()> {
+    std::fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .map_err(|error| CliError::io(dir.display(), &error))
 }

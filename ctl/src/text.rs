@@ -10,3 +10,15 @@ pub fn readable(text: &str) -> Cow<'_, str> {
         false => text.into(),
     }
 }
+
+/// A word for a shell.
+pub fn quoted(word: &str) -> String {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "=/._-".contains(c))
+    {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

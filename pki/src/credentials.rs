@@ -217,6 +217,10 @@ impl Credentials {
         self.current().grpc_server.clone()
     }
 
+    pub(crate) fn join_server(&self) -> Option<Arc<ServerConfig>> {
+        self.current().join_server().map(Arc::new)
+    }
+
     pub(crate) fn grpc_client(&self) -> Arc<ClientConfig> {
         self.current().grpc_client.clone()
     }

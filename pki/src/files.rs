@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,7 @@ pub(crate) fn read_private(path: &Path, file: &File) -> Result<Vec<u8>, PkiError
 }
 
 /// Replaces a file atomically and sets exactly `mode`.
-pub(crate) fn write(path: &Path, mode: u32, content: &str) -> Result<(), PkiError> {
+pub fn write(path: &Path, mode: u32, content: &str) -> Result<(), PkiError> {
     let mut staged = path.as_os_str().to_owned();
     staged.push(".new");
     let staged = PathBuf::from(staged);
@@ -98,6 +98,8 @@ pub(crate) fn write(path: &Path, mode: u32, content: &str) -> Result<(), PkiErro
             .create_new(true)
             .mode(mode)
             .open(&staged)?;
+        // Whatever the umask.
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.write_all(content.as_bytes())?;
         file.sync_all()?;
         fs::rename(&staged, path)

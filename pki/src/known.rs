@@ -25,17 +25,17 @@ use crate::secured::connect;
 
 /// The SHA-256 hash of a certificate, which browsers and openssl show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Fingerprint([u8; SHA256_OUTPUT_LEN]);
+pub(crate) struct Fingerprint([u8; SHA256_OUTPUT_LEN]);
 
 impl Fingerprint {
-    fn of(certificate: &CertificateDer<'_>) -> Self {
+    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Self {
         let mut hash = [0; SHA256_OUTPUT_LEN];
         hash.copy_from_slice(digest(&SHA256, certificate).as_ref());
         Self(hash)
     }
 
     /// Hexadecimal digits, with or without colons.
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b':').collect();
         let mut hash = [0; SHA256_OUTPUT_LEN];
         if digits.len() != 2 * hash.len() || !digits.iter().all(u8::is_ascii_hexdigit) {
@@ -85,6 +85,8 @@ struct Verifier {
     known: Vec<Fingerprint>,
     /// `None` if no known certificate is a CA.
     authorities: Option<Arc<WebPkiServerVerifier>>,
+    /// A CA of which only the fingerprint is known: servers send its certificate along.
+    sent_authority: Option<Fingerprint>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -102,13 +104,11 @@ impl KnownServers {
             return Err(PkiError::Certificate(problem.to_owned()));
         }
         let known = certificates.iter().map(Fingerprint::of).collect();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let authorities = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
         Ok(Self(Arc::new(Verifier {
             known,
-            authorities: authorities.build().ok(),
+            authorities: trusting(certificates, &provider),
+            sent_authority: None,
             provider,
         })))
     }
@@ -129,8 +129,19 @@ impl KnownServers {
         Ok(Self(Arc::new(Verifier {
             known: fingerprints.iter().map(parse).collect::<Result<_, _>>()?,
             authorities: None,
+            sent_authority: None,
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         })))
+    }
+
+    /// Servers to which the CA with this fingerprint has issued a certificate.
+    pub(crate) fn from_authority(authority: Fingerprint) -> Self {
+        Self(Arc::new(Verifier {
+            known: Vec::new(),
+            authorities: None,
+            sent_authority: Some(authority),
+            provider: Arc::new(rustls::crypto::ring::default_provider()),
+        }))
     }
 
     /// TLS settings of a client without a certificate.
@@ -159,6 +170,18 @@ impl KnownServers {
     }
 }
 
+/// Accepts what these CAs have issued; `None` if there is none.
+fn trusting<'a>(
+    authorities: impl IntoIterator<Item = CertificateDer<'a>>,
+    provider: &Arc<CryptoProvider>,
+) -> Option<Arc<WebPkiServerVerifier>> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
+        .build()
+        .ok()
+}
+
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -168,6 +191,11 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(wanted) = self.sent_authority {
+            let sent = chain.iter().find(|sent| Fingerprint::of(sent) == wanted);
+            let authority = trusting(sent.cloned(), &self.provider).ok_or(CertificateError::UnknownIssuer)?;
+            return authority.verify_server_cert(shown, chain, name, ocsp, now);
+        }
         let fingerprint = Fingerprint::of(shown);
         if self.known.contains(&fingerprint) {
             return Ok(ServerCertVerified::assertion());

@@ -128,6 +128,19 @@ impl Loaded {
         })
     }
 
+    /// For machines that join: they have no certificate, and get the CA's along with this one.
+    pub(crate) fn join_server(&self) -> Option<ServerConfig> {
+        let pems = [&self.cert_pem, &self.ca_pem].into_iter();
+        let chain = pems.flat_map(|pem| CertificateDer::pem_slice_iter(pem).flatten());
+        let key = PrivateKeyDer::from_pem_slice(&self.key_pem).ok()?;
+        let mut server = ServerConfig::builder_with_protocol_versions(&[&rustls::version::TLS13])
+            .with_no_client_auth()
+            .with_single_cert(chain.collect(), key)
+            .ok()?;
+        server.alpn_protocols.push(HTTP2.to_vec());
+        Some(server)
+    }
+
     pub(crate) fn says_the_same(&self, other: &Self) -> bool {
         (&self.ca_pem, &self.cert_pem, &self.key_pem) == (&other.ca_pem, &other.cert_pem, &other.key_pem)
     }

@@ -26,6 +26,7 @@ const STAGED: &str = "next";
 const CURRENT: &str = "current";
 
 /// A new key and a signing request for it.
+#[derive(serde::Serialize, serde::Deserialize)]
 pub struct SigningRequest {
     der: Vec<u8>,
     key_pem: String,
@@ -40,6 +41,11 @@ impl SigningRequest {
             der: request.der().to_vec(),
             key_pem: key.serialize_pem(),
         })
+    }
+
+    /// The private key, PEM.
+    pub fn key_pem(&self) -> &str {
+        &self.key_pem
     }
 
     /// The request, PKCS #10, DER.

@@ -6,20 +6,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
+use rustls::server::Acceptor;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
 use crate::credentials::HANDSHAKE_TIMEOUT;
 use crate::incoming::{Connection, Incoming};
-use crate::{Credentials, PkiError, WebCertificate};
+use crate::{Credentials, PkiError, WebCertificate, controller_dns};
 
 impl Credentials {
     /// A channel to the peer with this DNS name ([`crate::controller_dns`], [`crate::host_dns`]). It connects on first use
@@ -71,11 +72,19 @@ pub async fn dial(addr: String) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// The settings for a connection, by the DNS name that its client asks for.
+type Settings = dyn Fn(Option<&str>) -> Arc<ServerConfig> + Send + Sync;
+
+async fn handshake(connection: Connection, settings: &Settings) -> io::Result<TlsStream<Connection>> {
+    let begun = LazyConfigAcceptor::new(Acceptor::default(), connection).await?;
+    let settings = settings(begun.client_hello().server_name());
+    begun.into_stream(settings).await
+}
+
 /// Connections after their TLS handshake.
 pub struct Secured {
     incoming: Incoming,
-    /// The settings for the next connection.
-    settings: Box<dyn Fn() -> Arc<ServerConfig> + Send>,
+    settings: Arc<Settings>,
     /// Handshakes in progress; the connection limit also bounds their number.
     handshakes: JoinSet<io::Result<TlsStream<Connection>>>,
 }
@@ -83,18 +92,22 @@ pub struct Secured {
 impl Incoming {
     /// Requires a valid certificate of the cluster on every connection.
     pub fn secured(self, credentials: Arc<Credentials>) -> Secured {
-        self.with_settings(move || credentials.grpc_server())
+        self.with_settings(Arc::new(move |_| credentials.grpc_server()))
     }
 
-    /// HTTPS for those who have no certificate.
-    pub fn for_browsers(self, certificate: Arc<WebCertificate>) -> Secured {
-        self.with_settings(move || certificate.server())
+    /// HTTPS for those who have no certificate. Machines that join ([`crate::JoinText`]) get that of `credentials`.
+    pub fn for_browsers(self, certificate: Arc<WebCertificate>, credentials: Arc<Credentials>) -> Secured {
+        self.with_settings(Arc::new(move |name| {
+            let joins = name.filter(|name| *name == controller_dns(None));
+            let own = joins.and_then(|_| credentials.join_server());
+            own.unwrap_or_else(|| certificate.server())
+        }))
     }
 
-    fn with_settings(self, settings: impl Fn() -> Arc<ServerConfig> + Send + 'static) -> Secured {
+    fn with_settings(self, settings: Arc<Settings>) -> Secured {
         Secured {
             incoming: self,
-            settings: Box::new(settings),
+            settings,
             handshakes: JoinSet::new(),
         }
     }
@@ -107,9 +120,10 @@ impl Stream for Secured {
         loop {
             let came = match Pin::new(&mut self.incoming).poll_next(context) {
                 Poll::Ready(Some(Ok(connection))) => {
-                    let acceptor = TlsAcceptor::from((self.settings)());
-                    self.handshakes
-                        .spawn(async move { timeout(HANDSHAKE_TIMEOUT, acceptor.accept(connection)).await? });
+                    let settings = self.settings.clone();
+                    self.handshakes.spawn(async move {
+                        timeout(HANDSHAKE_TIMEOUT, handshake(connection, &*settings)).await?
+                    });
                     true
                 }
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),

@@ -28,6 +28,7 @@ show_only! {
     CreateUserRequest { request_id, user }
     CreatedJoinToken { token }
     CreatedToken { token }
+    JoinClusterRequest { token_id, name, controller_addr }
     JoinToken { id, created_ms, expires_ms, uses_left }
     LogInRequest { request_id, name, from }
     RestoreClusterRequest { request_id, offset, total }

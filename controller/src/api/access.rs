@@ -54,6 +54,7 @@ const RULES: &[(&str, Rule)] = &[
     ("EndRecovery", ADMIN),
     ("SetAuthority", ADMIN),
     ("CreateJoinToken", ADMIN),
+    ("JoinCluster", Rule::Controllers),
     // Hosts.
     ("ListHosts", VIEWER),
     ("GetHost", VIEWER),

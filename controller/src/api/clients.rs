@@ -16,19 +16,20 @@ use drover_proto::v1::{
     DetachDisk, DetachDiskFromVmRequest, DetachNic, DetachNicFromVmRequest, DrainHostRequest, DrainPlan,
     EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest,
     GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host, ImportImageRequest, ImportImageResponse,
-    ListAuditRequest, ListAuditResponse, ListEventsRequest, ListEventsResponse, ListHostsRequest,
-    ListHostsResponse, ListMigrationsRequest, ListMigrationsResponse, ListNetworksRequest,
-    ListNetworksResponse, ListSnapshotsRequest, ListSnapshotsResponse, ListTokensRequest, ListTokensResponse,
-    ListUsersRequest, ListUsersResponse, ListVmsRequest, ListVmsResponse, ListVolumesRequest,
-    ListVolumesResponse, LogInRequest, MigrateVmRequest, Migration, MigrationForecast, MoveControllerRequest,
-    Network, PlacementExplanation, PlanBalanceRequest, PostcopyMigrationRequest, ReadConsoleRequest,
-    ReadConsoleResponse, ReleaseHostRequest, RemoveControllerRequest, RemoveHostRequest, RequestPostCopy,
-    ResizeVolume, ResizeVolumeRequest, RestoreClusterRequest, RestoreHostRequest, RestoreVm,
-    RestoreVmRequest, RevokeTokenRequest, SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest,
-    SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemory, SetVmMemoryRequest,
-    ShutdownVm, ShutdownVmRequest, Snapshot, StartVm, StartVmRequest, StepDownRequest, StopVm, StopVmRequest,
-    Token, UncordonHostRequest, User, Vm, Volume, WatchMigrationRequest, WatchMigrationResponse, WhoAmI,
-    WhoAmIRequest, WriteConsoleRequest, WriteConsoleResponse,
+    JoinClusterRequest, JoinClusterResponse, ListAuditRequest, ListAuditResponse, ListEventsRequest,
+    ListEventsResponse, ListHostsRequest, ListHostsResponse, ListMigrationsRequest, ListMigrationsResponse,
+    ListNetworksRequest, ListNetworksResponse, ListSnapshotsRequest, ListSnapshotsResponse,
+    ListTokensRequest, ListTokensResponse, ListUsersRequest, ListUsersResponse, ListVmsRequest,
+    ListVmsResponse, ListVolumesRequest, ListVolumesResponse, LogInRequest, MigrateVmRequest, Migration,
+    MigrationForecast, MoveControllerRequest, Network, PlacementExplanation, PlanBalanceRequest,
+    PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
+    RemoveControllerRequest, RemoveHostRequest, RequestPostCopy, ResizeVolume, ResizeVolumeRequest,
+    RestoreClusterRequest, RestoreHostRequest, RestoreVm, RestoreVmRequest, RevokeTokenRequest,
+    SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest,
+    SetVmAvailabilityRequest, SetVmMemory, SetVmMemoryRequest, ShutdownVm, ShutdownVmRequest, Snapshot,
+    StartVm, StartVmRequest, StepDownRequest, StopVm, StopVmRequest, Token, UncordonHostRequest, User, Vm,
+    Volume, WatchMigrationRequest, WatchMigrationResponse, WhoAmI, WhoAmIRequest, WriteConsoleRequest,
+    WriteConsoleResponse,
 };
 use drover_state::State;
 use tonic::{Request, Streaming};
@@ -601,8 +602,14 @@ impl Controller for Api {
         mut request: Request<CreateJoinTokenRequest>,
     ) -> Answer<CreatedJoinToken> {
         secrets::ensure(&mut request.get_mut().secret);
+        self.shared.ensure_join_address(request.get_mut());
         let path = "/drover.v1.Controller/CreateJoinToken";
         self.change_by(path, request, Duration::ZERO, join_tokens::create)
             .await
+    }
+
+    async fn join_cluster(&self, request: Request<JoinClusterRequest>) -> Answer<JoinClusterResponse> {
+        let path = "/drover.v1.Controller/JoinCluster";
+        self.call(path, request, Duration::ZERO, join_tokens::join).await
     }
 }

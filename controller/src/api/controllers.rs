@@ -19,7 +19,18 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Allows a controller to join.
-pub(super) async fn add(call: Call, mut asked: AddControllerRequest) -> Result<Cluster, ApiError> {
+pub(super) async fn add(call: Call, asked: AddControllerRequest) -> Result<Cluster, ApiError> {
+    let mut asked = check_new(&call, asked).await?;
+    let request_id = std::mem::take(&mut asked.request_id);
+    call.propose(&request_id, Kind::AddController(asked)).await?;
+    Ok(cluster(&call.api, false))
+}
+
+/// Compares a new controller with the members, and adds what `apply` must know of them.
+pub(super) async fn check_new(
+    call: &Call,
+    mut asked: AddControllerRequest,
+) -> Result<AddControllerRequest, ApiError> {
     let consensus = &call.api.consensus;
     let peers = consensus.peers();
     asked.members_to = peers.iter().map(|peer| peer.id).max().unwrap_or(0);
@@ -32,7 +43,7 @@ pub(super) async fn add(call: Call, mut asked: AddControllerRequest) -> Result<C
             return Err(ApiError::new(Code::ControllerNotFound, message).field("replaces"));
         };
         asked.replaces_id = replaced.id;
-        if asked.replaces == asked.name && keeps_answering(&call, &asked.name).await {
+        if asked.replaces == asked.name && keeps_answering(call, &asked.name).await {
             let message = format!(
                 "controller {0} is still running: stop it before a new one of the same name joins, or use another name",
                 asked.name
@@ -54,9 +65,7 @@ pub(super) async fn add(call: Call, mut asked: AddControllerRequest) -> Result<C
         let message = format!("addr {} is used by controller {}", asked.addr, other.name);
         return refused("addr", message);
     }
-    let request_id = std::mem::take(&mut asked.request_id);
-    call.propose(&request_id, Kind::AddController(asked)).await?;
-    Ok(cluster(&call.api, false))
+    Ok(asked)
 }
 
 /// Whether the controller still answers after [`STOP_TIMEOUT`].

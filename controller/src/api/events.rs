@@ -1,29 +1,56 @@
 //! The cluster's events for clients.
 
-use drover_proto::ApiError;
 use drover_proto::v1::{ListEventsRequest, ListEventsResponse};
+use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, timeout_at};
 
 use super::on_leader::Call;
-use super::{shown, wait_of};
+use super::{Api, Caller, Shared, shown, wait_of};
 
 /// Events after the last one that the client has seen; waits for one, if requested.
 pub(super) async fn list(call: Call, request: ListEventsRequest) -> Result<ListEventsResponse, ApiError> {
     call.linearize().await?;
-    let mut changed = call.api.consensus.changed();
+    wait_for(&call.api, &call.caller, request, || call.check_still_leading()).await
+}
+
+impl Api {
+    /// The same from this controller's state, for a stream that the leader has admitted. So streams cost the leader nothing,
+    /// and a client that reads here after an event finds its change.
+    pub(crate) async fn own_events(
+        &self,
+        caller: &Caller,
+        request: ListEventsRequest,
+    ) -> Result<ListEventsResponse, ApiError> {
+        self.shared
+            .admit(caller, "/drover.v1.Controller/ListEvents", &request)?;
+        wait_for(&self.shared, caller, request, || Ok(())).await
+    }
+}
+
+async fn wait_for(
+    api: &Shared,
+    caller: &Caller,
+    request: ListEventsRequest,
+    may_continue: impl Fn() -> Result<(), ApiError>,
+) -> Result<ListEventsResponse, ApiError> {
+    let mut changed = api.consensus.changed();
     let until = Instant::now() + wait_of(request.wait_ms);
     loop {
         changed.borrow_and_update();
-        let reader = call.reader()?;
-        let answer = call
-            .api
+        let permissions = api.permissions(caller)?;
+        let answer = api
             .consensus
-            .read(|state| shown::events(state, &request, &reader.permissions));
+            .read(|state| shown::events(state, &request, &permissions));
         if !answer.events.is_empty() || Instant::now() >= until {
             return Ok(answer);
         }
-        // After a timeout or a shutdown this checks once more and then returns.
-        let _ = timeout_at(until, changed.changed()).await;
-        call.check_still_leading()?;
+        // After a timeout this checks once more and then returns.
+        if let Ok(Err(_)) = timeout_at(until, changed.changed()).await {
+            return Err(ApiError::new(
+                Code::NoLeader,
+                "this controller is stopping; ask another",
+            ));
+        }
+        may_continue()?;
     }
 }

@@ -1,49 +1,161 @@
-//! Tokens with which new machines join the cluster: `drover-join_ID_SECRET_HASH`. By the hash of the authority's certificate a
-//! machine recognizes the cluster before it sends the secret.
+//! Tokens with which new machines join the cluster ([`JoinText`]), and the certificates that they get for one.
 
+use drover_pki::{ClusterCa, IdentityKind, JoinText};
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CreateJoinToken, CreateJoinTokenRequest, CreatedJoinToken, JoinToken};
+use drover_proto::v1::{
+    AddControllerRequest, ControllerAddress, CreateJoinToken, CreateJoinTokenRequest, CreatedJoinToken,
+    JoinClusterRequest, JoinClusterResponse, JoinToken, JoinedMachine, UseJoinToken,
+};
 use drover_proto::{ApiError, Code};
-use drover_state::access::{check_secret, hash_secret};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
+use drover_state::access::{check_join_token, check_secret, hash_secret};
+use prost::Message;
 
+use super::authority::believed;
 use super::on_leader::Call;
+use super::{Shared, controllers, now_ms};
+
+/// The user in the certificate with which root uses `ctl` on a controller's machine.
+const ADMIN: &str = "admin";
+
+impl Shared {
+    /// Machines join at the controller that was asked for the token, or else at the leader.
+    pub(super) fn ensure_join_address(&self, request: &mut CreateJoinTokenRequest) {
+        if let Some(addr) = self.api_addr.get().filter(|_| request.address.is_empty()) {
+            request.address = addr.to_string();
+        }
+    }
+
+    fn issuer(&self) -> Result<ClusterCa, ApiError> {
+        let authority = self.consensus.read(|state| state.authority().cloned());
+        let authority = authority.ok_or_else(|| {
+            let message = "the controllers cannot issue certificates: give them the cluster's CA first, by `ctl ca entrust`";
+            ApiError::new(Code::Denied, message)
+        })?;
+        believed(&authority, &self.credentials)
+    }
+
+    /// The members, and those that were admitted; of two with one name the newer.
+    fn controller_addresses(&self) -> Vec<ControllerAddress> {
+        // In this order, since an awaited controller becomes a member before it is forgotten.
+        let awaited: Vec<_> = self
+            .consensus
+            .read(|state| state.awaited_controllers().cloned().collect());
+        let members = self
+            .consensus
+            .peers()
+            .into_iter()
+            .map(|peer| (peer.id, peer.name, peer.addr));
+        let mut all: Vec<ControllerAddress> = Vec::new();
+        for (id, name, addr) in members.chain(awaited.into_iter().map(|new| (new.id, new.name, new.addr))) {
+            all.retain(|other| other.name != name && other.addr != addr);
+            all.push(ControllerAddress { id, name, addr });
+        }
+        all
+    }
+}
 
 pub(super) async fn create(
     call: Call,
-    request: CreateJoinTokenRequest,
+    mut request: CreateJoinTokenRequest,
 ) -> Result<CreatedJoinToken, ApiError> {
-    let CreateJoinTokenRequest {
-        request_id,
-        valid_ms,
-        uses,
-        secret,
-    } = request;
-    check_secret("secret", &secret)?;
-    let authority = call
-        .api
-        .consensus
-        .read(|state| state.authority().map(|authority| authority.certificate.clone()));
-    let authority = authority.ok_or_else(|| {
-        let message = "the controllers cannot issue certificates: give them the cluster's CA first, by `ctl ca entrust`";
-        ApiError::new(Code::Denied, message)
+    check_secret("secret", &request.secret)?;
+    let ca = call.api.issuer()?;
+    call.api.ensure_join_address(&mut request);
+    let addr = request.address.parse().map_err(|_| {
+        let message = "machines join at a controller's api_listen: set it in the controllers' configuration";
+        ApiError::new(Code::InvalidArgument, message).field("address")
     })?;
-    let certificate = CertificateDer::from_pem_slice(authority.as_bytes())
-        .map_err(|error| ApiError::new(Code::Internal, format!("the authority's certificate: {error}")))?;
     let create = CreateJoinToken {
         token: Some(JoinToken {
-            secret_hash: hash_secret(&secret),
-            uses_left: uses,
+            secret_hash: hash_secret(&request.secret),
+            uses_left: request.uses,
+            controller: request.controller,
             ..JoinToken::default()
         }),
-        valid_ms,
+        valid_ms: request.valid_ms,
     };
-    let response = call.propose(&request_id, Kind::CreateJoinToken(create)).await?;
+    let response = call
+        .propose(&request.request_id, Kind::CreateJoinToken(create))
+        .await?;
     let token = response.join_token.unwrap_or_default();
-    let hash = blake3::hash(&certificate).to_hex();
     Ok(CreatedJoinToken {
-        text: format!("drover-join_{}_{secret}_{hash}", token.id),
+        text: JoinText::new(token.id.clone(), request.secret, addr, ca.cert_pem())?.to_string(),
         token: Some(token),
     })
+}
+
+/// Signs first and answers after the commit: a request that cannot be signed uses nothing up.
+pub(super) async fn join(call: Call, request: JoinClusterRequest) -> Result<JoinClusterResponse, ApiError> {
+    let token = call
+        .api
+        .consensus
+        .read(|state| check_join_token(state, &request.token_id, &request.secret, now_ms()).cloned())?;
+    let is_controller = token.controller && !request.controller_request.is_empty();
+    if !is_controller && request.host_request.is_empty() {
+        let message = "this machine cannot join as a host: install drover-agent, or use `ctl cluster join-token --controller`";
+        return Err(ApiError::new(Code::InvalidArgument, message).field("host_request"));
+    }
+    let mut response = certificates(&call.api.issuer()?, &request, is_controller)?;
+    let machine = JoinedMachine {
+        name: request.name.clone(),
+        keys_hash: blake3::hash(&request.encode_to_vec()).as_bytes().to_vec(),
+    };
+    let mut controller = None;
+    if is_controller && !token.joined.contains(&machine) {
+        let asked = AddControllerRequest {
+            name: request.name.clone(),
+            addr: request.controller_addr,
+            ..AddControllerRequest::default()
+        };
+        controller = Some(controllers::check_new(&call, asked).await?);
+    }
+    let used = UseJoinToken {
+        id: token.id,
+        machine: Some(machine),
+        controller,
+    };
+    call.propose("", Kind::UseJoinToken(used)).await?;
+    response.controllers = call.api.controller_addresses();
+    if is_controller
+        && !response
+            .controllers
+            .iter()
+            .any(|known| known.name == request.name)
+    {
+        let message = format!(
+            "controller {} was removed meanwhile; use a new join token",
+            request.name
+        );
+        return Err(ApiError::new(Code::Denied, message));
+    }
+    tracing::info!(name = request.name, from = ?call.caller.from, is_controller, "a machine joins");
+    Ok(response)
+}
+
+fn certificates(
+    ca: &ClusterCa,
+    request: &JoinClusterRequest,
+    is_controller: bool,
+) -> Result<JoinClusterResponse, ApiError> {
+    let sign = |kind, name: &str, signing_request: &[u8]| {
+        ca.sign(kind, name, signing_request)
+            .map_err(|error| ApiError::new(Code::InvalidArgument, format!("no {kind} certificate: {error}")))
+    };
+    let mut response = JoinClusterResponse {
+        cluster_id: ca.cluster().to_owned(),
+        authorities: ca.cert_pem().to_owned(),
+        ..JoinClusterResponse::default()
+    };
+    if !request.host_request.is_empty() {
+        response.host_certificate = sign(IdentityKind::Host, &request.name, &request.host_request)?;
+    }
+    if is_controller {
+        response.controller_certificate = sign(
+            IdentityKind::Controller,
+            &request.name,
+            &request.controller_request,
+        )?;
+        response.admin_certificate = sign(IdentityKind::User, ADMIN, &request.admin_request)?;
+    }
+    Ok(response)
 }

@@ -1,11 +1,13 @@
-//! Logs a user in with its password: the answer is the token of a session.
+//! Logs a user in, with its password or by single sign-on: the answer is the token of a session.
 
 use std::net::IpAddr;
 use std::time::Instant;
 
 use drover_pki::{Identity, IdentityKind};
-use drover_proto::v1::{CreateToken, CreatedToken, LogInRequest, Token};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{ChangeUserRequest, CreateToken, CreatedToken, LogInRequest, SingleSignOn, Token};
 use drover_proto::{ApiError, Code};
+use drover_state::access::list_users;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::attempts::Attempts;
@@ -27,34 +29,17 @@ fn begin<'a>(
 }
 
 pub(super) async fn log_in(call: Call, request: LogInRequest) -> Result<CreatedToken, ApiError> {
-    let LogInRequest {
-        request_id,
-        name,
-        password,
-        secret,
-        from,
-    } = request;
-    let from: IpAddr = from.parse().map_err(|_| {
+    let from: IpAddr = request.from.parse().map_err(|_| {
         let message = "from must be the IP address that the request came from";
         ApiError::new(Code::InvalidArgument, message).field("from")
     })?;
-    let attempts = &call.api.memory.log_ins;
-    let place = begin(&PENDING, attempts, &name, from)?;
-    let hash = call.api.consensus.read(|state| {
-        let user = state.user(&name)?;
-        Some(user.password_hash.clone()).filter(|hash| !hash.is_empty())
-    });
-    if !is_hash_of(place, hash.clone(), password).await? {
-        attempts.failed(&name, from, Instant::now());
-        // Some type their password as the name: only names of users are logged.
-        let user = if hash.is_some() { name.as_str() } else { "unknown" };
-        tracing::warn!(user, %from, "a log-in failed");
-        return Err(ApiError::new(
-            Code::Unauthenticated,
-            "wrong user name or password",
-        ));
-    }
-    attempts.succeeded(&name, from, Instant::now());
+    let (name, password_hash) = match &request.sso {
+        Some(sso) => (signed_on(&call, request.name, sso).await?, String::new()),
+        None => {
+            let hash = check_password(&call, &request.name, request.password, from).await?;
+            (request.name, hash)
+        }
+    };
     // From here on the user acts, not the controller that asked for it.
     let user = Caller {
         from: Some(from),
@@ -70,11 +55,56 @@ pub(super) async fn log_in(call: Call, request: LogInRequest) -> Result<CreatedT
             session: true,
             ..Token::default()
         }),
-        password_hash: hash.unwrap_or_default(),
+        password_hash,
+        sso: request.sso,
         ..CreateToken::default()
     };
     let call = Call { caller: user, ..call };
-    propose(&call, &request_id, create, &secret).await
+    propose(&call, &request.request_id, create, &request.secret).await
+}
+
+/// The name of a user whom an identity provider has confirmed. It keeps its first one, so that a disabled user does not
+/// return under another.
+async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<String, ApiError> {
+    let mut users = call.api.consensus.read(list_users).into_iter();
+    let known = users.find(|user| !sso.subject.is_empty() && user.sso_subject == sso.subject);
+    if !sso.roles.is_empty() {
+        return Ok(known.map_or(name, |user| user.name));
+    }
+    // Its tokens and other sessions lose their rights too.
+    if let Some(user) = known.filter(|user| !user.roles.is_empty()) {
+        let change = ChangeUserRequest {
+            name: user.name,
+            set_roles: true,
+            ..ChangeUserRequest::default()
+        };
+        call.propose("", Kind::ChangeUser(change)).await?;
+    }
+    let message =
+        format!("{name} is in no group that has a role here; an administrator lists those under oidc.roles");
+    Err(ApiError::new(Code::Denied, message))
+}
+
+/// The hash that the password matches.
+async fn check_password(call: &Call, name: &str, password: String, from: IpAddr) -> Result<String, ApiError> {
+    let attempts = &call.api.memory.log_ins;
+    let place = begin(&PENDING, attempts, name, from)?;
+    let hash = call.api.consensus.read(|state| {
+        let user = state.user(name)?;
+        Some(user.password_hash.clone()).filter(|hash| !hash.is_empty())
+    });
+    if !is_hash_of(place, hash.clone(), password).await? {
+        attempts.failed(name, from, Instant::now());
+        // Some type their password as the name: only names of users are logged.
+        let user = if hash.is_some() { name } else { "unknown" };
+        tracing::warn!(user, %from, "a log-in failed");
+        return Err(ApiError::new(
+            Code::Unauthenticated,
+            "wrong user name or password",
+        ));
+    }
+    attempts.succeeded(name, from, Instant::now());
+    Ok(hash.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -75,8 +75,9 @@ mod visible;
 mod vms;
 mod volumes;
 
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_pki::Credentials;
@@ -110,6 +111,8 @@ pub(crate) struct Shared {
     channels: Channels,
     ids: AtomicU64,
     ids_prefix: String,
+    /// Where others reach `api_listen`, once it is open.
+    api_addr: OnceLock<SocketAddr>,
     /// See [`check_admission`].
     admission: tokio::sync::Mutex<()>,
 }
@@ -128,9 +131,20 @@ impl Api {
                 memory,
                 ids: AtomicU64::new(0),
                 ids_prefix,
+                api_addr: OnceLock::new(),
                 admission: tokio::sync::Mutex::default(),
             }),
         }
+    }
+
+    /// Sets the address at which new machines join.
+    pub(crate) fn advertise(&self, addr: SocketAddr) {
+        self.shared.api_addr.get_or_init(|| addr);
+    }
+
+    /// The certificate of this controller.
+    pub(crate) fn credentials(&self) -> Arc<Credentials> {
+        self.shared.credentials.clone()
     }
 
     /// An id that no other request has.

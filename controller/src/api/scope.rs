@@ -10,9 +10,9 @@ use drover_proto::v1::{
     DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest, DeleteVolumeRequest,
     DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, EndRecoveryRequest,
     ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest, GetMigrationRequest,
-    GetSnapshotRequest, GetVmRequest, ImportImageRequest, ListAuditRequest, ListEventsRequest,
-    ListHostsRequest, ListMigrationsRequest, ListNetworksRequest, ListSnapshotsRequest, ListTokensRequest,
-    ListUsersRequest, ListVmsRequest, ListVolumesRequest, LogInRequest, MigrateVmRequest,
+    GetSnapshotRequest, GetVmRequest, ImportImageRequest, JoinClusterRequest, ListAuditRequest,
+    ListEventsRequest, ListHostsRequest, ListMigrationsRequest, ListNetworksRequest, ListSnapshotsRequest,
+    ListTokensRequest, ListUsersRequest, ListVmsRequest, ListVolumesRequest, LogInRequest, MigrateVmRequest,
     MoveControllerRequest, PlanBalanceRequest, PostcopyMigrationRequest, ReadConsoleRequest,
     ReleaseHostRequest, RemoveControllerRequest, RemoveHostRequest, ResizeVolumeRequest,
     RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, Role,
@@ -70,7 +70,8 @@ scoped! { Cluster:
     AbortDrainRequest AddControllerRequest ChangeUserRequest ConfirmHostOffRequest CordonHostRequest
     CreateJoinTokenRequest CreateNetworkRequest CreateUserRequest CreateVolumeRequest DeleteImageRequest
     DeleteNetworkRequest DeleteUserRequest DeleteVolumeRequest DrainHostRequest EndRecoveryRequest
-    GetBackupRequest GetClusterRequest GetHostRequest ImportImageRequest ListAuditRequest ListHostsRequest
+    GetBackupRequest GetClusterRequest GetHostRequest ImportImageRequest JoinClusterRequest
+    ListAuditRequest ListHostsRequest
     ListNetworksRequest ListUsersRequest MoveControllerRequest PlanBalanceRequest ReleaseHostRequest
     RemoveControllerRequest RemoveHostRequest RestoreClusterRequest RestoreHostRequest SetAuthorityRequest
     SetHostBmcRequest SetHostLabelsRequest SetNetworkRequest SetPolicyRequest StepDownRequest

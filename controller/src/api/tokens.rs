@@ -11,6 +11,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::access::{
     Permissions, check_secret, check_token, hash_secret, list_tokens, parse_token, recheck_token, token_text,
+    valid_join_token,
 };
 
 use super::access::Reader;
@@ -172,6 +173,14 @@ pub(super) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<To
             id: id.to_owned(),
         })
     };
+    if is_administrator(&reader)
+        && call
+            .api
+            .consensus
+            .read(|state| valid_join_token(state, &id, now_ms()).is_ok())
+    {
+        return call.change(&request_id, revoke(&id)).await;
+    }
     let known = call.api.consensus.read(|state| state.token(&id).cloned());
     let is_visible =
         |token: &Token| is_administrator(&reader) || own_name(&reader.caller) == Some(token.user.as_str());

@@ -32,6 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Bootstrap {
     pub(crate) me: Peer,
     pub(crate) members: Vec<Peer>,
+    pub(crate) only_joins: bool,
     pub(crate) init: v1::InitCluster,
 }
 
@@ -46,7 +47,7 @@ impl Bootstrap {
             let metrics = raft.metrics();
             let membership = metrics.borrow().membership_config.membership().clone();
             let configured = Membership::new(vec![first.keys().copied().collect()], first);
-            if membership != configured && membership.nodes().next().is_some() {
+            if !self.only_joins && membership != configured && membership.nodes().next().is_some() {
                 tracing::warn!("ignoring the members in the configuration: the cluster has {membership}");
             }
             return Ok(());

@@ -139,6 +139,8 @@ pub struct Member {
     pub installation: String,
     /// The cluster has admitted it, and it has no entries yet.
     pub admitted: bool,
+    /// It never forms a cluster.
+    pub only_joins: bool,
 }
 
 /// A handle of the replicated log. Cheap to clone.
@@ -208,6 +210,7 @@ impl Consensus {
         let bootstrap = lead::Bootstrap {
             me: member.me.clone(),
             members: member.members.clone(),
+            only_joins: member.only_joins,
             init: v1::InitCluster {
                 cluster_id: member.cluster_id.clone(),
                 settings: member.settings,

@@ -112,6 +112,11 @@ pub(crate) async fn join(
     installation: String,
     fatal_error: FatalError,
 ) {
+    if bootstrap.only_joins && bootstrap.members.len() == 1 {
+        let message = "data_dir is empty, and `members` names no other controller: add the current ones (`ctl cluster status`) to join them again, or set `join` to false to form a new cluster";
+        fatal_error.raise(ApiError::new(Code::InvalidArgument, message));
+        return;
+    }
     if bootstrap.members.len() == 1 {
         sleep(SINGLE_MEMBER_WAIT).await;
         if newcomer.called.load(Ordering::SeqCst) {
@@ -120,15 +125,19 @@ pub(crate) async fn join(
             return;
         }
     }
-    if let Some(known_by) = wait_for_peers(&newcomer, &bootstrap, &mut peer_calls).await {
+    if !bootstrap.only_joins {
+        let Some(known_by) = wait_for_peers(&newcomer, &bootstrap, &mut peer_calls).await else {
+            if let Err(fault) = bootstrap.begin(&raft).await {
+                tracing::error!("{fault}");
+            }
+            return;
+        };
         tracing::warn!(
             "data_dir is empty, but {known_by} has data of this cluster: this controller must be added again before it votes"
         );
-        let number = request_join(&bootstrap, &mut peer_calls, &installation).await;
-        newcomer.admitted.send_replace(Some(number));
-    } else if let Err(fault) = bootstrap.begin(&raft).await {
-        tracing::error!("{fault}");
     }
+    let number = request_join(&bootstrap, &mut peer_calls, &installation).await;
+    newcomer.admitted.send_replace(Some(number));
 }
 
 /// Keeps asking for a member that was admitted but gets no entries: it may have been admitted again under another id.

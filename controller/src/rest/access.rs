@@ -26,6 +26,7 @@ use super::list::{ListQuery, Page, Part, descending, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, number};
 use super::{Peer, Rest};
 use crate::request_id;
+use crate::roles::NewRole;
 
 /// How long this controller may take to learn of a new token.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,16 +61,29 @@ async fn log_in(
     Extension(Peer(from)): Extension<Peer>,
     Input(LogIn { user, password }): Input<LogIn>,
 ) -> Result<impl IntoResponse, RestError> {
-    let mut request = tonic::Request::new(LogInRequest {
-        request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
+    let request = LogInRequest {
         name: user,
         password,
-        secret: String::new(),
+        ..LogInRequest::default()
+    };
+    let (cookie, who) = open_session(&rest, from, request).await?;
+    Ok(([(SET_COOKIE, cookie)], Json(who)))
+}
+
+/// Logs a user in; returns the value of `Set-Cookie`, and who it is.
+pub(super) async fn open_session(
+    rest: &Rest,
+    from: std::net::IpAddr,
+    request: LogInRequest,
+) -> Result<(String, WhoAmIView), RestError> {
+    let mut request = tonic::Request::new(LogInRequest {
+        request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
         from: from.to_string(),
+        ..request
     });
     request.extensions_mut().insert(rest.api.own_caller());
     let created = message(rest.api.log_in(request)).await?;
-    let caller = known(&rest, &created, from).await?;
+    let caller = known(rest, &created, from).await?;
     let mut request = tonic::Request::new(WhoAmIRequest { allow_stale: true });
     request.extensions_mut().insert(caller);
     let who = message(rest.api.who_am_i(request)).await?;
@@ -80,10 +94,7 @@ async fn log_in(
         .unwrap_or_default()
         .as_millis();
     let valid_s = u128::from(expires_ms).saturating_sub(now_ms) / 1000;
-    Ok((
-        [(SET_COOKIE, cookie(session, valid_s))],
-        Json(WhoAmIView::from(who)),
-    ))
+    Ok((cookie(session, valid_s), WhoAmIView::from(who)))
 }
 
 fn cookie(session: &str, valid_s: u128) -> String {
@@ -126,45 +137,6 @@ async fn log_out(call: Call, _: Input<Nothing>) -> Result<impl IntoResponse, Res
     };
     let revoked = message(call.api.revoke_token(call.with(request))).await?;
     Ok(([(SET_COOKIE, cookie("", 0))], Json(TokenView::from(revoked))))
-}
-
-/// What somebody may do.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct NewRole {
-    role: Role,
-    /// Only for VMs with this label, `team=web`; absent: for everything.
-    vms: Option<String>,
-}
-
-/// Each may do all that those before it may.
-#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Role {
-    /// Reads everything but secrets.
-    Viewer,
-    /// Starts, stops and uses VMs.
-    VmUser,
-    /// Creates, changes, migrates and deletes VMs, volumes and networks; drains hosts.
-    Operator,
-    /// Everything.
-    Admin,
-}
-
-impl From<NewRole> for RoleBinding {
-    fn from(new: NewRole) -> Self {
-        use drover_proto::v1::Role as Wire;
-        let role = match new.role {
-            Role::Viewer => Wire::Viewer,
-            Role::VmUser => Wire::VmUser,
-            Role::Operator => Wire::Operator,
-            Role::Admin => Wire::Admin,
-        };
-        Self {
-            role: role.into(),
-            vms: new.vms.unwrap_or_default(),
-        }
-    }
 }
 
 fn bindings(roles: Vec<NewRole>) -> Vec<RoleBinding> {
@@ -329,6 +301,8 @@ struct NewJoinToken {
     valid_ms: Option<u64>,
     /// How many machines can join with it, at most 1000; absent: one.
     uses: Option<u32>,
+    /// The machines become controllers too, not only hosts.
+    controller: bool,
 }
 
 /// Create a token with which a new machine joins the cluster
@@ -340,7 +314,8 @@ async fn create_join_token(call: Call, Input(new): Input<NewJoinToken>) -> Answe
         request_id: call.id(),
         valid_ms: new.valid_ms.unwrap_or_default(),
         uses: new.uses.unwrap_or_default(),
-        secret: String::new(),
+        controller: new.controller,
+        ..CreateJoinTokenRequest::default()
     };
     answer(call.api.create_join_token(call.with(request))).await
 }

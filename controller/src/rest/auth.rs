@@ -27,6 +27,8 @@ pub(super) const TOKEN_PREFIX: &str = "drover_";
 /// Largest body, bytes; and of those who are not known yet.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const LOG_IN_BYTES_MAX: usize = 4 << 10;
+/// The only gRPC call of those who are not known yet.
+const JOIN_CALL: &str = "/drover.v1.Controller/JoinCluster";
 /// How often streams check their token.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,6 +62,12 @@ fn shown_in(headers: &HeaderMap) -> Option<Shown> {
         let is_bearer = scheme.eq_ignore_ascii_case("bearer");
         return is_bearer.then(|| Shown::ByProgram(token.trim().to_owned()));
     }
+    let session = cookie_in(headers, SESSION_COOKIE)?;
+    Some(Shown::ByBrowser(format!("{TOKEN_PREFIX}{session}")))
+}
+
+/// The value of a cookie.
+pub(super) fn cookie_in<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let cookies = headers
         .get_all(COOKIE)
         .iter()
@@ -67,8 +75,13 @@ fn shown_in(headers: &HeaderMap) -> Option<Shown> {
     let mut pairs = cookies
         .flat_map(|cookies| cookies.split(';'))
         .filter_map(|pair| pair.trim().split_once('='));
-    let (_, session) = pairs.find(|(name, _)| *name == SESSION_COOKIE)?;
-    Some(Shown::ByBrowser(format!("{TOKEN_PREFIX}{session}")))
+    pairs.find_map(|(name, value)| (name == wanted).then_some(value))
+}
+
+/// The name and port under which the client knows this server.
+pub(super) fn host_in<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a str> {
+    let of_http2 = uri.authority().map(|authority| authority.as_str());
+    of_http2.or_else(|| headers.get(HOST)?.to_str().ok())
 }
 
 /// Whether a browser says that a page of this server has made the request.
@@ -80,10 +93,7 @@ fn is_same_origin(headers: &HeaderMap, uri: &Uri) -> bool {
     {
         return true;
     }
-    let host = uri
-        .authority()
-        .map(|authority| authority.as_str())
-        .or_else(|| text(HOST));
+    let host = host_in(headers, uri);
     let origin = text(ORIGIN).and_then(|origin| origin.strip_prefix("https://"));
     origin.is_some_and(|origin| host.is_some_and(|host| origin.eq_ignore_ascii_case(host)))
 }
@@ -147,6 +157,19 @@ pub(super) async fn admit(State(rest): State<Rest>, mut request: Request, next: 
 
 /// Middleware of the service `Controller`: names the caller, whom its limits and handlers check.
 pub(super) async fn admit_grpc(State(rest): State<Rest>, mut request: Request, next: Next) -> Response {
+    if request.uri().path() == JOIN_CALL {
+        // This controller asks for the machine; the leader checks the token in its message.
+        let from = address_of(&request);
+        let caller = Caller {
+            from: Some(from),
+            ..rest.api.own_caller()
+        };
+        request.extensions_mut().insert(caller);
+        let answer = rest
+            .limits
+            .pass(format!("address/{from}"), LOG_IN_BYTES_MAX, request, next);
+        return answer.await.unwrap_or_else(Status::into_http);
+    }
     match rest.sign_in(&request) {
         Ok(signed_in) => {
             request.extensions_mut().insert(signed_in.caller);

@@ -66,9 +66,9 @@ impl RestError {
         ApiError::new(Code::InvalidArgument, message).field(field).into()
     }
 
-    /// Whether the same request may succeed in a moment, without any change.
-    pub(super) fn is_passing(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE
+    /// The status and the message, for a page instead of JSON.
+    pub(super) fn into_parts(self) -> (StatusCode, String) {
+        (self.status, self.message)
     }
 }
 

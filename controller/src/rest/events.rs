@@ -13,7 +13,6 @@ use drover_proto::v1::{Event, ListEventsRequest, ListEventsResponse};
 use drover_views::EventView;
 use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use serde::Deserialize;
-use tokio::time::sleep;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -27,14 +26,12 @@ use super::request::{Call, Params, message, number};
 const LAST_EVENT_ID: &str = "last-event-id";
 /// A stream says so often that it lives.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the leader waits for an event.
+/// How long one poll waits for an event.
 const WAIT_MS: u32 = 25_000;
-/// Events that are taken from the leader at once.
+/// Events that are read at once.
 const BATCH: u32 = 500;
 /// How many events back the newest ones are looked for.
 const LOOK_BACK_MAX: u32 = 5_000;
-/// Between two attempts while there is no leader.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new().routes(routes!(list_events))
@@ -109,7 +106,7 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
         });
     };
     let more = u32::try_from(limit + 1).unwrap_or(u32::MAX);
-    let mut events = events(call, after, more, 0).await?.events;
+    let mut events = events(call, after, more).await?.events;
     let has_more = events.len() > limit;
     events.truncate(limit);
     let last = events.last().filter(|_| has_more);
@@ -121,11 +118,11 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
 
 /// The newest events, the oldest of them first. Who sees only some VMs may have few among the last ones: look further back.
 async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> {
-    let last = events(call, u64::MAX, 1, 0).await?.last_seq;
+    let last = events(call, u64::MAX, 1).await?.last_seq;
     let mut length = limit as u64;
     loop {
         let after = last.saturating_sub(length);
-        let found = events(call, after, LOOK_BACK_MAX, 0).await?;
+        let found = events(call, after, LOOK_BACK_MAX).await?;
         let is_all = after < found.first_seq || length >= u64::from(LOOK_BACK_MAX);
         if found.events.len() >= limit || is_all {
             let from = found.events.len().saturating_sub(limit);
@@ -135,15 +132,10 @@ async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> 
     }
 }
 
-async fn events(
-    call: &Call,
-    after_seq: u64,
-    limit: u32,
-    wait_ms: u32,
-) -> Result<ListEventsResponse, RestError> {
+async fn events(call: &Call, after_seq: u64, limit: u32) -> Result<ListEventsResponse, RestError> {
     let request = ListEventsRequest {
         after_seq,
-        wait_ms,
+        wait_ms: 0,
         limit,
     };
     message(call.api.list_events(call.with(request))).await
@@ -154,9 +146,10 @@ async fn follow(
     call: Call,
     last: Option<u64>,
 ) -> Result<Sse<impl Stream<Item = Result<Sent, Infallible>>>, RestError> {
-    let now = events(&call, last.unwrap_or(u64::MAX), 1, 0).await?;
+    let now = events(&call, last.unwrap_or(u64::MAX), 1).await?;
     let last = last.unwrap_or(now.last_seq);
-    if is_gone(last, &now) {
+    // A number that the leader has not reached is of another cluster.
+    if is_gone(last, &now) || last > now.last_seq {
         let message = format!(
             "event {last} is not kept any more, the oldest is {}; read the objects anew, then follow new events",
             now.first_seq
@@ -182,24 +175,30 @@ async fn follow(
     Ok(Sse::new(sent).keep_alive(comments))
 }
 
-/// Whether events after `last` were lost, or it is of another cluster.
+/// Whether events after `last` were lost.
 fn is_gone(last: u64, answer: &ListEventsResponse) -> bool {
-    last.saturating_add(1) < answer.first_seq || last > answer.last_seq
+    last.saturating_add(1) < answer.first_seq
 }
 
 /// Waits for events, and gives the number up to which the caller has all that it sees. `None` ends the stream; the client
 /// learns why when it connects again.
 async fn next_events(call: &Call, mut last: u64) -> Option<(Vec<Event>, u64)> {
     loop {
-        match events(call, last, BATCH, WAIT_MS).await {
-            Ok(answer) if is_gone(last, &answer) => return None,
-            Ok(answer) if answer.events.is_empty() => last = answer.last_seq,
-            Ok(answer) => {
-                let last = answer.events.last().map_or(last, |event| event.seq);
-                return Some((answer.events, last));
-            }
-            Err(refusal) if refusal.is_passing() => sleep(RETRY_INTERVAL).await,
-            Err(_) => return None,
+        let request = ListEventsRequest {
+            after_seq: last,
+            wait_ms: WAIT_MS,
+            limit: BATCH,
+        };
+        let answer = call.api.own_events(&call.signed_in.caller, request).await.ok()?;
+        if is_gone(last, &answer) {
+            return None;
         }
+        if let Some(newest) = answer.events.last().map(|event| event.seq) {
+            return Some((answer.events, newest));
+        }
+        // Silence may mean that this controller is cut off.
+        events(call, u64::MAX, 1).await.ok()?;
+        // This controller may be behind the one that the client has read from before.
+        last = last.max(answer.last_seq);
     }
 }

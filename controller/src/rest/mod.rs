@@ -15,6 +15,7 @@
 //! | `port` | the port: TLS, connections; `open_requests` says which are in use |
 //! | `observe` | the id, log, metrics and headers of each request |
 //! | `auth` | who calls |
+//! | `sso` | single sign-on of browsers |
 //! | `request`, `list`, `error` | what handlers take and answer |
 //! | `openapi` | the description of all routes |
 //! | `web` | the files of the web console |
@@ -39,6 +40,7 @@ mod openapi;
 mod port;
 mod request;
 mod snapshots;
+mod sso;
 mod vm_spec;
 mod vms;
 mod volumes;
@@ -73,6 +75,7 @@ struct Rest {
     limits: RequestLimits,
     metrics: HttpMetrics,
     certificate: Arc<WebCertificate>,
+    sso: Option<Arc<sso::Sso>>,
     /// Changes when the controller stops.
     stopping: watch::Receiver<bool>,
 }
@@ -111,6 +114,7 @@ fn router(rest: Rest) -> Router {
         .layer(from_fn_with_state(rest.limits.clone(), request_limits::admit))
         .layer(from_fn_with_state(rest.clone(), auth::admit_grpc));
     api.merge(grpc)
+        .merge(sso::routes())
         .fallback(other_path)
         .layer(from_fn_with_state(rest.clone(), observe::observe))
         .with_state(rest)

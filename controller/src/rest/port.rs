@@ -22,6 +22,7 @@ use tower::ServiceExt;
 
 use super::Rest;
 use super::open_requests::OpenRequests;
+use super::sso::Sso;
 use crate::api::Api;
 use crate::config::Config;
 use crate::connection_limits::{API_CONNECTIONS, DRAIN_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
@@ -69,6 +70,12 @@ impl Port {
             .await
             .with_context(|| format!("cannot listen on api_listen {listen}"))?;
         let addr = listener.local_addr()?;
+        let named = if addr.ip().is_unspecified() {
+            config.advertise
+        } else {
+            addr
+        };
+        api.advertise(SocketAddr::new(named.ip(), addr.port()));
         if certificate.is_self_signed() {
             let path = certificate.path().display();
             tracing::warn!("api_listen has the self-signed certificate {path}; browsers warn about it");
@@ -80,8 +87,9 @@ impl Port {
             metrics: metrics.clone(),
             certificate: certificate.clone(),
             stopping: stopping.clone(),
+            sso: config.oidc.as_ref().map(Sso::new).transpose()?.map(Arc::new),
         };
-        let incoming = Incoming::new(listener, API_CONNECTIONS).for_browsers(certificate);
+        let incoming = Incoming::new(listener, API_CONNECTIONS).for_browsers(certificate, api.credentials());
         let serving = tokio::spawn(serve(incoming, super::router(rest), stopping));
         tracing::info!("the web console and the REST interface are at https://{addr}");
         Ok(Some(Self { addr, stop, serving }))

@@ -164,6 +164,10 @@ pub fn assignable_slots(spec: &VmSpec) -> u32 {
 
 /// Users of the cluster.
 pub const USERS_MAX: usize = 1_000;
+/// An identity provider's URL and its id of a user, which has up to 255 bytes (OpenID Connect Core, section 2).
+pub const SSO_SUBJECT_BYTES_MAX: usize = 1024;
+/// Tokens of users of single sign-on: the cluster does not learn that the provider has removed one.
+pub const SSO_TOKEN_MS_MAX: u64 = 7 * 86_400_000;
 /// Role bindings of a user, and of a token.
 pub const ROLES_MAX: usize = 16;
 /// Tokens of one user, without sessions.

@@ -10,7 +10,7 @@ use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::{self, Authority};
 use tonic::transport::Endpoint;
 
-fn entrusted(ca: &ClusterCa) -> v1::SetAuthorityRequest {
+pub fn entrusted(ca: &ClusterCa) -> v1::SetAuthorityRequest {
     v1::SetAuthorityRequest {
         request_id: String::new(),
         authority: Some(Authority {

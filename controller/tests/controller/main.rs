@@ -11,6 +11,7 @@ mod cluster;
 mod exchange;
 mod freezes;
 mod images;
+mod joining;
 mod observe;
 mod process;
 mod rest;

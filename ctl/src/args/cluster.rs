@@ -4,11 +4,15 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use super::PolicyCommand;
+use super::{InitArgs, JoinTokenArgs, PolicyCommand};
 
 /// `ctl cluster …`
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Set this machine up as the first of a new cluster
+    Init(InitArgs),
+    /// Print the command with which another machine joins
+    JoinToken(JoinTokenArgs),
     /// Show the controllers, and whether all VMs could restart if a host was lost
     Status,
     /// Change the placement policy

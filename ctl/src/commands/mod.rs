@@ -21,7 +21,7 @@ mod memory;
 pub mod migrate;
 pub mod network;
 pub mod objects;
-mod password;
+pub mod password;
 pub mod placement;
 pub mod pool;
 mod progress;
@@ -55,10 +55,7 @@ pub struct Session {
 impl Session {
     /// Finds the context and makes the client.
     pub fn open(global: &Global) -> Result<Self> {
-        let path = match &global.context {
-            Some(path) => path.clone(),
-            None => context::default_dev_dir(context::env_path)?.join(context::DEV_CONTEXT_FILE),
-        };
+        let path = context::find(global.context.as_deref())?;
         let token = std::env::var(context::TOKEN_VAR)
             .ok()
             .filter(|token| !token.is_empty());

@@ -56,7 +56,10 @@ fn first_line(mut from: impl BufRead, name: &str) -> Result<String> {
     let mut line = String::new();
     let read = (&mut from).take(BYTES_MAX).read_line(&mut line);
     read.map_err(|error| CliError::io(name, &error))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(line
+        .trim_start_matches('\u{feff}')
+        .trim_end_matches(['\r', '\n'])
+        .to_owned())
 }
 
 /// The terminal shows nothing of what is typed until this is dropped.

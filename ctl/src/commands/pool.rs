@@ -7,12 +7,9 @@ use std::path::Path;
 
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 
-use crate::args::PoolCommand;
+use crate::args::{PoolCommand, parse_name};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
-
-/// Longest name of a pool or cluster.
-const NAME_BYTES_MAX: usize = 63;
 
 /// `ctl pool …`
 pub fn run(command: &PoolCommand, out: Output) -> Result<()> {
@@ -28,22 +25,11 @@ pub fn run(command: &PoolCommand, out: Output) -> Result<()> {
 
 /// Marks the folder as this pool; fails if it is marked as another one.
 pub fn init(folder: &Path, name: &str, cluster: &str) -> Result<Mark> {
-    let is_name = |text: &str| {
-        let fits = (1..=NAME_BYTES_MAX).contains(&text.len());
-        fits && text
-            .bytes()
-            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-    };
-    if let Some(invalid) = [name, cluster].into_iter().find(|text| !is_name(text)) {
-        return Err(CliError::usage(format!(
-            "invalid name {invalid:?}, expected 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -"
-        )));
-    }
     let path = folder.join(MARK_FILE);
     let failed = |error: io::Error| CliError::io(path.display(), &error);
     let mark = Mark {
-        cluster_id: cluster.to_owned(),
-        pool: name.to_owned(),
+        cluster_id: parse_name(cluster).map_err(CliError::usage)?,
+        pool: parse_name(name).map_err(CliError::usage)?,
     };
     match fs::read(&path) {
         Ok(found) if Mark::parse(&found).is_ok_and(|found| found == mark) => {

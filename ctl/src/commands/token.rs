@@ -1,10 +1,10 @@
-//! `ctl token list|create|revoke`.
+//! `ctl token list|create|revoke`, `ctl cluster join-token`.
 
 use drover_proto::v1::{CreateTokenRequest, Token};
-use drover_views::{CreatedTokenView, TokenView};
+use drover_views::{CreatedJoinTokenView, CreatedTokenView, TokenView};
 
 use super::Session;
-use crate::args::{CreateTokenArgs, TokenCommand};
+use crate::args::{CreateTokenArgs, JoinTokenArgs, TokenCommand};
 use crate::failure::Result;
 use crate::output::print;
 use crate::units::instant;
@@ -21,7 +21,10 @@ pub async fn run(session: &Session, command: &TokenCommand) -> Result<()> {
         TokenCommand::Create(args) => create(session, args).await,
         TokenCommand::Revoke { id } => {
             let view = TokenView::from(session.client.revoke_token(id).await?);
-            let sentence = format!("{id} of {} is no longer accepted", view.user);
+            let sentence = match view.user.as_str() {
+                "" => format!("no machine can join with {id} any more"),
+                user => format!("{id} of {user} is no longer accepted"),
+            };
             session.out.done(&view, &sentence)
         }
     }
@@ -53,4 +56,27 @@ async fn create(session: &Session, args: &CreateTokenArgs) -> Result<()> {
         "{id} is {user}'s until {until}; keep it secret, it is not shown again"
     ));
     Ok(())
+}
+
+/// Standard output has only the command to type, with `--quiet` only the token.
+pub async fn create_join_token(session: &Session, args: &JoinTokenArgs) -> Result<()> {
+    let view = CreatedJoinTokenView::from(session.client.create_join_token(args).await?);
+    if session.out.quiet && !session.out.json() {
+        return print(&view.text);
+    }
+    session.out.note(&join_hint(args, &view));
+    session.out.done(&view, &format!("ctl join {}", view.text))
+}
+
+/// What to do with a new join token.
+pub fn join_hint(args: &JoinTokenArgs, view: &CreatedJoinTokenView) -> String {
+    let what = if args.controller { "controller" } else { "host" };
+    let what = match args.uses {
+        1 => format!("a {what}"),
+        uses => format!("{uses} {what}s"),
+    };
+    format!(
+        "To add {what}, type this there as root before {}:",
+        instant(view.token.expires_ms)
+    )
 }

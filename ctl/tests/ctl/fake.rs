@@ -1215,6 +1215,10 @@ impl Controller for Service {
         Err(ApiError::new(Code::Denied, "no authority").into())
     }
 
+    async fn join_cluster(&self, _: Request<v1::JoinClusterRequest>) -> Answer<v1::JoinClusterResponse> {
+        Err(ApiError::new(Code::Denied, "no authority").into())
+    }
+
     async fn list_events(&self, request: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
         let state = self.enter("list_events", "")?;
         let after = request.get_ref().after_seq;

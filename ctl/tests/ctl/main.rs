@@ -17,5 +17,6 @@ mod host;
 mod image;
 mod network;
 mod snapshot;
+mod support;
 mod terminal;
 mod volume;

@@ -38,6 +38,7 @@ pub fn token_without_secrets(token: &Token) -> Token {
 pub fn join_token_without_secrets(token: &JoinToken) -> JoinToken {
     JoinToken {
         secret_hash: Vec::new(),
+        joined: Vec::new(),
         ..token.clone()
     }
 }

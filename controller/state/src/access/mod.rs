@@ -16,9 +16,7 @@ pub use lists::{
     join_token_without_secrets, list_audit, list_tokens, list_users, token_without_secrets,
     user_without_secrets,
 };
-pub use permissions::Permissions;
-pub(crate) use permissions::check_roles;
+pub use permissions::{Permissions, check_roles};
 pub(crate) use secrets::id_of;
 pub use secrets::{HASH_BYTES, check_secret, hash_secret, new_secret, parse_token, token_text};
-pub(crate) use tokens::usable_join_token;
-pub use tokens::{TokenOwner, check_join_token, check_token, recheck_token};
+pub use tokens::{TokenOwner, check_join_token, check_token, recheck_token, valid_join_token};

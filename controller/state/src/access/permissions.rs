@@ -94,7 +94,7 @@ fn sort(roles: &mut Vec<RoleBinding>) {
 ///
 /// # Errors
 /// `invalid_argument`, of `field`.
-pub(crate) fn check_roles(field: &str, roles: &[RoleBinding]) -> Result<Vec<RoleBinding>, ApiError> {
+pub fn check_roles(field: &str, roles: &[RoleBinding]) -> Result<Vec<RoleBinding>, ApiError> {
     if roles.len() > ROLES_MAX {
         let message = format!(
             "{field} has {} roles, at most {ROLES_MAX} are allowed",

@@ -78,7 +78,7 @@ pub fn recheck_token<'a>(state: &'a State, id: &str, now_ms: u64) -> Result<Toke
 /// Finds the join token with this id and secret. `UseJoinToken` takes a use of it.
 ///
 /// # Errors
-/// `unauthenticated`: unknown, expired or used up.
+/// `unauthenticated`: unknown or expired.
 pub fn check_join_token<'a>(
     state: &'a State,
     id: &str,
@@ -90,29 +90,28 @@ pub fn check_join_token<'a>(
         .get(id)
         .map_or(&[][..], |token| token.secret_hash.as_slice());
     if is_hash_of(hash, secret) {
-        return usable_join_token(state, id, now_ms);
+        return valid_join_token(state, id, now_ms);
     }
     Err(refused(
-        "invalid join token: it is unknown or has expired; create another one".to_owned(),
+        "invalid join token: it is unknown or has expired; create another one with `ctl cluster join-token`"
+            .to_owned(),
     ))
 }
 
-/// A join token that still has a use.
+/// A join token that has not expired.
 ///
 /// # Errors
 /// `unauthenticated`.
-pub(crate) fn usable_join_token<'a>(
-    state: &'a State,
-    id: &str,
-    now_ms: u64,
-) -> Result<&'a JoinToken, ApiError> {
+pub fn valid_join_token<'a>(state: &'a State, id: &str, now_ms: u64) -> Result<&'a JoinToken, ApiError> {
     let why = match state.join_tokens.get(id) {
         Some(token) if token.expires_ms <= now_ms => "has expired",
-        Some(token) if token.uses_left == 0 => "was used as often as it allows",
         Some(token) => return Ok(token),
         None => "is unknown",
     };
-    let message = format!("join token {} {why}; create another one", quoted(id));
+    let message = format!(
+        "join token {} {why}; create another one with `ctl cluster join-token`",
+        quoted(id)
+    );
     Err(refused(message).field("id"))
 }
 

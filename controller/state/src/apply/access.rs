@@ -1,29 +1,23 @@
-//! Users, tokens and join tokens. [`crate::access`] has the rules that read them.
+//! Users and their tokens. [`crate::access`] has the rules that read them.
 
 use drover_proto::v1::{
-    ChangeUserRequest, CommandResponse, CreateJoinToken, CreateToken, CreateUserRequest, DeleteUserRequest,
-    JoinToken, RevokeTokenRequest, Token, UseJoinToken, User,
+    ChangeUserRequest, CommandResponse, CreateToken, CreateUserRequest, DeleteUserRequest,
+    RevokeTokenRequest, SingleSignOn, Token, User,
 };
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
-use crate::access::{
-    HASH_BYTES, check_roles, id_of, join_token_without_secrets, token_without_secrets, usable_join_token,
-    user_without_secrets,
-};
+use crate::access::{HASH_BYTES, check_roles, id_of, token_without_secrets, user_without_secrets};
 use crate::fields::{self, invalid, quoted};
 use crate::limits::{
-    JOIN_TOKEN_MS, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, PASSWORD_HASH_BYTES_MAX,
-    SESSION_MS, SESSIONS_OF_USER_MAX, TOKEN_DESCRIPTION_BYTES_MAX, TOKEN_MS, TOKEN_MS_MAX,
-    TOKENS_OF_USER_MAX, USERS_MAX,
+    PASSWORD_HASH_BYTES_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, SSO_SUBJECT_BYTES_MAX, SSO_TOKEN_MS_MAX,
+    TOKEN_DESCRIPTION_BYTES_MAX, TOKEN_MS, TOKEN_MS_MAX, TOKENS_OF_USER_MAX, USERS_MAX,
 };
 
 impl Tx<'_> {
-    pub(super) fn create_user(&mut self, create: &CreateUserRequest) -> Applied {
-        let asked = create.user.clone().unwrap_or_default();
-        let name = asked.name.clone();
-        fields::name("user.name", &name)?;
-        if self.state.users.contains_key(&name) {
+    fn check_new_user(&self, name: &str) -> Result<(), ApiError> {
+        fields::name("user.name", name)?;
+        if self.state.users.contains_key(name) {
             let message = format!("user {name} already exists");
             return Err(ApiError::new(Code::UserExists, message).field("user.name"));
         }
@@ -31,6 +25,13 @@ impl Tx<'_> {
             let message = format!("the cluster has {USERS_MAX} users, the maximum: {name} cannot be added");
             return Err(invalid("user.name", message));
         }
+        Ok(())
+    }
+
+    pub(super) fn create_user(&mut self, create: &CreateUserRequest) -> Applied {
+        let asked = create.user.clone().unwrap_or_default();
+        let name = asked.name.clone();
+        self.check_new_user(&name)?;
         check_password(&create.password, &asked.password_hash)?;
         let user = User {
             roles: check_roles("user.roles", &asked.roles)?,
@@ -39,6 +40,7 @@ impl Tx<'_> {
             disabled: asked.disabled,
             created_ms: self.now_ms,
             name: asked.name,
+            sso_subject: String::new(),
         };
         self.state.users.insert(name.clone(), user);
         let message = format!("{} created the user {name}", self.caller);
@@ -59,6 +61,12 @@ impl Tx<'_> {
         }
         if let Some(password) = &asked.password {
             check_password(password, &asked.password_hash)?;
+            if !user.sso_subject.is_empty() {
+                return Err(invalid(
+                    "password",
+                    format!("{name} logs in by single sign-on; change its password at the identity provider"),
+                ));
+            }
             user.password_hash.clone_from(&asked.password_hash);
             changes.push("its password");
         }
@@ -97,13 +105,17 @@ impl Tx<'_> {
 
     pub(super) fn create_token(&mut self, create: &CreateToken) -> Applied {
         let asked = create.token.clone().unwrap_or_default();
-        let user = self.known_user("token.user", &asked.user)?;
+        let user = match &create.sso {
+            Some(sso) => self.signed_on(&asked.user, sso)?,
+            None => self.known_user("token.user", &asked.user)?.clone(),
+        };
         if user.disabled {
             let message = format!("user {} is disabled: enable it first", user.name);
             return Err(ApiError::new(Code::Denied, message).field("token.user"));
         }
         // The leader compared the password before it proposed this.
-        if asked.session && (user.password_hash.is_empty() || user.password_hash != create.password_hash) {
+        let by_password = asked.session && create.sso.is_none();
+        if by_password && (user.password_hash.is_empty() || user.password_hash != create.password_hash) {
             let message = "the password was changed meanwhile: log in again";
             return Err(ApiError::new(Code::Unauthenticated, message));
         }
@@ -115,7 +127,10 @@ impl Tx<'_> {
             return Err(invalid("token.description", message));
         }
         let default_ms = if asked.session { SESSION_MS } else { TOKEN_MS };
-        let valid_ms = validity(create.valid_ms, default_ms, TOKEN_MS_MAX)?;
+        let mut valid_ms = validity(create.valid_ms, default_ms, TOKEN_MS_MAX)?;
+        if !user.sso_subject.is_empty() {
+            valid_ms = valid_ms.min(SSO_TOKEN_MS_MAX);
+        }
         let latest_ms = match asked.expires_ms {
             0 => u64::MAX,
             latest_ms => latest_ms,
@@ -128,6 +143,14 @@ impl Tx<'_> {
             ..asked
         };
         self.make_room_for(&token)?;
+        if self.state.user(&user.name) != Some(&user) {
+            let name = user.name.clone();
+            let kind = match self.state.users.insert(name.clone(), user) {
+                Some(_) => "user.changed",
+                None => "user.created",
+            };
+            self.user_event(kind, &name, format!("{name} got its roles by single sign-on"));
+        }
         let response = CommandResponse {
             token: Some(token_without_secrets(&token)),
             current: true,
@@ -135,6 +158,41 @@ impl Tx<'_> {
         };
         self.state.tokens.insert(token.id.clone(), token);
         Ok(response)
+    }
+
+    /// The user as an identity provider describes it. People often choose their names there, so a name alone takes over
+    /// no user.
+    fn signed_on(&self, name: &str, sso: &SingleSignOn) -> Result<User, ApiError> {
+        if !(1..=SSO_SUBJECT_BYTES_MAX).contains(&sso.subject.len()) {
+            let message = format!(
+                "sso.subject has {} bytes, expected 1 to {SSO_SUBJECT_BYTES_MAX}",
+                sso.subject.len()
+            );
+            return Err(invalid("sso.subject", message));
+        }
+        let roles = check_roles("sso.roles", &sso.roles)?;
+        match self.state.user(name) {
+            Some(known) if known.sso_subject == sso.subject => Ok(User {
+                roles,
+                ..known.clone()
+            }),
+            Some(_) => {
+                let message = format!(
+                    "another user is called {name} here; an administrator can delete it, or choose another oidc.user_claim"
+                );
+                Err(ApiError::new(Code::Denied, message))
+            }
+            None => {
+                self.check_new_user(name)?;
+                Ok(User {
+                    name: name.to_owned(),
+                    roles,
+                    created_ms: self.now_ms,
+                    sso_subject: sso.subject.clone(),
+                    ..User::default()
+                })
+            }
+        }
     }
 
     /// Removes expired tokens, and ends the user's oldest session if there are too many.
@@ -165,7 +223,14 @@ impl Tx<'_> {
     }
 
     pub(super) fn revoke_token(&mut self, revoke: &RevokeTokenRequest) -> Applied {
-        let Some(token) = self.state.tokens.remove(&revoke.id) else {
+        let of_machines = self.state.join_tokens.remove(&revoke.id).map(|token| Token {
+            id: token.id,
+            description: "join token".to_owned(),
+            created_ms: token.created_ms,
+            expires_ms: token.expires_ms,
+            ..Token::default()
+        });
+        let Some(token) = of_machines.or_else(|| self.state.tokens.remove(&revoke.id)) else {
             let message = format!("token {} not found", quoted(&revoke.id));
             return Err(ApiError::new(Code::TokenNotFound, message).field("id"));
         };
@@ -176,74 +241,8 @@ impl Tx<'_> {
         })
     }
 
-    pub(super) fn create_join_token(&mut self, create: &CreateJoinToken) -> Applied {
-        let asked = create.token.clone().unwrap_or_default();
-        let valid_ms = validity(create.valid_ms, JOIN_TOKEN_MS, JOIN_TOKEN_MS_MAX)?;
-        if asked.uses_left > JOIN_TOKEN_USES_MAX {
-            let message = format!(
-                "uses is {}, at most {JOIN_TOKEN_USES_MAX} are allowed",
-                asked.uses_left
-            );
-            return Err(invalid("uses", message));
-        }
-        let token = JoinToken {
-            id: self.new_id(&asked.secret_hash)?,
-            created_ms: self.now_ms,
-            expires_ms: self.now_ms.saturating_add(valid_ms),
-            uses_left: asked.uses_left.max(1),
-            secret_hash: asked.secret_hash,
-        };
-        let now_ms = self.now_ms;
-        let tokens = &mut self.state.join_tokens;
-        let usable = |token: &JoinToken| token.expires_ms > now_ms && token.uses_left > 0;
-        if tokens.values().filter(|token| usable(token)).count() >= JOIN_TOKENS_MAX {
-            let message =
-                format!("there are {JOIN_TOKENS_MAX} join tokens, the maximum: wait until some have expired");
-            return Err(invalid("uses", message));
-        }
-        tokens.retain(|_, token| usable(token));
-        tokens.insert(token.id.clone(), token.clone());
-        Ok(join_response(&token))
-    }
-
-    pub(super) fn use_join_token(&mut self, used: &UseJoinToken) -> Applied {
-        usable_join_token(self.state, &used.id, self.now_ms)?;
-        let subject = self.subject_of(&used.identity)?;
-        let token = self.state.join_tokens.get_mut(&used.id);
-        let token = token.expect("it was just found");
-        token.uses_left -= 1;
-        let response = join_response(token);
-        let (kind, name) = subject.split_once('/').unwrap_or_default();
-        let message = format!("{name} got a certificate with join token {}", used.id);
-        self.event(&format!("{kind}.joined"), subject.clone(), message);
-        Ok(response)
-    }
-
-    /// `host/host1` of the URI of an identity that may join.
-    fn subject_of(&self, identity: &str) -> Result<String, ApiError> {
-        let inside = identity
-            .strip_prefix("drover://")
-            .and_then(|rest| rest.strip_prefix(self.state.cluster_id.as_str()))
-            .and_then(|rest| rest.strip_prefix('/'));
-        let named = inside.and_then(|inside| inside.split_once('/'));
-        match named {
-            Some((kind @ ("host" | "controller"), name)) => {
-                fields::name("identity", name)?;
-                Ok(format!("{kind}/{name}"))
-            }
-            _ => {
-                let message = format!(
-                    "identity is {}, expected a host or controller of this cluster, such as drover://{}/host/host1",
-                    quoted(identity),
-                    self.state.cluster_id
-                );
-                Err(invalid("identity", message))
-            }
-        }
-    }
-
     /// The id of a new token with this hash of its secret.
-    fn new_id(&self, secret_hash: &[u8]) -> Result<String, ApiError> {
+    pub(super) fn new_id(&self, secret_hash: &[u8]) -> Result<String, ApiError> {
         if secret_hash.len() != HASH_BYTES {
             let message = format!(
                 "secret_hash has {} bytes, expected {HASH_BYTES}",
@@ -280,7 +279,7 @@ impl Tx<'_> {
 }
 
 /// How long a token is valid.
-fn validity(asked_ms: u64, default_ms: u64, max_ms: u64) -> Result<u64, ApiError> {
+pub(super) fn validity(asked_ms: u64, default_ms: u64, max_ms: u64) -> Result<u64, ApiError> {
     match asked_ms {
         0 => Ok(default_ms),
         _ if asked_ms <= max_ms => Ok(asked_ms),
@@ -302,12 +301,4 @@ fn check_password(password: &str, hash: &str) -> Result<(), ApiError> {
     }
     let message = "password must be replaced by its argon2id hash";
     Err(invalid("password", message.to_owned()))
-}
-
-fn join_response(token: &JoinToken) -> CommandResponse {
-    CommandResponse {
-        join_token: Some(join_token_without_secrets(token)),
-        current: true,
-        ..CommandResponse::default()
-    }
 }

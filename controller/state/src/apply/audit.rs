@@ -1,5 +1,6 @@
 //! The audit log: who asked for which change, and the result.
 
+use drover_proto::v1::command::Kind;
 use drover_proto::v1::{AuditRecord, Command, CommandResponse, Reason};
 
 use super::{Effect, Tx};
@@ -14,7 +15,16 @@ const USER: &str = "user/";
 impl Tx<'_> {
     /// Records the command if a user asked for it. Older controllers have no audit log.
     pub(super) fn record_audit(&mut self, command: &Command, response: &CommandResponse) {
-        let Some(kind) = command.kind.as_ref().filter(|_| command.caller.starts_with(USER)) else {
+        // Controllers propose these for machines that join, and for identity providers. Not if they are refused: anybody
+        // with a used token could fill the log.
+        let is_access = |kind: &Kind| {
+            matches!(kind, Kind::UseJoinToken(_) | Kind::ChangeUser(_)) && !self.effects.is_empty()
+        };
+        let Some(kind) = command
+            .kind
+            .as_ref()
+            .filter(|kind| command.caller.starts_with(USER) || is_access(kind))
+        else {
             return;
         };
         if self.state.feature_level < ACCESS {

@@ -3,8 +3,8 @@
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `controllers`, `policy`, `drains`, `leases`, `quarantine`, `vms`, `changes`, `availability`,
-//! `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`, `access`; `audit` writes the audit
-//! log.
+//! `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`, `access`, `join_tokens`; `audit`
+//! writes the audit log.
 
 mod access;
 mod audit;
@@ -15,6 +15,7 @@ mod controllers;
 mod devices;
 mod drains;
 mod hosts;
+mod join_tokens;
 mod leases;
 mod memory;
 mod migrations;

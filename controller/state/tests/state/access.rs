@@ -1,21 +1,21 @@
-//! Users, tokens and join tokens, the audit log, changes that name a revision, and labels of VMs.
+//! Users and tokens, the audit log, changes that name a revision, and labels of VMs.
 
 use crate::common::*;
+use crate::join_tokens::join_token;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AuditRecord, ChangeUserRequest, ChangeVmRequest, Command, CommandResponse, CordonHostRequest,
-    CreateJoinToken, CreateToken, CreateUserRequest, CreateVm, DeleteUserRequest, InitCluster, JoinToken,
-    ListAuditRequest, Policy, RaiseFeatureLevel, RestoreClusterRequest, RevokeTokenRequest, Role,
-    RoleBinding, SetHostLabelsRequest, SetPolicyRequest, SnapshotUpdate, Token, UseJoinToken, User, VmSpec,
-    VmState,
+    CreateToken, CreateUserRequest, CreateVm, DeleteUserRequest, InitCluster, ListAuditRequest, Policy,
+    RaiseFeatureLevel, RestoreClusterRequest, RevokeTokenRequest, Role, RoleBinding, SetHostLabelsRequest,
+    SetPolicyRequest, SingleSignOn, SnapshotUpdate, Token, User, VmSpec, VmState,
 };
 use drover_state::access::{
     check_join_token, check_token, hash_secret, list_audit, list_tokens, list_users, recheck_token,
 };
 use drover_state::levels::ACCESS;
 use drover_state::limits::{
-    AUDIT_MAX, JOIN_TOKENS_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, TOKEN_MS, TOKENS_OF_USER_MAX, USERS_MAX,
+    AUDIT_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, TOKEN_MS, TOKENS_OF_USER_MAX, USERS_MAX,
 };
 use drover_state::{Effect, State, apply, into_result, revision};
 use proptest::prelude::*;
@@ -79,6 +79,7 @@ fn create_token(user: &str, secret: &str, session: bool) -> Kind {
         }),
         valid_ms: 0,
         password_hash: if session { HASH.into() } else { String::new() },
+        sso: None,
     })
 }
 
@@ -299,72 +300,67 @@ fn a_new_password_ends_all_sessions_and_those_that_are_just_beginning() {
     assert_eq!(c.refused(Kind::CreateToken(without)), Code::Unauthenticated);
 }
 
-fn join_token(secret: &str, uses: u32) -> Kind {
-    Kind::CreateJoinToken(CreateJoinToken {
-        token: Some(JoinToken {
+fn sign_on(name: &str, subject: &str, role: Role, secret: &str) -> Kind {
+    Kind::CreateToken(CreateToken {
+        token: Some(Token {
+            user: name.into(),
             secret_hash: hash_secret(secret),
-            uses_left: uses,
-            ..JoinToken::default()
+            session: true,
+            ..Token::default()
         }),
-        valid_ms: 0,
-    })
-}
-
-fn join(id: &str, identity: &str) -> Kind {
-    Kind::UseJoinToken(UseJoinToken {
-        id: id.into(),
-        identity: identity.into(),
+        sso: Some(SingleSignOn {
+            subject: subject.into(),
+            roles: vec![RoleBinding {
+                role: role.into(),
+                vms: String::new(),
+            }],
+        }),
+        ..CreateToken::default()
     })
 }
 
 #[test]
-fn machines_join_as_often_as_a_join_token_allows() {
+fn single_sign_on_creates_a_user_and_renews_its_roles_but_takes_over_no_other() {
     let mut c = cluster();
-    let made = c.ok(join_token("s1", 2)).join_token.unwrap();
-    assert!(made.secret_hash.is_empty() && made.uses_left == 2);
-    assert!(check_join_token(&c.state, &made.id, "s1", c.now_ms).is_ok());
-    assert!(check_join_token(&c.state, &made.id, "s2", c.now_ms).is_err());
-    for foreign in [
-        "drover://other/host/host5",
-        "drover://dev/user/admin",
-        "drover://dev/host/",
-        "",
-    ] {
-        assert_eq!(c.refused(join(&made.id, foreign)), Code::InvalidArgument);
+    c.ok(create_user("ann"));
+    for (role, secret) in [(Role::Admin, "s1"), (Role::Viewer, "s2")] {
+        let session = c.ok(sign_on("bob", "idp 1", role, secret)).token.unwrap();
+        assert!(is_valid(&c, &session.id, secret));
+        assert_eq!(c.state.user("bob").unwrap().roles[0].role(), role);
     }
-    c.ok(join(&made.id, "drover://dev/host/host5"));
-    let last = c.state.events_after(c.state.last_event() - 1, 1).next().unwrap();
+    let program = token(&mut c, "bob", "s4");
     assert_eq!(
-        (last.kind.as_str(), last.subject.as_str()),
-        ("host.joined", "host/host5")
+        c.state.token(&program).unwrap().expires_ms,
+        c.now_ms + drover_state::limits::SSO_TOKEN_MS_MAX
+    );
+    let password = ChangeUserRequest {
+        name: "bob".into(),
+        password: Some(String::new()),
+        password_hash: HASH.into(),
+        ..Default::default()
+    };
+    assert_eq!(c.refused(Kind::ChangeUser(password)), Code::InvalidArgument);
+    assert_eq!(
+        c.refused(sign_on("bob", "idp 2", Role::Admin, "s3")),
+        Code::Denied
     );
     assert_eq!(
-        c.ok(join(&made.id, "drover://dev/controller/c4"))
-            .join_token
-            .unwrap()
-            .uses_left,
-        0
+        c.refused(sign_on("ann", "idp 2", Role::Admin, "s3")),
+        Code::Denied
     );
     assert_eq!(
-        c.refused(join(&made.id, "drover://dev/host/host6")),
-        Code::Unauthenticated
+        c.refused(sign_on("ann", "", Role::Admin, "s3")),
+        Code::InvalidArgument
     );
-    assert!(check_join_token(&c.state, &made.id, "s1", c.now_ms).is_err());
-
-    let once = c.ok(join_token("s2", 0)).join_token.unwrap();
-    assert_eq!(once.uses_left, 1);
-    for number in 1..JOIN_TOKENS_MAX {
-        c.ok(join_token(&format!("more{number}"), 1));
-    }
-    assert_eq!(c.refused(join_token("too many", 1)), Code::InvalidArgument);
-    c.now_ms = once.expires_ms;
+    c.ok(Kind::ChangeUser(ChangeUserRequest {
+        name: "bob".into(),
+        disabled: Some(true),
+        ..ChangeUserRequest::default()
+    }));
     assert_eq!(
-        c.refused(join(&once.id, "drover://dev/host/host6")),
-        Code::Unauthenticated
+        c.refused(sign_on("bob", "idp 1", Role::Admin, "s3")),
+        Code::Denied
     );
-    c.now_ms += 1_000;
-    c.ok(join_token("later", 1));
-    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
 }
 
 fn send(c: &mut Cluster, command: Command) -> (CommandResponse, Vec<AuditRecord>) {

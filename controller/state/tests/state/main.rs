@@ -12,6 +12,7 @@ mod exports;
 mod fencing;
 mod gateways;
 mod images;
+mod join_tokens;
 mod leases;
 mod lifecycle;
 mod memory;

@@ -1,0 +1,40 @@
+//! The key `oidc` of a controller's configuration.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+/// An identity provider, and what its groups may do.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config<Role> {
+    /// The provider's URL, exactly as in its tokens.
+    pub issuer: String,
+    /// The id that the provider has given to Drover.
+    pub client_id: String,
+    /// A file with its secret; absent: a public client.
+    pub client_secret_file: Option<PathBuf>,
+    /// The CA of the provider's certificate, PEM; absent: those of the system.
+    pub ca: Option<PathBuf>,
+    /// Where browsers reach this controller.
+    pub url: String,
+    /// The claim with the user's name; absent: `preferred_username`.
+    pub user_claim: Option<String>,
+    /// The claim with its groups; absent: `groups`.
+    pub groups_claim: Option<String>,
+    /// Scopes beside `openid`; absent: `profile`.
+    pub scopes: Option<Vec<String>>,
+    /// Roles by group.
+    pub roles: BTreeMap<String, Vec<Role>>,
+}
+
+impl<Role> Config<Role> {
+    /// The same, with relative paths resolved against `folder`.
+    pub fn resolve(mut self, folder: &Path) -> Self {
+        for path in [&mut self.client_secret_file, &mut self.ca].into_iter().flatten() {
+            *path = folder.join(&*path);
+        }
+        self
+    }
+}

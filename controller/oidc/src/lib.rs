@@ -1,0 +1,15 @@
+//! Single sign-on: the authorization code flow of OpenID Connect Core 1.0, section 3.1, with PKCE (RFC 7636).
+//!
+//! It says who has logged in and in which groups they are; users, roles and sessions are the controller's. Calls block.
+//! It is a crate of its own so that the library's generic code is not compiled with every change of the controller.
+
+mod config;
+mod error;
+mod http;
+mod person;
+mod provider;
+
+pub use config::Config;
+pub use error::OidcError;
+pub use person::Person;
+pub use provider::{CALLBACK_PATH, Provider};

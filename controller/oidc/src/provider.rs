@@ -1,0 +1,266 @@
+//! The two steps of a log-in: where to send the browser, and who has come back.
+
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use openidconnect::core::{
+    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreGenderClaim,
+    CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm, CoreProviderMetadata, CoreTokenResponse,
+};
+use openidconnect::url::{Url, form_urlencoded};
+use openidconnect::{
+    AdditionalClaims, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, EndpointMaybeSet,
+    EndpointNotSet, EndpointSet, IssuerUrl, Nonce, OAuth2TokenResponse, PkceCodeChallenge, PkceCodeVerifier,
+    RedirectUrl, RequestTokenError, Scope, TokenResponse, UserInfoClaims,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::config::Config;
+use crate::error::{OidcError, cause};
+use crate::http::{Http, is_private};
+use crate::person::{ClaimNames, Person};
+
+/// Where the provider sends browsers back to.
+pub const CALLBACK_PATH: &str = "/sso/callback";
+/// How long the provider's description is kept, so that strangers cannot have it fetched all the time.
+const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Claims that the standard does not define, such as groups.
+#[derive(Debug, Serialize, Deserialize)]
+struct OtherClaims(Map<String, Value>);
+
+impl AdditionalClaims for OtherClaims {}
+
+type IdToken = openidconnect::IdToken<
+    OtherClaims,
+    CoreGenderClaim,
+    CoreJweContentEncryptionAlgorithm,
+    CoreJwsSigningAlgorithm,
+>;
+type Client = CoreClient<
+    EndpointSet,
+    EndpointNotSet,
+    EndpointNotSet,
+    EndpointNotSet,
+    EndpointMaybeSet,
+    EndpointMaybeSet,
+>;
+
+/// An identity provider.
+pub struct Provider {
+    issuer: IssuerUrl,
+    client_id: ClientId,
+    secret: Option<ClientSecret>,
+    callback: Url,
+    scopes: Vec<String>,
+    claims: ClaimNames,
+    http: Http,
+    metadata: Mutex<Option<(Instant, CoreProviderMetadata)>>,
+}
+
+impl Provider {
+    /// Checks the configuration and reads its files, without asking the provider.
+    ///
+    /// # Errors
+    /// [`OidcError::Config`].
+    pub fn new<Role>(config: &Config<Role>) -> Result<Self, OidcError> {
+        let wrong = |field, value: &str, example: &str| OidcError::Config {
+            field,
+            problem: format!("is {value:?}, expected a URL such as https://{example}"),
+        };
+        let issuer = IssuerUrl::new(config.issuer.clone())
+            .ok()
+            .filter(|issuer| is_private(issuer.url()));
+        let own = Url::parse(&config.url).ok().filter(|url| url.scheme() == "https");
+        let callback = own.and_then(|url| url.join(CALLBACK_PATH).ok());
+        Ok(Self {
+            issuer: issuer.ok_or_else(|| wrong("issuer", &config.issuer, "id.example.org/realms/main"))?,
+            callback: callback.ok_or_else(|| wrong("url", &config.url, "c1.example.org:7443"))?,
+            client_id: ClientId::new(config.client_id.clone()),
+            secret: config
+                .client_secret_file
+                .as_deref()
+                .map(read_secret)
+                .transpose()?,
+            scopes: config
+                .scopes
+                .clone()
+                .unwrap_or_else(|| vec!["profile".to_owned()]),
+            claims: ClaimNames {
+                user: config
+                    .user_claim
+                    .as_deref()
+                    .unwrap_or("preferred_username")
+                    .to_owned(),
+                groups: config.groups_claim.as_deref().unwrap_or("groups").to_owned(),
+            },
+            http: Http::new(config.ca.as_deref())?,
+            metadata: Mutex::default(),
+        })
+    }
+
+    /// `https://name:port` of the controller to which browsers return.
+    pub fn own_origin(&self) -> String {
+        self.callback.origin().ascii_serialization()
+    }
+
+    /// Begins a log-in: the URL to send the browser to, and the attempt, a secret that only this browser may have.
+    ///
+    /// # Errors
+    /// [`OidcError::Provider`].
+    pub fn begin(&self) -> Result<(String, String), OidcError> {
+        let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
+        let scopes = self.scopes.iter().filter(|scope| *scope != "openid");
+        let (url, state, nonce) = self
+            .client(METADATA_AGE_MAX)?
+            .authorize_url(
+                CoreAuthenticationFlow::AuthorizationCode,
+                CsrfToken::new_random,
+                Nonce::new_random,
+            )
+            .add_scopes(scopes.cloned().map(Scope::new))
+            .set_pkce_challenge(challenge)
+            .url();
+        // All three are base64url.
+        Ok((
+            url.into(),
+            format!("{}.{}.{}", state.secret(), nonce.secret(), verifier.secret()),
+        ))
+    }
+
+    /// Ends the log-in of a browser that has `attempt`, and has come back with this query.
+    ///
+    /// # Errors
+    /// [`OidcError::Refused`], [`OidcError::Provider`].
+    pub fn finish(&self, attempt: &str, query: &str) -> Result<Person, OidcError> {
+        let parameter = |name: &str| {
+            form_urlencoded::parse(query.as_bytes())
+                .find_map(|(key, value)| (key == name).then(|| value.into_owned()))
+        };
+        let (nonce, verifier) = match attempt.split('.').collect::<Vec<_>>()[..] {
+            [state, nonce, verifier] if parameter("state").is_some_and(|returned| returned == state) => {
+                (nonce, verifier)
+            }
+            _ => {
+                let message = "this browser did not begin this log-in, or too long ago; log in again";
+                return Err(OidcError::Refused(message.to_owned()));
+            }
+        };
+        let code = parameter("code").ok_or_else(|| {
+            let why = parameter("error_description").or_else(|| parameter("error"));
+            OidcError::Refused(format!(
+                "the identity provider refused: {:?}",
+                why.unwrap_or_default()
+            ))
+        })?;
+        let client = self.client(METADATA_AGE_MAX)?;
+        let exchange = client
+            .exchange_code(AuthorizationCode::new(code))
+            .map_err(|error| self.failed(&error))?;
+        let exchange = exchange.set_pkce_verifier(PkceCodeVerifier::new(verifier.to_owned()));
+        let tokens = exchange.request(&self.http).map_err(|error| match error {
+            RequestTokenError::ServerResponse(_) => OidcError::Refused(format!(
+                "the identity provider refused the code: {}",
+                cause(&error)
+            )),
+            _ => self.failed(&error),
+        })?;
+        self.verify(&tokens, &Nonce::new(nonce.to_owned()))
+    }
+
+    /// Checks signature, issuer, audience, expiry and nonce of the ID token.
+    fn verify(&self, tokens: &CoreTokenResponse, nonce: &Nonce) -> Result<Person, OidcError> {
+        // With today's keys: providers change them.
+        let client = self.client(Duration::ZERO)?;
+        let token = tokens
+            .id_token()
+            .ok_or_else(|| OidcError::Provider("the identity provider sent no ID token".to_owned()))?;
+        let token: IdToken = token.to_string().parse().map_err(|error| self.failed(&error))?;
+        let claims = token
+            .claims(&client.id_token_verifier(), nonce)
+            .map_err(|error| OidcError::Refused(format!("invalid ID token: {}", cause(&error))))?;
+        let mut sources = vec![json!(claims)];
+        if !self.claims.are_in(&sources[0])
+            && let Ok(request) =
+                client.user_info(tokens.access_token().clone(), Some(claims.subject().clone()))
+        {
+            let more: UserInfoClaims<OtherClaims, CoreGenderClaim> =
+                request.request(&self.http).map_err(|error| self.failed(&error))?;
+            sources.push(json!(more));
+        }
+        let subject = format!("{} {}", self.issuer.as_str(), claims.subject().as_str());
+        self.claims.read(subject, &sources)
+    }
+
+    fn client(&self, age_max: Duration) -> Result<Client, OidcError> {
+        let kept = || self.metadata.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = kept().clone().filter(|(fetched, _)| fetched.elapsed() < age_max);
+        let metadata = match fresh {
+            Some((_, metadata)) => metadata,
+            None => {
+                let found = CoreProviderMetadata::discover(&self.issuer, &self.http)
+                    .map_err(|error| self.failed(&error))?;
+                *kept() = Some((Instant::now(), found.clone()));
+                found
+            }
+        };
+        let auth_type = match metadata.token_endpoint_auth_methods_supported() {
+            Some(methods) if !methods.contains(&CoreClientAuthMethod::ClientSecretBasic) => {
+                AuthType::RequestBody
+            }
+            _ => AuthType::BasicAuth,
+        };
+        let client =
+            CoreClient::from_provider_metadata(metadata, self.client_id.clone(), self.secret.clone());
+        Ok(client
+            .set_auth_type(auth_type)
+            .set_redirect_uri(RedirectUrl::from_url(self.callback.clone())))
+    }
+
+    fn failed(&self, error: &(dyn std::error::Error + 'static)) -> OidcError {
+        OidcError::Provider(format!(
+            "identity provider {}: {}",
+            self.issuer.as_str(),
+            cause(error)
+        ))
+    }
+}
+
+fn read_secret(path: &Path) -> Result<ClientSecret, OidcError> {
+    let text = std::fs::read_to_string(path).map_err(|error| OidcError::Config {
+        field: "client_secret_file",
+        problem: format!("is {}: {error}", path.display()),
+    })?;
+    Ok(ClientSecret::new(
+        text.trim_start_matches('\u{feff}').trim().to_owned(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_that_would_send_secrets_unencrypted_or_lacks_a_file_is_refused_by_its_key() {
+        let good = json!({"issuer": "https://id.invalid", "client_id": "drover", "url": "https://C1:443/", "roles": {}});
+        let new = |config| Provider::new(&serde_json::from_value::<Config<()>>(config).unwrap());
+        assert_eq!(new(good.clone()).unwrap().own_origin(), "https://c1");
+        for (key, value) in [
+            ("issuer", "http://id.invalid"),
+            ("issuer", "http://localhost.invalid"),
+            ("url", "c1:7443"),
+            ("ca", "/dev/null"),
+            ("client_secret_file", "/dev/null/secret"),
+        ] {
+            let mut config = good.clone();
+            config[key] = value.into();
+            let message = new(config).err().unwrap().to_string();
+            assert!(
+                message.starts_with(&format!("oidc.{key} ")) && message.contains(value),
+                "{message}"
+            );
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The connections to a context's controllers.
+
+use std::time::Duration;
+
+use drover_pki::{Credentials, controller_dns, dial};
+use drover_proto::ApiError;
+use tonic::codegen::http::uri::Authority;
+use tonic::transport::{Channel, Endpoint};
+
+use super::root_cause;
+use crate::context::{Context, Identity};
+use crate::failure::{CliError, Exit, Result};
+
+/// The port of an address that names none.
+const HTTPS_PORT: u16 = 443;
+/// A controller that does not accept a connection by then counts as not answering.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A channel to each controller.
+pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
+    let wrong = |addr: &str, cause: String| {
+        let message = format!("invalid controller address \"{addr}\": {cause}");
+        CliError::new(Exit::Usage, "context", message)
+    };
+    let endpoint = |scheme: &str, addr: &String| {
+        let endpoint = Endpoint::from_shared(format!("{scheme}://{addr}"));
+        let endpoint = endpoint.map_err(|error| wrong(addr, root_cause(&error)))?;
+        Ok::<_, CliError>(endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true))
+    };
+    let addrs = context.controllers.iter();
+    match &context.identity {
+        Identity::Certificate { cluster_id, tls } => {
+            let credentials = Credentials::load(tls, cluster_id).map_err(ApiError::from)?;
+            let tls = credentials.tonic_client(&controller_dns(None));
+            let channel = |addr| {
+                let secured = endpoint("https", addr)?.tls_config(tls.clone());
+                let secured = secured.map_err(|error| wrong(addr, root_cause(&error)))?;
+                Ok(secured.connect_lazy())
+            };
+            addrs.map(channel).collect()
+        }
+        Identity::Newcomer(servers) => {
+            let channel = |addr: &String| {
+                let at = addr.clone();
+                servers
+                    .channel(&endpoint("http", addr)?, &controller_dns(None), move || {
+                        dial(at.clone())
+                    })
+                    .map_err(|error| wrong(addr, error.to_string()))
+            };
+            addrs.map(channel).collect()
+        }
+        Identity::Token { servers, .. } => {
+            let channel = |addr: &String| {
+                let host = addr
+                    .parse::<Authority>()
+                    .map(|authority| authority.host().to_owned());
+                let host = host.map_err(|error| wrong(addr, error.to_string()))?;
+                let port = endpoint_port(addr).unwrap_or(HTTPS_PORT);
+                let at = format!("{host}:{port}");
+                let dial = move || dial(at.clone());
+                servers
+                    .channel(&endpoint("http", addr)?, host.trim_matches(['[', ']']), dial)
+                    .map_err(|error| wrong(addr, error.to_string()))
+            };
+            addrs.map(channel).collect()
+        }
+    }
+}
+
+/// The port that `HOST:PORT` names.
+pub(super) fn endpoint_port(addr: &str) -> Option<u16> {
+    addr.parse::<Authority>().ok()?.port_u16()
+}

@@ -1,0 +1,46 @@
+//! The calls by which machines join.
+
+use drover_proto::v1;
+use drover_proto::v1::fleet_client::FleetClient;
+
+use super::channels::channels;
+use super::{CALL_TIMEOUT, Client, request_id};
+use crate::args::JoinTokenArgs;
+use crate::context::Context;
+use crate::failure::Result;
+
+impl Client {
+    /// Creates a join token.
+    pub async fn create_join_token(&self, args: &JoinTokenArgs) -> Result<v1::CreatedJoinToken> {
+        let request = v1::CreateJoinTokenRequest {
+            request_id: request_id()?,
+            valid_ms: u64::try_from(args.valid.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
+            uses: args.uses,
+            controller: args.controller,
+            ..v1::CreateJoinTokenRequest::default()
+        };
+        self.plain(async |mut grpc| grpc.create_join_token(request.clone()).await)
+            .await
+    }
+
+    /// Gets this machine's certificates; the same request again uses the token only once.
+    pub async fn join_cluster(&self, request: &v1::JoinClusterRequest) -> Result<v1::JoinClusterResponse> {
+        self.plain(async |mut grpc| grpc.join_cluster(request.clone()).await)
+            .await
+    }
+}
+
+/// Whether the agent of `host` has registered. `context` has that host's certificate, which may not list hosts.
+pub async fn is_registered(context: &Context, host: &str) -> Result<bool> {
+    for channel in channels(context)? {
+        let request = v1::WatchDesiredRequest {
+            host: host.to_owned(),
+            ..Default::default()
+        };
+        let mut fleet = FleetClient::new(channel);
+        if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, fleet.watch_desired(request)).await {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,85 @@
+//! Starts this machine's daemons and waits until the cluster has them.
+
+use std::process::Command;
+use std::time::Duration;
+
+use drover_pki::ClusterCa;
+use drover_proto::Code;
+
+use super::files::{Member, admin_client};
+use super::machine::unfit;
+use crate::client::joining::is_registered;
+use crate::client::{Client, RetryPolicy};
+use crate::failure::{CliError, Result};
+use crate::output::Output;
+use crate::wait::{Wait, WaitStatus};
+
+const WAIT: Wait = Wait {
+    timeout: Some(Duration::from_secs(60)),
+    interval: Duration::from_millis(200),
+    on_interrupt: None,
+};
+
+pub async fn start(member: &Member, out: Output) -> Result<()> {
+    systemctl(&["daemon-reload"])?;
+    if member.controller {
+        let client = admin_client()?;
+        start_unit("drover-controller", out, async || {
+            let cluster = client.cluster(false, RetryPolicy::ONE_ROUND).await;
+            let mut members = cluster
+                .map(|cluster| cluster.members)
+                .unwrap_or_default()
+                .into_iter();
+            Ok(members
+                .any(|other| other.name == member.name && matches!(&*other.role, "leader" | "follower")))
+        })
+        .await?;
+    }
+    if member.host {
+        let context = member.host_context();
+        start_unit("drover-agent", out, async || {
+            is_registered(&context, &member.name).await
+        })
+        .await?;
+        systemctl(&["enable", "--now", "drover-leave"])?;
+    }
+    Ok(())
+}
+
+async fn start_unit(unit: &str, out: Output, is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    out.note(&format!("starting {unit}"));
+    systemctl(&["enable", "--now", unit])?;
+    let status = |is_ready: &bool| match is_ready {
+        true => WaitStatus::Done,
+        false => WaitStatus::Pending(format!(
+            "{unit} is not part of the cluster yet: see `journalctl -u {unit}`, check that the machines reach each other at ports 7001 and 7101, and repeat this command"
+        )),
+    };
+    WAIT.until(is_ready, status).await.map(drop)
+}
+
+/// Gives the CA to a new cluster, which takes it once it has raised its feature level.
+pub async fn entrust(client: &Client, ca: &ClusterCa) -> Result<()> {
+    let too_early = async || match client.set_authority(ca).await {
+        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => Ok(Some(failure.message)),
+        done => done.map(|_| None),
+    };
+    WAIT.until(too_early, |why| {
+        why.clone().map_or(WaitStatus::Done, WaitStatus::Pending)
+    })
+    .await
+    .map(drop)
+}
+
+fn systemctl(words: &[&str]) -> Result<()> {
+    let ended = Command::new("systemctl").args(words).output();
+    let ended = ended.map_err(|error| CliError::io("cannot run systemctl", &error))?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    Err(unfit(format!(
+        "systemctl {}: {}",
+        words.join(" "),
+        String::from_utf8_lossy(&ended.stderr).trim()
+    )))
+}

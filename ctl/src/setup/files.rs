@@ -1,0 +1,318 @@
+//! The files of a member. The set-up is complete when `setup-unfinished` is gone; until then all are written again.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::os::unix::fs::{PermissionsExt, lchown};
+use std::path::Path;
+use std::{fmt, fs, io};
+
+use drover_pki::{ClusterCa, SigningRequest, TlsFiles, write_file};
+use drover_proto::ApiError;
+use drover_proto::v1::JoinClusterResponse;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::machine::{AGENT_PORT, API_PORT, CONTROLLER_PORT, Machine, is_unused, unfit};
+use crate::client::Client;
+use crate::context::{Context, Identity, MACHINE_CONTEXT};
+use crate::failure::{CliError, Result};
+
+pub const DIR: &str = "/etc/drover";
+pub const CA_DIR: &str = "/etc/drover/ca";
+pub const DATA_DIR: &str = "/var/lib/drover";
+const IMAGES_DIR: &str = "/var/lib/drover/images";
+const DROP_IN_DIR: &str = "/etc/systemd/system/drover-agent.service.d";
+const LOCK_FILE: &str = "/run/drover-setup.lock";
+const KEYS_FILE: &str = "setup-keys.json";
+/// Exists while the configuration is being written.
+const WRITING_FILE: &str = "setup-unfinished";
+const CONTROLLER_FILE: &str = "controller.json";
+const AGENT_FILE: &str = "agent.json";
+
+/// What an agent needs to make network devices (INSTALL.md).
+const NETWORK_RIGHTS: &str = "\
+AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW
+CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW
+DeviceAllow=/dev/net/tun rw
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK AF_PACKET
+ProtectKernelTunables=no
+";
+
+/// This machine's private keys. They are on disk before a token is used, because only the same keys may ask again.
+#[derive(Serialize, Deserialize)]
+pub struct Keys {
+    pub host: SigningRequest,
+    pub controller: SigningRequest,
+    pub admin: SigningRequest,
+}
+
+/// Keeps a second set-up waiting until the file is closed.
+pub fn lock() -> Result<fs::File> {
+    let file = fs::File::create(LOCK_FILE).map_err(failed(LOCK_FILE))?;
+    file.lock().map_err(failed(LOCK_FILE))?;
+    Ok(file)
+}
+
+/// What may fail on this machine, done before a token is used.
+pub fn prepare(machine: &Machine) -> Result<Keys> {
+    for folder in machine.pools.values().filter(|folder| is_unused(folder)) {
+        give_to_daemons(machine, folder)?;
+    }
+    Keys::find_or_create(machine)
+}
+
+/// The first controller has formed the cluster. If it ever loses its data, it must not form a second one.
+pub fn end_founding() -> Result<()> {
+    let Some(mut config) = read::<Value>(CONTROLLER_FILE)?.filter(|config| config["join"] == false) else {
+        return Ok(());
+    };
+    config["join"] = true.into();
+    put(CONTROLLER_FILE, 0o644, &format!("{config:#}\n"))?;
+    sync()
+}
+
+impl Keys {
+    fn find_or_create(machine: &Machine) -> Result<Self> {
+        if let Some(keys) = read(KEYS_FILE)? {
+            return Ok(keys);
+        }
+        for daemon in ["controller", "agent"] {
+            let data = format!("{DATA_DIR}/{daemon}");
+            if fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_some()) {
+                return Err(unfit(format!(
+                    "{data} has the data of an earlier cluster; move it away if nothing of that runs here any more"
+                )));
+            }
+        }
+        let key = || SigningRequest::new().map_err(ApiError::from);
+        let keys = Self {
+            host: key()?,
+            controller: key()?,
+            admin: key()?,
+        };
+        make_dir(DIR, 0o750)?;
+        lchown(DIR, None, Some(machine.user.gid.as_raw())).map_err(failed(DIR))?;
+        put(KEYS_FILE, 0o600, &json!(keys).to_string())?;
+        sync()?;
+        Ok(keys)
+    }
+}
+
+/// This machine according to its daemons' configurations.
+#[derive(Serialize, Deserialize)]
+pub struct Member {
+    pub cluster_id: String,
+    pub name: String,
+    #[serde(skip_serializing)]
+    pub advertise: SocketAddr,
+    #[serde(skip_serializing)]
+    tls: TlsFiles,
+    #[serde(default, skip_serializing)]
+    controllers: Vec<String>,
+    #[serde(skip_deserializing)]
+    pub controller: bool,
+    #[serde(skip_deserializing)]
+    pub host: bool,
+}
+
+impl Member {
+    /// `None` if this machine has no complete configuration.
+    pub fn find() -> Result<Option<Self>> {
+        if Path::new(DIR).join(WRITING_FILE).exists() {
+            return Ok(None);
+        }
+        let (of_agent, of_controller) = (read::<Self>(AGENT_FILE)?, read::<Self>(CONTROLLER_FILE)?);
+        let (host, controller) = (of_agent.is_some(), of_controller.is_some());
+        Ok(of_agent.or(of_controller).map(|found| Self {
+            host,
+            controller,
+            tls: found.tls.resolve(Path::new(DIR)),
+            ..found
+        }))
+    }
+
+    /// The CAs that it trusts, PEM.
+    pub fn authorities(&self) -> Result<String> {
+        fs::read_to_string(&self.tls.ca).map_err(failed(self.tls.ca.display()))
+    }
+
+    /// The cluster as its agent sees it.
+    pub fn host_context(&self) -> Context {
+        Context {
+            controllers: self.controllers.clone(),
+            identity: Identity::Certificate {
+                cluster_id: self.cluster_id.clone(),
+                tls: self.tls.clone(),
+            },
+        }
+    }
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = match (self.controller, self.host) {
+            (true, true) => "a controller and a host",
+            (true, false) => "a controller",
+            (false, _) => "a host",
+        };
+        write!(
+            f,
+            "{} ({}) is {what} of cluster {}",
+            self.name,
+            self.advertise.ip(),
+            self.cluster_id
+        )
+    }
+}
+
+/// The client of root on a controller's machine.
+pub fn admin_client() -> Result<Client> {
+    Client::new(&Context::load(Path::new(MACHINE_CONTEXT), None)?)
+}
+
+/// Whether a cluster was founded here.
+pub fn has_ca() -> bool {
+    Path::new(CA_DIR).join("ca.pem").exists()
+}
+
+/// The CA that was created here, or else a new one for `cluster_id`.
+pub fn ca(cluster_id: &str) -> Result<ClusterCa> {
+    if !has_ca() {
+        make_dir(CA_DIR, 0o700)?;
+        ClusterCa::create(cluster_id)
+            .and_then(|ca| ca.save(Path::new(CA_DIR)))
+            .map_err(ApiError::from)?;
+    }
+    Ok(ClusterCa::load(Path::new(CA_DIR)).map_err(ApiError::from)?)
+}
+
+/// Configures the daemons for which the cluster has issued certificates.
+pub fn write(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> Result<Member> {
+    put(WRITING_FILE, 0o644, "")?;
+    sync()?;
+    put("ca.pem", 0o644, &cluster.authorities)?;
+    if !cluster.controller_certificate.is_empty() {
+        write_controller(machine, keys, cluster)?;
+    }
+    if !cluster.host_certificate.is_empty() {
+        write_agent(machine, keys, cluster)?;
+    }
+    for file in [WRITING_FILE, KEYS_FILE] {
+        sync()?;
+        fs::remove_file(Path::new(DIR).join(file)).map_err(failed(file))?;
+    }
+    Member::find()?.ok_or_else(|| unfit("the cluster issued no certificate; use a ctl of its version"))
+}
+
+fn addresses(cluster: &JoinClusterResponse) -> Vec<&str> {
+    cluster.controllers.iter().map(|member| &*member.addr).collect()
+}
+
+fn write_controller(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> Result<()> {
+    let tls = identity("controller", &cluster.controller_certificate, &keys.controller)?;
+    give_to_daemons(machine, &format!("{DIR}/controller.key"))?;
+    let members = cluster.controllers.iter();
+    let config = json!({
+        "cluster_id": cluster.cluster_id,
+        "id": members.clone().find(|member| member.name == machine.name).map(|member| member.id),
+        "name": machine.name,
+        "data_dir": format!("{DATA_DIR}/controller"),
+        "listen": machine.listen(CONTROLLER_PORT),
+        "advertise": machine.at(CONTROLLER_PORT),
+        "api_listen": machine.listen(API_PORT),
+        "join": members.len() > 1,
+        "members": members.map(|member| json!({"id": member.id, "name": member.name, "addr": member.addr})).collect::<Value>(),
+        "tls": tls,
+    });
+    put(CONTROLLER_FILE, 0o644, &format!("{config:#}\n"))?;
+    let tls = identity("admin", &cluster.admin_certificate, &keys.admin)?;
+    // Its own controller first: it is the newest.
+    let controllers: Vec<_> = addresses(cluster).into_iter().rev().collect();
+    let context = json!({"cluster_id": cluster.cluster_id, "controllers": controllers, "tls": tls});
+    put(MACHINE_CONTEXT, 0o644, &format!("{context:#}\n"))
+}
+
+fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> Result<()> {
+    let tls = identity("host", &cluster.host_certificate, &keys.host)?;
+    give_to_daemons(machine, &format!("{DIR}/host.key"))?;
+    for folder in [DATA_DIR, IMAGES_DIR, DROP_IN_DIR] {
+        make_dir(folder, 0o755)?;
+    }
+    give_to_daemons(machine, IMAGES_DIR)?;
+    let mut unit = format!("[Service]\nInaccessiblePaths=-{DIR}/controller.key -{DATA_DIR}/controller\n");
+    for folder in machine.pools.values() {
+        // With `-` the agent also starts while the storage is away.
+        unit += &format!("ReadWritePaths=\"-{}\"\n", folder.replace('%', "%%"));
+    }
+    if !machine.bridges.is_empty() {
+        unit += NETWORK_RIGHTS;
+    }
+    put(&format!("{DROP_IN_DIR}/setup.conf"), 0o644, &unit)?;
+    let bridges = machine
+        .bridges
+        .iter()
+        .map(|(network, bridge)| (network, json!({ "bridge": bridge })));
+    let config = json!({
+        "cluster_id": cluster.cluster_id,
+        "name": machine.name,
+        "data_dir": format!("{DATA_DIR}/agent"),
+        "listen": machine.listen(AGENT_PORT),
+        "advertise": machine.at(AGENT_PORT),
+        "migration_ip": machine.address,
+        "controllers": addresses(cluster),
+        "images_dir": IMAGES_DIR,
+        "vmm": machine.vmm.as_deref().map(Path::to_string_lossy),
+        "pools": machine.pools,
+        "networks": {"bridges": bridges.collect::<BTreeMap<_, _>>()},
+        "tls": tls,
+    });
+    put(AGENT_FILE, 0o644, &format!("{config:#}\n"))
+}
+
+/// Writes a certificate and its key; returns the value of `tls` that names them.
+fn identity(stem: &str, certificate: &str, request: &SigningRequest) -> Result<Value> {
+    let (cert, key) = (format!("{stem}.pem"), format!("{stem}.key"));
+    put(&cert, 0o644, certificate)?;
+    put(&key, 0o600, request.key_pem())?;
+    Ok(json!({"ca": "ca.pem", "cert": cert, "key": key}))
+}
+
+fn give_to_daemons(machine: &Machine, path: &str) -> Result<()> {
+    let user = &machine.user;
+    lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(failed(format!(
+        "cannot give {path} to the user {} (id {})",
+        user.name, user.uid
+    )))
+}
+
+fn make_dir(path: &str, mode: u32) -> Result<()> {
+    fs::create_dir_all(path)
+        .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)))
+        .map_err(failed(path))
+}
+
+/// Replaces a file, in [`DIR`] unless its path is absolute.
+fn put(file: &str, mode: u32, content: &str) -> Result<()> {
+    Ok(write_file(&Path::new(DIR).join(file), mode, content).map_err(ApiError::from)?)
+}
+
+fn sync() -> Result<()> {
+    fs::File::open(DIR)
+        .and_then(|dir| dir.sync_all())
+        .map_err(failed(DIR))
+}
+
+fn read<T: DeserializeOwned>(file: &str) -> Result<Option<T>> {
+    let path = Path::new(DIR).join(file);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text
+            .and_then(|text| Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?))
+            .map_err(failed(path.display())),
+    }
+}
+
+fn failed(what: impl fmt::Display) -> impl FnOnce(io::Error) -> CliError {
+    move |error| CliError::io(what, &error)
+}

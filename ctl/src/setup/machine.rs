@@ -1,0 +1,219 @@
+//! Checks this machine before anything is written or a token is used up.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use drover_proto::pool_mark::MARK_FILE;
+use nix::unistd::{User, geteuid, gethostname};
+
+use crate::args::{MachineArgs, parse_name};
+use crate::failure::{CliError, Exit, Result};
+
+pub const CONTROLLER_PORT: u16 = 7001;
+pub const AGENT_PORT: u16 = 7101;
+pub const API_PORT: u16 = 7443;
+/// The user of the daemons.
+const USER: &str = "drover";
+
+/// This machine, and what is installed on it.
+pub struct Machine {
+    pub name: String,
+    pub address: IpAddr,
+    /// Absolute folders by name.
+    pub pools: BTreeMap<String, String>,
+    /// Bridges by network.
+    pub bridges: BTreeMap<String, String>,
+    pub has_controller: bool,
+    /// `None`: no agent is installed.
+    pub vmm: Option<PathBuf>,
+    pub user: User,
+}
+
+/// This machine cannot be set up as it is.
+pub fn unfit(message: impl Into<String>) -> CliError {
+    CliError::new(Exit::Failed, "setup", message)
+}
+
+pub fn check_root() -> Result<()> {
+    if geteuid().is_root() {
+        return Ok(());
+    }
+    Err(CliError::new(
+        Exit::Denied,
+        "denied",
+        "this writes to /etc and starts services; run it as root",
+    ))
+}
+
+impl Machine {
+    /// `peer`: another machine of the cluster.
+    pub fn check(args: &MachineArgs, peer: Option<SocketAddr>) -> Result<Self> {
+        // As sd_booted(3) does.
+        if !Path::new("/run/systemd/system").exists() {
+            return Err(unfit(
+                "systemd does not run here; set the machine up by hand (INSTALL.md), or try `ctl dev up`",
+            ));
+        }
+        let own = std::env::current_exe().map_err(|error| CliError::io("cannot find ctl itself", &error))?;
+        let installed = |name| Some(own.with_file_name(name)).filter(|path| path.exists());
+        let has_controller = installed("drover-controller").is_some();
+        let vmm = installed("drover-agent").and(installed("drover-vmm"));
+        let user = User::from_name(USER)
+            .ok()
+            .flatten()
+            .filter(|_| has_controller || vmm.is_some());
+        let user =
+            user.ok_or_else(|| unfit("install the package drover-agent, drover-controller, or both first"))?;
+        let pool = |(name, folder): &(String, String)| Ok((name.clone(), check_pool(folder, &user)?));
+        for (_, bridge) in &args.bridges {
+            if !Path::new("/sys/class/net").join(bridge).join("bridge").exists() {
+                return Err(CliError::usage(format!(
+                    "--bridge: there is no bridge {bridge:?}; `ip link show type bridge` lists them"
+                )));
+            }
+        }
+        let machine = Self {
+            name: args.name.clone().map_or_else(host_name, Ok)?,
+            address: args.address.map_or_else(|| find_address(peer), Ok)?,
+            pools: args.pools.iter().map(pool).collect::<Result<_>>()?,
+            bridges: args.bridges.iter().cloned().collect(),
+            has_controller,
+            vmm,
+            user,
+        };
+        machine.check_ports()?;
+        Ok(machine)
+    }
+
+    /// Where others reach a port of this machine.
+    pub fn at(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.address, port)
+    }
+
+    /// A port on all addresses.
+    pub fn listen(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(any_like(self.address), port)
+    }
+
+    /// Folders that no host has used as a pool yet.
+    pub fn unmarked_pools(&self) -> impl Iterator<Item = &String> {
+        self.pools
+            .values()
+            .filter(|folder| !Path::new(folder).join(MARK_FILE).exists())
+    }
+
+    fn check_ports(&self) -> Result<()> {
+        if self.address.is_unspecified() || TcpListener::bind(self.at(0)).is_err() {
+            return Err(CliError::usage(format!(
+                "--address {} is not an address of this machine; `ip address` lists them",
+                self.address
+            )));
+        }
+        let ports = [
+            (CONTROLLER_PORT, self.has_controller),
+            (API_PORT, self.has_controller),
+            (AGENT_PORT, self.vmm.is_some()),
+        ];
+        for (port, _) in ports.into_iter().filter(|(_, is_needed)| *is_needed) {
+            TcpListener::bind(self.listen(port)).map_err(|error| {
+                unfit(format!(
+                    "port {port}: {error}; `ss -ltnp` shows which program has it"
+                ))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn any_like(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+fn host_name() -> Result<String> {
+    let whole = gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
+    parse_name(whole.split('.').next().unwrap_or_default()).map_err(|why| {
+        CliError::usage(format!(
+            "the host name cannot be used: {why}; choose one with --name"
+        ))
+    })
+}
+
+/// The address from which `peer` is reached; without one, the only address, or that of the default route's interface.
+fn find_address(peer: Option<SocketAddr>) -> Result<IpAddr> {
+    if let Some(peer) = peer {
+        // This sends nothing.
+        let socket = UdpSocket::bind((any_like(peer.ip()), 0));
+        let own = socket.and_then(|socket| socket.connect(peer).and_then(|()| socket.local_addr()));
+        return Ok(own
+            .map_err(|error| CliError::io(format!("no route to the controller at {peer}"), &error))?
+            .ip());
+    }
+    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let default = routes
+        .lines()
+        .find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [interface, "00000000", ..] => Some(interface),
+            _ => None,
+        });
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let found: Vec<Ipv4Addr> = interfaces
+        .filter(|interface| default.is_none_or(|name| interface.interface_name == name))
+        .filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()))
+        .filter(|address| !address.is_loopback() && !address.is_link_local())
+        .collect();
+    match found[..] {
+        [only] => Ok(only.into()),
+        _ => Err(CliError::usage(format!(
+            "found the addresses {found:?}; say with --address at which the other machines reach this one"
+        ))),
+    }
+}
+
+/// Whether nothing is in a folder that could belong to somebody else.
+pub fn is_unused(folder: &str) -> bool {
+    let is_roots = fs::metadata(folder).is_ok_and(|about| about.uid() == 0);
+    let is_empty = |entries: fs::ReadDir| {
+        entries.flatten().all(|entry| {
+            [MARK_FILE, "lost+found"]
+                .iter()
+                .any(|name| entry.file_name() == *name)
+        })
+    };
+    is_roots && fs::read_dir(folder).is_ok_and(is_empty)
+}
+
+/// The absolute path of a folder that the agent can use.
+fn check_pool(given: &str, user: &User) -> Result<String> {
+    let wrong = |why: String| CliError::usage(format!("--pool: {given:?} {why}"));
+    let found = fs::canonicalize(given).and_then(|path| Ok((path.join(".").metadata()?, path)));
+    let (about, path) = found.map_err(|error| {
+        wrong(format!(
+            "cannot be used: {error}; mount or create the folder first"
+        ))
+    })?;
+    let folder = path
+        .to_str()
+        .filter(|text| !text.contains(|c: char| c.is_control() || "\"\\".contains(c)));
+    let folder = folder.ok_or_else(|| {
+        wrong("has characters that a unit of systemd cannot name; use another folder".to_owned())
+    })?;
+    if path.starts_with("/home") || path.starts_with("/root") {
+        return Err(wrong(
+            "is hidden from the agent, as all home folders are; use one below /mnt or /srv".to_owned(),
+        ));
+    }
+    if about.uid() != user.uid.as_raw() && !is_unused(folder) {
+        return Err(wrong(format!(
+            "belongs to user id {}, but {USER} has {} here; use an empty folder, and give {USER} the same id on all hosts (usermod --uid)",
+            about.uid(),
+            user.uid
+        )));
+    }
+    Ok(folder.to_owned())
+}

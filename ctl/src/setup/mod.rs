@@ -1,0 +1,233 @@
+//! `ctl cluster init` and `ctl join`: make this machine a member of a cluster.
+//!
+//! ```text
+//!   check the machine ──> keys, on disk ──> certificates ──> configuration ──> start the daemons ──> wait for the cluster
+//!                                           init: by a new CA; join: for the token
+//! ```
+//!
+//! After an interruption at any step the same command continues. A configuration that is complete is never changed.
+
+mod daemons;
+mod files;
+mod machine;
+
+use std::path::Path;
+
+use drover_pki::{ClusterCa, IdentityKind, JoinText, SigningRequest};
+use drover_proto::{ApiError, v1};
+use drover_views::CreatedJoinTokenView;
+use serde_json::json;
+
+use self::files::{Keys, Member};
+use self::machine::{API_PORT, CONTROLLER_PORT, Machine};
+use crate::args::{InitArgs, JoinArgs, JoinTokenArgs};
+use crate::client::{Client, RetryPolicy, request_id};
+use crate::commands::token::join_hint;
+use crate::commands::{password, pool};
+use crate::context::{Context, Identity};
+use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
+use crate::text::quoted;
+
+/// The first user.
+const ADMIN: &str = "admin";
+
+/// `ctl cluster init`
+pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
+    machine::check_root()?;
+    let _alone = files::lock()?;
+    let password = args.password_file.as_deref().map(password::read).transpose()?;
+    let member = match Member::find()? {
+        Some(member)
+            if files::has_ca() && args.cluster.as_ref().is_none_or(|id| *id == member.cluster_id) =>
+        {
+            unchanged(member, out)
+        }
+        Some(member) => return Err(already_member(&member)),
+        None => found(args)?,
+    };
+    daemons::start(&member, out).await?;
+    files::end_founding()?;
+    let client = files::admin_client()?;
+    let cluster = client.cluster(false, RetryPolicy::default()).await?;
+    if !cluster.renews_certificates {
+        daemons::entrust(&client, &files::ca(&member.cluster_id)?).await?;
+    }
+    let members = u32::try_from(cluster.members.len()).unwrap_or(u32::MAX);
+    let missing = args.controllers.saturating_sub(members);
+    let wanted = JoinTokenArgs {
+        controller: missing > 0,
+        uses: missing.max(1),
+        valid: None,
+    };
+    let token = CreatedJoinTokenView::from(client.create_join_token(&wanted).await?);
+    // Last, since nothing may fail between a random password and its output.
+    let password = first_user(&client, password).await?;
+
+    let url = format!(
+        "https://{}",
+        std::net::SocketAddr::new(member.advertise.ip(), API_PORT)
+    );
+    let login = password
+        .as_ref()
+        .map(|password| format!(", user {ADMIN}, password {password}"));
+    let pools = args
+        .machine
+        .pools
+        .iter()
+        .map(|(name, folder)| format!(" --pool {}", quoted(&format!("{name}={folder}"))));
+    let bridges = args
+        .machine
+        .bridges
+        .iter()
+        .map(|(name, bridge)| format!(" --bridge {}", quoted(&format!("{name}={bridge}"))));
+    let text = format!(
+        "{member}\nWeb console: {url}{}\n{}\n  ctl join {}{}",
+        login.unwrap_or_default(),
+        join_hint(&wanted, &token),
+        token.text,
+        pools.chain(bridges).collect::<String>()
+    );
+    let result = json!({"machine": member, "url": url, "password": password, "join_token": token});
+    Output { quiet: false, ..out }.done(&result, &text)
+}
+
+/// Creates the CA and configures this machine as the only controller.
+fn found(args: &InitArgs) -> Result<Member> {
+    let machine = Machine::check(&args.machine, None)?;
+    if !machine.has_controller {
+        return Err(machine::unfit(
+            "drover-controller is not installed; the first machine needs it",
+        ));
+    }
+    let keys = files::prepare(&machine)?;
+    let random = format!("drover-{}", &request_id()?[..6]);
+    let ca = files::ca(args.cluster.as_ref().unwrap_or(&random))?;
+    if args.cluster.as_ref().is_some_and(|id| id != ca.cluster()) {
+        let message = format!(
+            "{} has the CA of cluster {}; remove it, or leave out --cluster",
+            files::CA_DIR,
+            ca.cluster()
+        );
+        return Err(machine::unfit(message));
+    }
+    for (name, folder) in &machine.pools {
+        pool::init(Path::new(folder), name, ca.cluster())?;
+    }
+    files::write(&machine, &keys, &self_signed(&ca, &machine, &keys)?)
+}
+
+/// What a cluster would answer to this machine, if there was one already.
+fn self_signed(ca: &ClusterCa, machine: &Machine, keys: &Keys) -> Result<v1::JoinClusterResponse> {
+    let sign =
+        |kind, name: &str, key: &SigningRequest| ca.sign(kind, name, key.der()).map_err(ApiError::from);
+    let host = machine
+        .vmm
+        .as_ref()
+        .map(|_| sign(IdentityKind::Host, &machine.name, &keys.host));
+    Ok(v1::JoinClusterResponse {
+        cluster_id: ca.cluster().to_owned(),
+        authorities: ca.cert_pem().to_owned(),
+        host_certificate: host.transpose()?.unwrap_or_default(),
+        controller_certificate: sign(IdentityKind::Controller, &machine.name, &keys.controller)?,
+        admin_certificate: sign(IdentityKind::User, ADMIN, &keys.admin)?,
+        controllers: vec![v1::ControllerAddress {
+            id: 1,
+            name: machine.name.clone(),
+            addr: machine.at(CONTROLLER_PORT).to_string(),
+        }],
+    })
+}
+
+/// Creates the first user if there is none; returns its password if that is a random one.
+async fn first_user(client: &Client, given: Option<String>) -> Result<Option<String>> {
+    if !client.users().await?.is_empty() {
+        return Ok(None);
+    }
+    let random = given.is_none().then(request_id).transpose()?;
+    let role = v1::RoleBinding {
+        role: v1::Role::Admin.into(),
+        vms: String::new(),
+    };
+    client
+        .create_user(ADMIN, vec![role], given.or_else(|| random.clone()))
+        .await?;
+    Ok(random)
+}
+
+/// `ctl join`
+pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
+    let text = match args.token.as_str() {
+        "-" => password::read(Path::new("-"))?,
+        text => text.to_owned(),
+    };
+    let token: JoinText = text.parse().map_err(CliError::usage)?;
+    machine::check_root()?;
+    let _alone = files::lock()?;
+    let member = match Member::find()? {
+        Some(member) if token.is_of(&member.authorities()?) => unchanged(member, out),
+        Some(member) => return Err(already_member(&member)),
+        None => {
+            let machine = Machine::check(&args.machine, Some(token.addr))?;
+            let keys = files::prepare(&machine)?;
+            let member = files::write(&machine, &keys, &ask(&token, &machine, &keys).await?)?;
+            for folder in machine.unmarked_pools() {
+                out.note(&format!("{folder} is not a pool of other hosts: is it mounted? `ctl host show {}` says whether it is used", member.name));
+            }
+            member
+        }
+    };
+    daemons::start(&member, out).await?;
+    if member.controller {
+        let cluster = files::admin_client()?
+            .cluster(false, RetryPolicy::default())
+            .await?;
+        if cluster.members.len() == 2 {
+            out.note("Add a third controller: of two, neither may fail");
+        }
+    }
+    out.done(&json!({ "machine": member }), &member.to_string())
+}
+
+async fn ask(token: &JoinText, machine: &Machine, keys: &Keys) -> Result<v1::JoinClusterResponse> {
+    let request_if = |is_installed: bool, key: &SigningRequest| {
+        if is_installed {
+            key.der().to_vec()
+        } else {
+            Vec::new()
+        }
+    };
+    let request = v1::JoinClusterRequest {
+        token_id: token.id.clone(),
+        secret: token.secret.clone(),
+        name: machine.name.clone(),
+        host_request: request_if(machine.vmm.is_some(), &keys.host),
+        controller_request: request_if(machine.has_controller, &keys.controller),
+        admin_request: request_if(machine.has_controller, &keys.admin),
+        controller_addr: machine.at(CONTROLLER_PORT).to_string(),
+    };
+    let context = Context {
+        controllers: vec![token.addr.to_string()],
+        identity: Identity::Newcomer(token.servers()),
+    };
+    Client::new(&context)?.join_cluster(&request).await
+}
+
+fn unchanged(member: Member, out: Output) -> Member {
+    out.note(&format!(
+        "This machine is configured already; the files in {} stay as they are",
+        files::DIR
+    ));
+    member
+}
+
+fn already_member(member: &Member) -> CliError {
+    let message = format!(
+        "this machine is {} of cluster {} already. To start anew, remove it from that cluster, stop its daemons, and delete {} and their data in {}",
+        member.name,
+        member.cluster_id,
+        files::DIR,
+        files::DATA_DIR
+    );
+    CliError::new(Exit::Refused, "already_member", message)
+}
