@@ -1,4 +1,4 @@
-//! What a developer types: `cargo xtask demo | test [part] | chaos | bench | fuzz`.
+//! What a developer types: `cargo xtask demo | test [part] | chaos | bench | fuzz | dist`.
 //!
 //! Every command begins with the set-up (`setup`): packages that are missing, whether `/dev/kvm` can be used. Then it builds
 //! (`artifacts`) and does its work. It depends on almost nothing, so that it starts within seconds on a fresh machine.
@@ -8,6 +8,7 @@ mod bench;
 mod binaries;
 mod chaos;
 mod demo;
+mod dist;
 mod emulated;
 mod emulated_core;
 mod emulated_host;
@@ -41,13 +42,18 @@ usage: cargo xtask <command>
                        without NAME those that `test` runs there on a machine that has none
   test lint            formatting, clippy, the documentation's links
   test web             the web console: types, lints, units, its build, its pages in a browser
+  test operators       REST, browser, single sign-on and monitoring against a real cluster
   test fuzz            as `fuzz`, ten seconds a target
   chaos                random kill points during migrations, a thousand of them; `chaos --help` has the options
   chaos --hosts        hosts and controllers that are lost in all ways while VMs run on five hosts
   bench migration      one guest moved by us and by QEMU in turns, measured side by side; docs/bench.md has the options
   bench failover       how long VMs are down after the loss of a host, and the API after the loss of the leader
+  bench drain          how long it takes to empty a host
+  bench api            how long REST reads take with many VMs and open event streams
   bench vmm|disk|net   a VMM's start and memory, its disk's requests, its NIC's frames, beside QEMU's
-  fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default (needs cargo-fuzz)";
+  fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default (needs cargo-fuzz)
+  dist                 Debian packages, in target/dist or --out DIR; --binaries DIR packs programs that are built already,
+                       --revision N numbers another build of the same version";
 
 /// What ends a command early: one sentence for a person.
 type Outcome<T> = Result<T, String>;
@@ -71,6 +77,7 @@ fn main() -> ExitCode {
         },
         ["chaos", rest @ ..] => chaos::run(rest),
         ["bench", rest @ ..] => bench::run(rest),
+        ["dist", rest @ ..] => dist::run(rest),
         ["fuzz"] => fuzz::run(60),
         ["fuzz", seconds] => match seconds.parse() {
             Ok(seconds) => fuzz::run(seconds),

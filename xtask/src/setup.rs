@@ -43,8 +43,12 @@ const TO_EMULATE: [Package; 5] = [
     ["zstd", "zstd", "zstd"],
 ];
 
+/// Finds the libraries that a Debian package depends on.
+const DPKG_DEV: Package = ["dpkg-dev", "", ""];
+
 /// Without these, and those to emulate, some tests are skipped.
-const TO_TEST: [Package; 9] = [
+const TO_TEST: [Package; 10] = [
+    DPKG_DEV,
     ["chromium", "chromium", "chromium"],
     ["iproute2", "iproute", "iproute2"],
     ["nftables", "nftables", "nftables"],
@@ -65,6 +69,8 @@ const KERNELS: [&str; 2] = ["linux-image-cloud-amd64", "linux-image-virtual"];
 pub enum Need {
     /// To build, and to run on this machine.
     Build,
+    /// Also to make Debian packages.
+    Packages,
     /// Also to emulate a host with KVM on a machine that has none.
     Emulation,
     /// Also to run every test.
@@ -74,12 +80,13 @@ pub enum Need {
 impl Need {
     /// What can be done without, if need be.
     fn optional(self) -> impl Iterator<Item = Package> {
-        let (emulate, test): (&[Package], &[Package]) = match self {
+        let (emulate, more): (&[Package], &[Package]) = match self {
             Need::Build => (&[], &[]),
+            Need::Packages => (&[], &[DPKG_DEV]),
             Need::Emulation => (&TO_EMULATE, &[]),
             Need::Tests => (&TO_EMULATE, &TO_TEST),
         };
-        emulate.iter().chain(test).copied()
+        emulate.iter().chain(more).copied()
     }
 }
 

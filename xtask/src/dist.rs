@@ -1,0 +1,223 @@
+//! `cargo xtask dist`: the Debian packages. Their descriptions and scripts are in `deploy/debian`.
+//!
+//! Packages install on the release that built them and on later ones. Of the libraries only RocksDB changes its name with
+//! each release, so the controller's package has a copy. An upgrade of the system then also leaves the format of the data alone.
+
+mod tree;
+
+use std::path::{Path, PathBuf};
+
+use self::tree::{Tree, copy, read};
+use crate::setup::{self, Need};
+use crate::tool::{ask, command};
+use crate::{Outcome, artifacts, web};
+
+const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N]";
+const PROGRAMS: [&str; 4] = ["ctl", "drover-controller", "drover-agent", "drover-vmm"];
+/// The controller and its RocksDB; `deploy/debian/controller.sh` has the same.
+const PRIVATE_DIR: &str = "usr/lib/drover";
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "usr/share/bash-completion/completions/ctl"),
+    ("zsh", "usr/share/zsh/vendor-completions/_ctl"),
+    ("fish", "usr/share/fish/vendor_completions.d/ctl.fish"),
+];
+
+#[derive(Debug, Default)]
+struct Options {
+    binaries: Option<PathBuf>,
+    out: Option<PathBuf>,
+    revision: Option<u32>,
+}
+
+impl Options {
+    fn parse(words: &[&str]) -> Outcome<Self> {
+        let folder = |option: &str, path: &str| {
+            std::path::absolute(path).map_err(|error| format!("{option} {path:?}: {error}; name a folder"))
+        };
+        let mut options = Self::default();
+        for pair in words.chunks(2) {
+            match *pair {
+                [option @ "--binaries", path] => options.binaries = Some(folder(option, path)?),
+                [option @ "--out", path] => options.out = Some(folder(option, path)?),
+                ["--revision", text] => {
+                    let wrong = |_| format!("--revision {text:?}: expected a whole number, such as 2");
+                    options.revision = Some(text.parse().map_err(wrong)?);
+                }
+                _ => {
+                    return Err(format!(
+                        "{:?} is not an option with its value\n{USAGE}",
+                        pair.join(" ")
+                    ));
+                }
+            }
+        }
+        if let Some(folder) = &options.binaries
+            && let Some(missing) = PROGRAMS.iter().find(|name| !folder.join(name).is_file())
+        {
+            let (folder, all) = (folder.display(), PROGRAMS.join(", "));
+            return Err(format!(
+                "--binaries {folder}: {missing} is missing; name a folder with {all}"
+            ));
+        }
+        Ok(options)
+    }
+}
+
+/// Makes the three packages and prints their paths.
+pub fn run(words: &[&str]) -> Outcome<()> {
+    let options = Options::parse(words)?;
+    if options.binaries.is_none() {
+        setup::prepare(Need::Packages)?;
+    }
+    ask(&mut command("dpkg-shlibdeps", &["--version"]))
+        .map_err(|why| format!("{why}\nMake packages on Debian or Ubuntu, with dpkg-dev installed."))?;
+    let binaries = match options.binaries {
+        Some(folder) => folder,
+        None => web::build().and_then(|()| artifacts::build_installed(false))?,
+    };
+    let probe = match binaries.join("probe") {
+        given if given.is_file() => given,
+        _ => artifacts::build_probe(&artifacts::target_dir()?)?,
+    };
+    let out = match options.out {
+        Some(folder) => folder,
+        None => artifacts::target_dir()?.join("dist"),
+    };
+    // For dpkg, `~` sorts a pre-release before its release.
+    let release = env!("CARGO_PKG_VERSION").replace('-', "~");
+    let version = format!("{release}-{}", options.revision.unwrap_or(1));
+    for tree in [
+        ctl(&out, &binaries, &probe)?,
+        controller(&out, &binaries)?,
+        agent(&out, &binaries)?,
+    ] {
+        println!("{}", tree.pack(&version)?.display());
+    }
+    Ok(())
+}
+
+/// A file of the repository.
+fn source(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+fn ctl(out: &Path, binaries: &Path, probe: &Path) -> Outcome<Tree> {
+    let mut tree = Tree::new(out, "drover-ctl")?;
+    let ctl = binaries.join("ctl");
+    tree.binary(&ctl, "usr/bin/ctl")?;
+    copy(probe, &tree.place("usr/share/drover/probe")?)?;
+    for (shell, file) in COMPLETIONS {
+        tree.write(file, &ask(&mut command(&ctl, &["completion", shell]))?)?;
+    }
+    ask(command(&ctl, &["man"]).arg(tree.folder("usr/share/man/man1")?))?;
+    for (folder, page) in [
+        ("deploy", "INSTALL.md"),
+        ("docs", "quickstart.md"),
+        ("docs", "configuration.md"),
+    ] {
+        tree.add(
+            &format!("{folder}/{page}"),
+            &format!("usr/share/doc/drover/{page}"),
+        )?;
+    }
+    Ok(tree)
+}
+
+fn controller(out: &Path, binaries: &Path) -> Outcome<Tree> {
+    let mut tree = daemon(out, "controller", &["drover-controller"])?;
+    let program = binaries.join("drover-controller");
+    tree.binary(&program, &format!("{PRIVATE_DIR}/drover-controller"))?;
+    tree.script(
+        "usr/bin/drover-controller",
+        &read(&source("deploy/debian/controller.sh"))?,
+    )?;
+    if let Some((name, library)) = rocksdb(&ask(&mut command("ldd", &[&program]))?)? {
+        tree.binary(Path::new(library), &format!("{PRIVATE_DIR}/{name}"))?;
+        let notice = tree.place("usr/share/doc/drover-controller/copyright.rocksdb")?;
+        copy(Path::new("/usr/share/doc/librocksdb-dev/copyright"), &notice)?;
+    }
+    Ok(tree)
+}
+
+fn agent(out: &Path, binaries: &Path) -> Outcome<Tree> {
+    let mut tree = daemon(out, "agent", &["drover-agent", "drover-leave"])?;
+    for program in ["drover-agent", "drover-vmm"] {
+        tree.binary(&binaries.join(program), &format!("usr/bin/{program}"))?;
+    }
+    tree.add("deploy/man/drover-vmm.8", "usr/share/man/man8/drover-vmm.8")?;
+    tree.add(
+        "deploy/debian/userfaultfd.rules",
+        "usr/lib/udev/rules.d/60-drover-userfaultfd.rules",
+    )?;
+    Ok(tree)
+}
+
+/// What the packages of both daemons have.
+fn daemon(out: &Path, name: &str, units: &[&str]) -> Outcome<Tree> {
+    let package = format!("drover-{name}");
+    let tree = Tree::new(out, &package)?;
+    for unit in units {
+        tree.add(
+            &format!("deploy/systemd/{unit}.service"),
+            &format!("usr/lib/systemd/system/{unit}.service"),
+        )?;
+    }
+    tree.add(
+        "deploy/debian/sysusers.conf",
+        &format!("usr/lib/sysusers.d/{package}.conf"),
+    )?;
+    tree.add(
+        &format!("deploy/man/{package}.8"),
+        &format!("usr/share/man/man8/{package}.8"),
+    )?;
+    for script in ["postinst", "prerm", "postrm"] {
+        let text = read(&source("deploy/debian").join(script))?;
+        let text = text
+            .replace("@DAEMON@", name)
+            .replace("@UNITS@", &units.join(" "));
+        tree.script(&format!("DEBIAN/{script}"), &text)?;
+    }
+    Ok(tree)
+}
+
+/// RocksDB's name and path in the output of `ldd`; `None` if it is compiled into the program.
+fn rocksdb(libraries: &str) -> Outcome<Option<(&str, &str)>> {
+    let mut libraries = libraries
+        .lines()
+        .filter_map(|line| line.trim().split_once(" => "));
+    let Some((name, place)) = libraries.find(|(name, _)| name.starts_with("librocksdb.")) else {
+        return Ok(None);
+    };
+    match place.rsplit_once(" (") {
+        Some((path, _)) => Ok(Some((name, path))),
+        None => Err(format!(
+            "drover-controller needs {name}, which is not here; make the packages where it was built"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_options_are_refused_before_anything_is_built() {
+        for (words, expected) in [
+            (&["--out"][..], "\"--out\" is not an option with its value"),
+            (&["--out", ""], "name a folder"),
+            (&["--revision", "new"], "--revision \"new\""),
+            (&["--binaries", env!("CARGO_MANIFEST_DIR")], "ctl is missing"),
+        ] {
+            let why = Options::parse(words).unwrap_err();
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+
+    #[test]
+    fn rocksdb_is_found_or_compiled_in_or_missing() {
+        let found = rocksdb("\tlibrocksdb.so.7.8 => /a b/librocksdb.so.7.8 (0x7f00)\n");
+        assert_eq!(found, Ok(Some(("librocksdb.so.7.8", "/a b/librocksdb.so.7.8"))));
+        assert_eq!(rocksdb("\tlibc.so.6 => /lib/libc.so.6 (0x7f00)\n"), Ok(None));
+        assert!(rocksdb("\tlibrocksdb.so.9.10 => not found\n").is_err());
+    }
+}
