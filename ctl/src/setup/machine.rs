@@ -17,6 +17,8 @@ pub const AGENT_PORT: u16 = 7101;
 pub const API_PORT: u16 = 7443;
 /// The user of the daemons.
 const USER: &str = "drover";
+/// What `ProtectHome=yes` hides from the agent.
+const HIDDEN: [&str; 3] = ["/home", "/root", "/run/user"];
 
 /// This machine, and what is installed on it.
 pub struct Machine {
@@ -67,6 +69,11 @@ impl Machine {
             .filter(|_| has_controller || vmm.is_some());
         let user =
             user.ok_or_else(|| unfit("install the package drover-agent, drover-controller, or both first"))?;
+        if vmm.is_some() && !Path::new("/dev/kvm").exists() {
+            return Err(unfit(
+                "/dev/kvm is missing: enable virtualization in the firmware and load kvm_intel or kvm_amd, or remove drover-agent if this machine is only a controller",
+            ));
+        }
         let pool = |(name, folder): &(String, String)| Ok((name.clone(), check_pool(folder, &user)?));
         for (_, bridge) in &args.bridges {
             if !Path::new("/sys/class/net").join(bridge).join("bridge").exists() {
@@ -206,6 +213,11 @@ fn check_pool(given: &str, user: &User) -> Result<String> {
     if path.starts_with("/home") || path.starts_with("/root") {
         return Err(wrong(
             "is hidden from the agent, as all home folders are; use one below /mnt or /srv".to_owned(),
+        ));
+    }
+    if HIDDEN.iter().any(|hidden| path.starts_with(hidden)) {
+        return Err(wrong(
+            "is in a home folder, which the agent's unit hides; use one below /mnt or /srv".to_owned(),
         ));
     }
     if about.uid() != user.uid.as_raw() && !is_unused(folder) {
