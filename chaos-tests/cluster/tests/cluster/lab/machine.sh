@@ -5,10 +5,12 @@ base=$folder/machines/$name
 root=$base/root
 mkdir -p "$base/changes" "$base/work" "$root"
 mount --make-rprivate /
-mount -t overlay overlay -o "lowerdir=/,upperdir=$base/changes,workdir=$base/work" "$root"
+# Volatile: no machine boots twice, so nothing needs to wait for the disk.
+mount -t overlay overlay -o "volatile,lowerdir=/,upperdir=$base/changes,workdir=$base/work" "$root"
 mount -t proc proc "$root/proc"
-# The kernel is not this machine's to change.
+# The kernel is not this machine's to change, except for its own network namespace.
 mount --bind "$root/proc/sys" "$root/proc/sys"
+mount --bind "$root/proc/sys/net" "$root/proc/sys/net"
 mount -o remount,bind,ro "$root/proc/sys"
 mount -t sysfs -o ro sysfs "$root/sys"
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
@@ -18,6 +20,8 @@ for node in null zero full random urandom tty fuse kvm userfaultfd; do
 done
 chmod 666 "$root"/dev/null "$root"/dev/zero "$root"/dev/full "$root"/dev/random "$root"/dev/urandom "$root"/dev/tty
 # As udev has them.
+mkdir "$root/dev/net"
+if [ -e /dev/net/tun ]; then cp -a /dev/net/tun "$root/dev/net/" && chmod 666 "$root/dev/net/tun"; fi
 chroot "$root" groupadd --force --system kvm
 chroot "$root" chgrp kvm /dev/kvm
 chmod 660 "$root/dev/kvm"
@@ -37,6 +41,9 @@ for unit in systemd-udevd systemd-sysctl systemd-modules-load systemd-tmpfiles-s
   ln -sf /dev/null "$units/$unit.service"
 done
 : > "$root/etc/fstab"
+# Packages may restart services, which container images forbid. apt has no archive to ask, and no hooks or manual index to wait for.
+rm -rf "$root/usr/sbin/policy-rc.d" "$root/etc/apt/sources.list" "$root"/etc/apt/sources.list.d/* "$root"/etc/apt/apt.conf.d/* \
+  "$root/var/lib/man-db/auto-update"
 echo "$name" > "$root/etc/hostname"
 hostname "$name"
 while ! ip link show eth0 > /dev/null 2>&1; do sleep 0.01; done

@@ -1,0 +1,192 @@
+//! Machines with systemd on one network, for tests of what an administrator types.
+//!
+//! ```text
+//!   lab.sh ── bridge ──┬─ machine.sh ── systemd ── drover-agent.service ── VMMs
+//!                      └─ …
+//! ```
+//!
+//! Each machine has namespaces and an init system of its own, and this machine's root folder below its own changes. All share the
+//! empty folder `/mnt/shared` and the folder in which commands run, which has the programs and the probe in `target/release`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use drover_chaos_cluster::await_some;
+use drover_chaos_cluster::machine::{FOLDER, groups, missing_requirement, remove_group, target_dir};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+const PROGRAMS: [&str; 4] = ["drover-controller", "drover-agent", "drover-vmm", "ctl"];
+/// What the machines are made of and by: parts of any Debian that boots.
+const PARTS: [&str; 6] = [
+    "/lib/systemd/systemd",
+    "/usr/bin/setpriv",
+    "/usr/bin/unshare",
+    "/usr/bin/nsenter",
+    "/usr/bin/pgrep",
+    "/usr/sbin/groupadd",
+];
+
+pub fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// The machines; they end when this is dropped.
+pub struct Lab {
+    child: Child,
+    folder: TempDir,
+    group: PathBuf,
+}
+
+impl Lab {
+    /// Boots machines, given by name and address. `None` after a line `SKIPPED: why` where this machine cannot have others.
+    pub fn or_skip(machines: &[(&str, &str)]) -> Option<Self> {
+        let target = target_dir().expect("tests run from a target folder");
+        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
+        let lacks = |path: &str| (!Path::new(path).exists()).then(|| format!("{path} is missing"));
+        let why = missing_requirement(&binaries, &probe, "cargo xtask test cluster")
+            .or_else(|| PARTS.into_iter().find_map(lacks))
+            .or_else(|| {
+                groups()
+                    .is_none()
+                    .then(|| "no control groups of version 2".to_owned())
+            });
+        if let Some(why) = why {
+            println!("SKIPPED: {why}");
+            return None;
+        }
+        let folder = tempfile::Builder::new()
+            // As the clusters' folders are called: what a test that was killed leaves is swept away by the next.
+            .prefix(&format!("{FOLDER}{}-lab-", std::process::id()))
+            .tempdir()
+            .expect("a folder");
+        let release = folder.path().join("installed/target/release");
+        fs::create_dir_all(&release).expect("a folder");
+        fs::create_dir(folder.path().join("shared")).expect("a folder");
+        for program in PROGRAMS {
+            fs::copy(binaries.join(program), release.join(program)).expect("a program that was built");
+        }
+        fs::copy(&probe, release.join("probe")).expect("the probe");
+        let group = groups()?.join(folder.path().file_name()?);
+        fs::create_dir(&group).expect("a control group");
+        let script = repository().join("chaos-tests/cluster/tests/cluster/lab/lab.sh");
+        let mut child = Command::new("setpriv")
+            .args(["--pdeathsig", "KILL", "unshare", "--net", "sh"])
+            .args([&script, folder.path(), &group])
+            .args(machines.iter().map(|(name, address)| format!("{name}={address}")))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("setpriv of util-linux");
+        let mut said = String::new();
+        let out = child.stdout.take().expect("it is piped");
+        BufReader::new(out).read_line(&mut said).expect("a line");
+        let lab = Self { child, folder, group };
+        assert_eq!(said, "ready\n", "{}", lab.log(machines[0].0));
+        for (machine, _) in machines {
+            lab.await_on(machine, "systemctl is-system-running", |said| {
+                said.trim() == "running"
+            });
+        }
+        Some(lab)
+    }
+
+    /// The folder in which the machines run commands.
+    pub fn working_dir(&self) -> PathBuf {
+        self.folder.path().join("installed")
+    }
+
+    /// The process id of a machine's systemd.
+    fn init(&self, machine: &str) -> Pid {
+        let file = self.folder.path().join("machines").join(machine).join("init");
+        let text = fs::read_to_string(file).expect("a machine of the lab");
+        Pid::from_raw(text.trim().parse().expect("a process id"))
+    }
+
+    /// Ends all processes of a machine at once. Its link goes first, so that no peer sees a connection close.
+    pub fn cut_power(&self, machine: &str) {
+        self.on(machine, "ip link set eth0 down");
+        kill(self.init(machine), Signal::SIGKILL).expect("the machine runs");
+    }
+
+    /// Sets a variable for all later commands on a machine.
+    pub fn export(&self, machine: &str, assignment: &str) {
+        self.on(machine, &format!("echo 'export {assignment}' >> $BASH_ENV"));
+    }
+
+    fn log(&self, machine: &str) -> String {
+        let log = self.folder.path().join("machines").join(machine).join("log");
+        fs::read_to_string(log).unwrap_or_default()
+    }
+
+    /// What `script` says on a machine, and whether it went well.
+    pub fn try_on(&self, machine: &str, script: &str) -> (bool, String) {
+        let target = format!("--target={}", self.init(machine));
+        let ran = Command::new("nsenter")
+            .args([&target, "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--net"])
+            .args(["--root", "env", "-i", "HOME=/root"])
+            .args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "BASH_ENV=/root/environment"])
+            .args(["bash", "-ec", &format!("cd /root/drover; {script}")])
+            .output()
+            .expect("nsenter of util-linux");
+        let said = [ran.stdout, ran.stderr].concat();
+        (ran.status.success(), String::from_utf8_lossy(&said).into_owned())
+    }
+
+    pub fn on(&self, machine: &str, script: &str) -> String {
+        let (is_well, said) = self.try_on(machine, script);
+        assert!(is_well, "{machine}: {script}\n{said}\n{}", self.journal(machine));
+        said
+    }
+
+    pub fn await_on(&self, machine: &str, script: &str, fits: impl Fn(&str) -> bool) -> String {
+        await_some(&format!("{machine}: {script}"), || {
+            let (is_well, said) = self.try_on(machine, script);
+            if is_well && fits(&said) {
+                Ok(said)
+            } else {
+                Err(said)
+            }
+        })
+    }
+
+    fn journal(&self, machine: &str) -> String {
+        self.try_on(machine, "journalctl --no-pager --lines 60 -u 'drover-*'")
+            .1
+    }
+
+    /// Puts a file of the page onto a machine.
+    pub fn write(&self, machine: &str, file: &str, text: &str) {
+        let staged = self.folder.path().join("shared/staged");
+        fs::write(&staged, text).expect("a file");
+        let owner = if file.starts_with("/etc/drover") {
+            "drover"
+        } else {
+            "root"
+        };
+        self.on(
+            machine,
+            &format!("install -D -m 640 -o {owner} /mnt/shared/staged {file}"),
+        );
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        // The machines' last processes are still ending.
+        for _ in 0..500 {
+            remove_group(&self.group);
+            if !self.group.exists() {
+                break;
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
