@@ -1,7 +1,7 @@
 // Writes a Brotli variant beside each file of the build, which the controller sends as it is, and keeps the sum below a limit.
 
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { brotliCompressSync, constants } from "node:zlib";
 import type { Plugin } from "vite";
 
@@ -11,7 +11,7 @@ export function compressed({ limitBytes }: { limitBytes: number }): Plugin {
     name: "compressed",
     apply: "build",
     configResolved(config) {
-      folder = join(config.root, config.build.outDir);
+      folder = resolve(config.root, config.build.outDir);
     },
     closeBundle() {
       let sum = 0;

@@ -2,6 +2,7 @@
 
 import { Fragment, type JSX } from "preact";
 
+import { seesCluster } from "./api/session";
 import { match, type Params } from "./lib/path";
 import { ConsolePage } from "./pages/console";
 import { HostPage } from "./pages/host/page";
@@ -22,7 +23,7 @@ import { VmsPage } from "./pages/vms/page";
 
 // What adds something has addresses that no name can take.
 const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX.Element])[] = [
-  ["/", () => <OverviewPage />],
+  ["/", () => (seesCluster() ? <OverviewPage /> : <VmsPage />)],
   ["/vms", () => <VmsPage />],
   ["/add/vm", () => <NewVmPage />],
   ["/vms/:vm", ({ vm = "" }) => <VmPage name={vm} />],

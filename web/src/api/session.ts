@@ -55,6 +55,19 @@ export function forbidden(role: Role, labels?: readonly string[]): string | null
   return obstacle(current.state === "in" ? current.session.roles : [], role, labels);
 }
 
+/** Whether the user sees hosts and controllers, and not only VMs with certain labels. */
+export function seesCluster(): boolean {
+  return forbidden("viewer") === null;
+}
+
+/** For an operator of some VMs only: a label with which it may create another. */
+export function labelsOfNewVm(): string[] {
+  const current = session.value;
+  if (current.state !== "in" || forbidden("operator") === null) return [];
+  const label = current.session.roles.find(({ role }) => role === "operator")?.vms;
+  return label ? [label] : [];
+}
+
 function enter(found: Session): void {
   session.value = { state: "in", session: found };
   startEvents();

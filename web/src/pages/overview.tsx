@@ -82,6 +82,8 @@ function MatterLine({ matter: { tone, title, detail, href } }: { matter: Matter 
 function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluster: Cluster; hosts: Host[] }) {
   const up = hosts.filter(({ state }) => state === "up");
   const sum = (of: (host: Host) => number) => up.reduce((total, host) => total + of(host), 0);
+  // A host that gets no VMs has nothing to offer.
+  const freeMib = sum((host) => (host.cordon ? 0 : host.memory_mib - host.used_memory_mib));
   const lost = Math.max(1, policy.failures_to_tolerate);
   return (
     <dl class="figures">
@@ -101,7 +103,7 @@ function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluste
       </div>
       <div>
         <dt>Free memory</dt>
-        <dd>{mib(sum((host) => host.memory_mib - host.used_memory_mib))}</dd>
+        <dd>{mib(freeMib)}</dd>
         <dd>of {mib(sum(({ memory_mib }) => memory_mib))}</dd>
       </div>
       <div>

@@ -7,7 +7,7 @@ import { useEffect, useState } from "preact/hooks";
 
 import { silentSinceMs } from "../api/client";
 import { link } from "../api/events";
-import { logOut, session } from "../api/session";
+import { logOut, seesCluster, session } from "../api/session";
 import { now } from "../lib/clock";
 import { span } from "../lib/format";
 import { path } from "../lib/router";
@@ -26,6 +26,8 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/activity", "Activity", "activity"],
   ["/access", "Access", "people"],
 ];
+/** These have nothing for a user with roles for some VMs only. */
+const OF_CLUSTER = ["/", "/hosts", "/maintenance"];
 
 /** A connection that is lost for a moment, as while a controller restarts, is nobody's concern. */
 const WORTH_SAYING_MS = 3000;
@@ -36,6 +38,7 @@ export function Shell({ children }: { children: ComponentChildren }) {
   const [isOpen, setOpen] = useState(false);
   const here = path.value;
   useEffect(() => setOpen(false), [here]);
+  const places = PLACES.filter(([address]) => seesCluster() || !OF_CLUSTER.includes(address));
   return (
     <div class="shell">
       <a class="skip" href="#content">
@@ -55,7 +58,7 @@ export function Shell({ children }: { children: ComponentChildren }) {
         </div>
         <nav aria-label="Pages">
           <ul>
-            {PLACES.map(([address, name, icon]) => (
+            {places.map(([address, name, icon]) => (
               <li key={address}>
                 <a href={address} aria-current={isWithin(here, address) ? "page" : undefined}>
                   <Icon name={icon} />

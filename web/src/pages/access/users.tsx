@@ -57,7 +57,7 @@ export function UsersPanel() {
                   <td class="wrap">
                     {user.disabled ? <Status tone="off">disabled</Status> : rolesInWords(user.roles)}
                   </td>
-                  <td class="wide">{user.has_password ? "a password" : "tokens only"}</td>
+                  <td class="wide">{user.has_password ? "a password" : "tokens or single sign-on"}</td>
                   <td class="number">
                     <Button
                       little

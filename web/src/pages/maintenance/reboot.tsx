@@ -15,8 +15,7 @@ export function RebootStep({ host }: { host: Host }) {
         Nothing runs there, and it gets no VMs
         {cordon && (
           <>
-            {" "}
-            since {callerName(cordon.requested_by)} began <Ago ms={cordon.since_ms} />
+            : {callerName(cordon.requested_by)} began its maintenance <Ago ms={cordon.since_ms} />
             {cordon.reason && ` (${cordon.reason})`}
           </>
         )}

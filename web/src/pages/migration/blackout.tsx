@@ -5,7 +5,7 @@ import { micros, percent } from "../../lib/format";
 import { Panel } from "../../parts/panel";
 
 const PARTS = [
-  ["pause", "Pause", "stopping the vCPUs and writing out what the disks have not yet"],
+  ["pause", "Pause", "stopping the vCPUs and flushing the disks"],
   ["last_pages", "Last pages", "sending what the guest had written last"],
   ["state", "State", "saving, sending and restoring its devices"],
   ["commit", "Commit", "the controllers hand the VM over"],

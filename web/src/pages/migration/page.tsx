@@ -9,7 +9,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { migration as migrationSource, vm as vmSource } from "../../api/sources";
 import type { Migration, Receipt } from "../../api/types";
-import { bytes, millis } from "../../lib/format";
+import { bytes, counted, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded, migrationState } from "../../lib/states";
 import { callerName } from "../../lib/words";
@@ -132,7 +132,7 @@ function Outcome({
     return (
       <Notice tone="good">
         <a href={at`/vms/${vm}`}>{vm}</a> runs on <a href={at`/hosts/${to}`}>{to}</a>
-        {receipt && `, ${millis(receipt.total_ms)} after it left ${from}`}.
+        {receipt && `. The migration from ${from} took ${millis(receipt.total_ms)}`}.
       </Notice>
     );
   }
@@ -165,7 +165,7 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
           [
             "Sent",
             <>
-              {bytes(receipt.bytes)} in {receipt.rounds} rounds
+              {bytes(receipt.bytes)} in {counted(receipt.rounds, "round")}
               {expected(forecast && bytes(forecast.bytes))}
             </>,
           ],

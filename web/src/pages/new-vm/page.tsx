@@ -3,9 +3,10 @@
 import { useState } from "preact/hooks";
 
 import { useLive } from "../../api/live";
-import { forbidden } from "../../api/session";
+import { forbidden, labelsOfNewVm } from "../../api/session";
 import { hosts, images, networks, volumes } from "../../api/sources";
 import { mib } from "../../lib/format";
+import { listed } from "../../lib/labels";
 import { EMPTY_VM, type NewVmForm } from "../../lib/new-vm";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -35,7 +36,7 @@ const DISKS = ["disk", "qcow2"];
 const KERNELS = ["elf-pvh", "elf-linux", "bzimage"];
 
 export function NewVmPage() {
-  const [form, setForm] = useState<NewVmForm>(EMPTY_VM);
+  const [form, setForm] = useState<NewVmForm>({ ...EMPTY_VM, labels: labelsOfNewVm().join() });
   const [step, setStep] = useState("");
   const creating = useAction({ quiet: true });
   const set =
@@ -102,7 +103,7 @@ export function NewVmPage() {
           />
           <TextArea
             label="User data for cloud-init"
-            hint="#cloud-config or a script. Users of the cluster can read it"
+            hint="#cloud-config or a script. Its operators can read it"
             value={form.userData}
             onValue={set("userData")}
           />
@@ -115,7 +116,12 @@ export function NewVmPage() {
         </Folded>
         {creating.error && <Problem error={creating.error} />}
         <div class="row">
-          <Button type="submit" look="main" why={forbidden("operator")} busy={creating.busy}>
+          <Button
+            type="submit"
+            look="main"
+            why={forbidden("operator", listed(form.labels))}
+            busy={creating.busy}
+          >
             Create
           </Button>
           <Check checked={form.start} onValue={set("start")}>

@@ -5,7 +5,7 @@ import "./vms.css";
 import { useCallback, useEffect, useMemo, useState } from "preact/hooks";
 
 import { PagedList } from "../../api/paged";
-import { forbidden } from "../../api/session";
+import { forbidden, labelsOfNewVm } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { count, counted, mib } from "../../lib/format";
 import { at } from "../../lib/path";
@@ -27,7 +27,7 @@ export function VmsPage() {
       title="VMs"
       filling
       actions={
-        <ButtonLink icon="plus" href="/add/vm" why={forbidden("operator")}>
+        <ButtonLink icon="plus" href="/add/vm" why={forbidden("operator", labelsOfNewVm())}>
           New VM
         </ButtonLink>
       }
