@@ -20,6 +20,7 @@ export default defineConfig({
   use: {
     launchOptions: { executablePath: chromium },
     ignoreHTTPSErrors: true,
+    actionTimeout: 45_000,
   },
   projects: [
     {

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Checks the dashboard and the alerts against docs/metrics.md.
 
-Fails if a query has a metric that the page does not list, or a panel lacks title, description or unit. Whether the
-queries are valid PromQL is for promtool to say.
+Fails if a query has a metric that the page does not list, or a panel lacks title, description or unit.
+The suite `operators` gives the queries to a real Prometheus.
 """
 
 import json

@@ -4,6 +4,8 @@
 //! `.config/nextest.toml`), else the tests' own binaries (`binaries`). Both are built with the whole workspace's features, so
 //! that no suite builds a crate again. Every suite runs although another failed; the last line counts all tests.
 
+mod python;
+
 use crate::artifacts::{build_chaos, plain_features};
 use crate::emulated::{self, Wanted};
 use crate::follow::View;
@@ -19,7 +21,7 @@ const CHECK_METRICS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/graf
 /// A suite of the tests that `cargo xtask test NAME` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestSuite<'a> {
-    /// Formatting, clippy, the documentation's links.
+    /// Formatting, clippy, the documentation's links, Python's lints.
     Lint,
     /// The web console, which the controllers embed.
     Web,
@@ -27,6 +29,8 @@ pub enum TestSuite<'a> {
     Unit,
     /// Real processes.
     Cluster,
+    /// A cluster as browsers, programs and Prometheus use it.
+    Operators,
     /// Deliberate mistakes.
     SeededBugs,
     /// A stock kernel inside an emulated host.
@@ -38,10 +42,11 @@ pub enum TestSuite<'a> {
 }
 
 /// The suites of a whole run, the quickest to fail first. A cloud image's first boot takes too long for it.
-const ALL: [TestSuite<'static>; 6] = [
+const ALL: [TestSuite<'static>; 7] = [
     TestSuite::Lint,
     TestSuite::Web,
     TestSuite::Unit,
+    TestSuite::Operators,
     TestSuite::Cluster,
     TestSuite::SeededBugs,
     TestSuite::LinuxGuest,
@@ -60,6 +65,7 @@ impl TestSuite<'_> {
             TestSuite::Web => "web",
             TestSuite::Unit => "unit",
             TestSuite::Cluster => "cluster",
+            TestSuite::Operators => "operators",
             TestSuite::SeededBugs => "seeded-bugs",
             TestSuite::LinuxGuest => "linux-guest",
             TestSuite::CloudImage => "cloud-image",
@@ -122,6 +128,10 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
             web::run(total);
             continue;
         }
+        if suite == TestSuite::Operators && !suites.contains(&TestSuite::Web) && web::node_problem().is_none()
+        {
+            total.check("web: the build", web::build());
+        }
         // Built once, before the first suite that needs it.
         let built: &Outcome<()> = built.get_or_insert_with(build_chaos);
         if let Err(why) = built {
@@ -136,6 +146,7 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
                 View::Shown,
                 &[],
             )),
+            TestSuite::Operators => python::operators(total),
             TestSuite::SeededBugs => seeded::run(total),
             TestSuite::LinuxGuest => total.add(linux_guest()),
             TestSuite::CloudImage => total.add(run_tests(
@@ -178,4 +189,5 @@ fn lint(total: &mut TestSummary) {
         "metrics of the dashboard and the alerts",
         show(&mut command("python3", &[CHECK_METRICS])),
     );
+    python::lint(total);
 }

@@ -69,7 +69,7 @@ fn npm() -> Command {
 }
 
 /// Why the web console cannot be built here, and what would help.
-fn node_problem() -> Option<String> {
+pub fn node_problem() -> Option<String> {
     let (major, minor) = NODE_OLDEST;
     let remedy = format!("the web console needs Node.js {major}.{minor} or newer, with npm");
     let Ok(version) = ask(&mut command("node", &["--version"])) else {

@@ -2,7 +2,8 @@
 
 import { expect, test } from "@playwright/test";
 
-import { logIn } from "./session";
+import type { Session } from "../../src/api/types";
+import { call, logIn } from "./session";
 
 test("a new token works until it is revoked, and the log has both", async ({ page, playwright, baseURL }) => {
   const description = `test ${Date.now()}`;
@@ -52,4 +53,15 @@ test("a user who is made in one window appears in another", async ({ page, conte
     .getByRole("button", { name: `Delete ${name}` })
     .click();
   await expect(other.getByRole("rowheader", { name })).toHaveCount(0);
+});
+
+test("a browser whose token is revoked is thrown out", async ({ page, browser }) => {
+  const other = await browser.newPage();
+  await logIn(other, "/hosts");
+  const { token } = await call<Session>(other, "GET /session");
+  await logIn(page, "/");
+  await call(page, `DELETE /tokens/${token?.id ?? ""}`);
+  await expect(other.getByText("Your session has ended")).toBeVisible();
+  await call(other, "GET /hosts", undefined, 401);
+  await other.close();
 });

@@ -1,0 +1,118 @@
+"""Clusters of real processes: that of `ctl dev up`, and a controller alone."""
+
+import json
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import requests
+
+from machine import PATIENCE_S, PORTS, TARGET, daemon, run, until
+
+CTL = TARGET / "chaos-bin/ctl"
+USER = "ada"
+PASSWORD = "correct horse battery"
+# A guest that takes little of the machine.
+PROBE = {"kernel": "probe", "memory_mib": 32, "cmdline": "own=4M rate=200 hz=100"}
+
+# Ends the cluster when it reads a line, or when the tests were killed and their end of the pipe is closed.
+# A `ctl dev up` may go on for a while then.
+GUARD = """if read -r _; then "$0" dev down --purge --state-dir "$1/dev"
+else for _ in $(seq 60); do "$0" dev down --purge --state-dir "$1/dev"; sleep 2; done; fi; rm -rf -- "$1" """
+
+
+class Cluster:
+    """A running cluster with the administrator USER. Its folder is laid out as by `ctl dev up`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        leader = until("a leader", lambda: self.ctl("cluster", "status")["leader"])
+        config = json.loads((folder / leader / "config.json").read_text())
+        self.controllers: list[str] = [member["addr"] for member in config["members"]]
+        self.url = f"https://{config['api_listen']}"
+        self.certificate = str(folder / leader / "data/api/cert.pem")
+        # A new cluster agrees on what its members can do some moments after it has a leader.
+        create = ("user", "create", USER, "--role", "admin", "--password-file", "-")
+        until("the first user", lambda: self.ctl(*create, stdin=PASSWORD))
+        self.token: str = self.ctl("token", "create", "tests", "--user", USER)["text"]
+
+    def ctl(self, *words: str, stdin: str = "") -> Any:
+        """What `ctl -o json` prints."""
+        context = self.folder / "client.json"
+        return json.loads(run(CTL, "--context", context, "-o", "json", *words, stdin=stdin))
+
+    def call(self, method: str, path: str, body: Any = None) -> Any:
+        """The answer to a request that must succeed. It waits out an election."""
+        headers = {"Authorization": f"Bearer {self.token}", "Idempotency-Key": str(uuid.uuid4())}
+
+        def send() -> tuple[requests.Response] | None:
+            url = f"{self.url}/api/v1{path}"
+            answer = requests.request(
+                method, url, json=body, headers=headers, verify=self.certificate, timeout=PATIENCE_S
+            )
+            return None if answer.status_code == 503 else (answer,)
+
+        (answer,) = until(f"an answer to {method} {path}", send)
+        assert answer.ok, f"{method} {path}: {answer.text}"
+        return answer.json()
+
+    def host_of(self, vm: str) -> str:
+        """Where the VM runs, once it does."""
+        until(f"{vm} to run", lambda: self.call("GET", f"/vms/{vm}")["state"] == "running")
+        return str(self.call("GET", f"/vms/{vm}")["placement"]["host"])
+
+
+def issue(folder: Path, role: str, name: str) -> dict[str, str]:
+    """A certificate of the cluster in `folder`, as configurations name it under `tls`."""
+    out = folder / name
+    run(CTL, "ca", "issue", folder / "pki", "--role", role, "--name", name, "--out", out)
+    return {"ca": f"{out}/ca.pem", "cert": f"{out}/{name}.pem", "key": f"{out}/{name}.key"}
+
+
+@contextmanager
+def development_cluster() -> Iterator[Cluster]:
+    """Three controllers and three hosts."""
+    parent = tempfile.mkdtemp(prefix="drover-")
+    folder = Path(parent, "dev")
+    # In a session of its own, where no signal to the tests reaches it.
+    guard = subprocess.Popen(
+        ["sh", "-c", GUARD, CTL, parent],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    try:
+        run(CTL, "dev", "up", "--state-dir", folder, "--image", f"probe={TARGET}/guest/probe")
+        yield Cluster(folder)
+    finally:
+        guard.communicate(b"\n")
+
+
+@contextmanager
+def single_controller(folder: Path, oidc: dict[str, Any] | None = None) -> Iterator[Cluster]:
+    """A cluster without hosts. `oidc` is that key of its configuration, without `url`."""
+    listen, api_listen = (f"127.0.0.1:{next(PORTS)}" for _ in range(2))
+    run(CTL, "ca", "create", folder / "pki", "--cluster", "single")
+    config = {
+        "cluster_id": "single",
+        "id": 1,
+        "name": "c1",
+        "data_dir": "data",
+        "listen": listen,
+        "advertise": listen,
+        "api_listen": api_listen,
+        "members": [{"id": 1, "name": "c1", "addr": listen}],
+        "tls": issue(folder, "controller", "c1"),
+    }
+    if oidc:
+        config["oidc"] = oidc | {"url": f"https://{api_listen}"}
+    (folder / "c1/config.json").write_text(json.dumps(config))
+    context = {"cluster_id": "single", "controllers": [listen], "tls": issue(folder, "user", "admin")}
+    (folder / "client.json").write_text(json.dumps(context))
+    with daemon(CTL.with_name("drover-controller"), "--config", folder / "c1/config.json"):
+        yield Cluster(folder)

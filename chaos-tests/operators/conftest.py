@@ -1,0 +1,79 @@
+"""The suite `operators`: a cluster as browsers, programs and Prometheus use it.
+
+All of it runs in a network namespace with only loopback, so nothing reaches another machine or changes this
+one's network. After `cargo xtask test operators` has built everything, this runs some tests again:
+
+    target/python/bin/pytest chaos-tests/operators -k NAME
+"""
+
+import json
+import os
+import resource
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import PROBE, Cluster, development_cluster, single_controller
+from machine import TARGET, find_prometheus, has_kvm, leave_network
+
+os.environ["HYPOTHESIS_STORAGE_DIRECTORY"] = str(TARGET / "python/hypothesis")
+
+# Outcome and reason of each test, which xtask reads from the file $DROVER_RESULTS.
+RESULTS: dict[str, tuple[str, str]] = {}
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    if report.failed:
+        RESULTS[report.nodeid] = ("failed", f"in its {report.when}, see above")
+    elif isinstance(report.longrepr, tuple):
+        RESULTS.setdefault(report.nodeid, ("skipped", report.longrepr[2].removeprefix("Skipped: ")))
+    elif report.when == "call":
+        RESULTS.setdefault(report.nodeid, ("passed", ""))
+
+
+def pytest_sessionfinish() -> None:
+    if file := os.environ.get("DROVER_RESULTS"):
+        Path(file).write_text(json.dumps(RESULTS))
+
+
+@pytest.fixture(scope="session")
+def prometheus_or_problem() -> Path | str:
+    try:
+        return find_prometheus()
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return f"Prometheus is not installed and cannot be fetched: {error}"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_network(prometheus_or_problem: Path | str) -> None:
+    """Comes after the download, for which there is no network later."""
+    try:
+        leave_network()
+    except OSError as error:
+        pytest.skip(f"no network namespace can be made ({error}); run the tests as root")
+    # Controllers inherit it; on real machines their systemd unit raises it.
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65536), hard))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster for the tests of one file. It has hosts only where there is KVM."""
+    with development_cluster() if has_kvm() else single_controller(tmp_path_factory.mktemp("c")) as started:
+        yield started
+
+
+@pytest.fixture
+def kvm() -> None:
+    if not has_kvm():
+        pytest.skip("/dev/kvm cannot be opened")
+
+
+@pytest.fixture
+def vm(kvm: None, cluster: Cluster) -> str:
+    """The name of a running VM, for one test of a file."""
+    cluster.call("POST", "/vms", {"name": "web", "start": True, **PROBE})
+    cluster.host_of("web")
+    return "web"
