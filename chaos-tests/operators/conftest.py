@@ -65,7 +65,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield started
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def kvm() -> None:
     if not has_kvm():
         pytest.skip("/dev/kvm cannot be opened")

@@ -54,12 +54,11 @@ SCHEMA = schemathesis.openapi.from_path(
 
 
 @pytest.fixture(scope="module", autouse=True)
-def objects(cluster: Cluster) -> None:
+def objects(kvm: None, cluster: Cluster) -> None:
     cluster.call("POST", "/vms", {"name": "known", **PROBE})
     cluster.call("POST", "/users", {"name": "known", "roles": [{"role": "viewer"}]})
     cluster.call("POST", "/networks", {"name": "known", "kind": "bridge", "subnet": "192.0.2.0/24"})
-    if cluster.call("GET", "/hosts")["items"]:
-        until("the pool", lambda: cluster.ctl("volume", "create", "known", "--size", "1M"))
+    until("the pool", lambda: cluster.ctl("volume", "create", "known", "--size", "1M"))
 
 
 @pytest.fixture(scope="module")
