@@ -356,7 +356,7 @@ mod tests {
                 .map_err(|failure| failure.message)
                 .map(|context| match context.identity {
                     Identity::Token { token, .. } => token.text().to_owned(),
-                    Identity::Certificate { .. } => panic!("it has no certificate"),
+                    other => panic!("no token: {other:?}"),
                 })
         };
         let tls = json!({"fingerprints": ["ab".repeat(32)]});

@@ -1810,6 +1810,11 @@ export interface components {
         /** @description A new token with which machines join the cluster. */
         NewJoinToken: {
             /**
+             * @description The machines become controllers too, not only hosts.
+             * @default false
+             */
+            controller?: boolean;
+            /**
              * Format: int32
              * @description How many machines can join with it, at most 1000; absent: one.
              * @default null
