@@ -53,7 +53,7 @@ pub fn lan() -> bool {
 #[macro_export]
 macro_rules! needs_lan {
     () => {
-        if !lan::lan() {
+        if !$crate::lan::lan() {
             return;
         }
     };

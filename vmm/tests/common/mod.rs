@@ -44,7 +44,7 @@ pub fn kvm() -> bool {
 #[macro_export]
 macro_rules! needs_kvm {
     () => {
-        if !common::kvm() {
+        if !$crate::common::kvm() {
             return;
         }
     };

@@ -1,22 +1,13 @@
 //! What a VMM knows of its host's identity for the length of a migration is gone from its memory afterwards, where a guest may look that has broken out.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/caged.rs"]
-mod cage;
-mod common;
-#[path = "common/inside.rs"]
-mod inside;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use common::{World, flat_out, has_seconds, incoming, slow_link};
 use drover_proto::v1::VmmState;
-use inside::{Caged, hand_host_way};
-use running::watch;
+
+use crate::common::{World, flat_out, has_seconds, incoming, slow_link};
+use crate::inside::{Caged, hand_host_way};
+use crate::running::watch;
 
 /// Bytes of a P-256 key's number, and what stands before it in its file (RFC 5915, 3).
 const NUMBER_BYTES: usize = 32;

@@ -1,20 +1,10 @@
 //! NICs on real KVM: the probe guest answers echoes through a tap, moves, freezes, is taken over, and the outside watches.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/lan.rs"]
-mod lan;
-
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming_by,
-    listen_addr, seconds, send_by, text,
-};
 use drover_proto::v1::{OutcomeRequest, StartOutgoingRequest, VmmState};
 use drover_proto::{Code, LOCAL_PREFIX};
 use drover_vmm::devices::gate::LeasedResource;
@@ -22,9 +12,15 @@ use drover_vmm::devices::virtio::net::tap::{EarlyOpen, Tap};
 use drover_vmm::devices::virtio::net::{FRAME_BYTES_MAX, NetBackend};
 use drover_vmm::machine::Machine;
 use drover_vmm::time::NS_PER_S;
-use lan::{Echo, Outside, Pinger, await_learned, ip, tap, tap_of_queues};
 use serde_json::json;
 use vmm_sys_util::epoll::EpollEvent;
+
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming_by,
+    listen_addr, seconds, send_by, text,
+};
+use crate::lan;
+use crate::lan::{Echo, Outside, Pinger, await_learned, ip, tap, tap_of_queues};
 
 const CMDLINE: &str = "own=16M hot=4M rate=20000 net=echo ip=10.77.0.2";
 const MAC: &str = "52:54:00:77:00:02";

@@ -1,19 +1,17 @@
 //! A VM with its right to run: leases, ends with reasons, migration between two machines over mutual TLS.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::time::Instant;
 
-use common::{
+use drover_proto::v1::{GrantRequest, OutcomeRequest, VmmInfo, VmmState};
+use drover_proto::{ApiError, Code};
+use drover_vmm::machine::Machine;
+
+use crate::common;
+use crate::common::{
     PATIENCE, World, assert_intact, await_console, await_info, await_state, failure, flat_out, grant,
     grant_for, has_seconds, incoming, incoming_by, listen_addr, seconds, send, send_by, send_with, slow_link,
     text,
 };
-use drover_proto::v1::{GrantRequest, OutcomeRequest, VmmInfo, VmmState};
-use drover_proto::{ApiError, Code};
-use drover_vmm::machine::Machine;
 
 #[test]
 fn a_vm_without_a_grant_does_not_run_and_one_of_another_epoch_is_refused() {

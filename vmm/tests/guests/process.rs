@@ -1,20 +1,15 @@
 //! The program itself: its configuration, its lock, its socket, its end.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/process.rs"]
-mod running;
-
 use std::process::Command;
 
-use common::World;
 use drover_proto::v1::{
     DestroyRequest, GrantRequest, ReadConsoleRequest, VmmState, WatchInfoRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_vmm::time::{NS_PER_S, boottime_ns};
-use running::Process;
+
+use crate::common::World;
+use crate::running::Process;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_starts_watches_types_reads_and_destroys() {

@@ -1,12 +1,9 @@
 //! The 64-bit entry of an ELF image by the Linux boot protocol. Everything else boots the probe through its PVH note.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
-use common::{assert_intact, await_console, empty_vm, has_seconds, probe};
 use drover_vmm::boot;
 use drover_vmm::boot::start::Entry;
+
+use crate::common::{assert_intact, await_console, empty_vm, has_seconds, probe};
 
 /// The note's name and data sizes, its type 18, and its name.
 const PVH_NOTE: &[u8; 16] = b"\x04\0\0\0\x08\0\0\0\x12\0\0\0Xen\0";

@@ -1,16 +1,8 @@
 //! The console's virtio device on real KVM: what the probe guest says and hears over it while it is moved, held up, replaced and taken.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{
-    PATIENCE, World, assert_intact, await_state, grant, grant_for, incoming_by, listen_addr, seconds,
-    send_by, text,
-};
 use drover_proto::v1::{
     OutcomeRequest, SnapshotStage, StartOutgoingRequest, TakeSnapshotRequest, VmmInfo, VmmState,
 };
@@ -21,6 +13,12 @@ use drover_vmm::time::NS_PER_S;
 use drover_vmm::uffd::Uffd;
 use drover_vmm::vm::Vm;
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common;
+use crate::common::{
+    PATIENCE, World, assert_intact, await_state, grant, grant_for, incoming_by, listen_addr, seconds,
+    send_by, text,
+};
 
 /// Between two looks: typing all the time would take the processor from the guest.
 const PERIOD: Duration = Duration::from_millis(2);

@@ -1,20 +1,13 @@
 //! What a VM's first disk is configured to boot is found as its distribution wrote it, also after a crash, and boots on real KVM.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/ext2.rs"]
-mod ext2;
-#[path = "common/image.rs"]
-mod image;
-
-use common::{World, await_console, await_state, grant, has_seconds, probe};
 use drover_proto::Code;
 use drover_proto::v1::VmmState;
 use drover_vmm::boot::disk::{self, Found};
-use ext2::{Ext2, journal_block};
-use image::{ext4, partitioned};
 use serde_json::json;
+
+use crate::common::{World, await_console, await_state, grant, has_seconds, probe};
+use crate::ext2::{Ext2, journal_block};
+use crate::image::{ext4, partitioned};
 
 /// As grub-mkconfig writes it on Debian's cloud images, shortened.
 const DEBIAN: &str = r#"

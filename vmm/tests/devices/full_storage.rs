@@ -1,19 +1,16 @@
 //! A disk on a file system without space: its guest waits, and continues when there is some.
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use driver::{DATA, NEXT, Rig, WRITE};
 use drover_vmm::devices::virtio::blk::Blk;
 use drover_vmm::devices::virtio::blk::disk::Disk;
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount};
+
+use crate::driver::{DATA, NEXT, Rig, WRITE};
 
 const IN: u32 = 0;
 const OUT: u32 = 1;

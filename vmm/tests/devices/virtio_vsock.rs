@@ -1,19 +1,9 @@
 //! A vsock device against a driver without a guest: connections that begin, carry and end, over moves too, and every way to break the rules.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/malformed.rs"]
-mod malformed;
-#[path = "common/vsock.rs"]
-mod vsock;
-
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use driver::{DATA, MEMORY_BYTES, Part, SIZE};
 use drover_proto::Code;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::pci::bus::Bus;
@@ -26,9 +16,12 @@ use drover_vmm::devices::virtio::vsock::packet::{
 use drover_vmm::devices::virtio::vsock::streams::{
     BUFFER_BYTES, CloseReason, LOST_MAX, RESETS_MAX, ReadResult, STREAMS_MAX, Streams,
 };
-use malformed::{Malformed, garbage};
 use proptest::prelude::*;
-use vsock::{EVENTS, GOES, Vsocked, packet};
+
+use crate::driver::{DATA, MEMORY_BYTES, Part, SIZE};
+use crate::malformed::{Malformed, garbage};
+use crate::vsock;
+use crate::vsock::{EVENTS, GOES, Vsocked, packet};
 
 const ROOM: u32 = 4096;
 

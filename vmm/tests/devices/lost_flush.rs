@@ -1,19 +1,14 @@
 //! A flush that failed once: the kernel says so once, and the disk for as long as the VM has it.
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/flaky.rs"]
-mod flaky;
 
 use std::sync::Arc;
 
-use driver::Rig;
 use drover_proto::Code;
 use drover_vmm::devices::gate::LeasedResource;
 use drover_vmm::devices::virtio::blk::Blk;
 use drover_vmm::devices::virtio::blk::disk::Disk;
-use flaky::Flaky;
+
+use crate::driver::Rig;
+use crate::flaky::Flaky;
 
 const IN: u32 = 0;
 const OUT: u32 = 1;

@@ -1,12 +1,5 @@
 //! Virtio devices against a driver without a guest: requests of every kind, and every way to break the rules.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/malformed.rs"]
-mod malformed;
-
 use std::ffi::OsStr;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,9 +8,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use driver::{
-    AVAILABLE, DATA, DESCRIPTORS, INDIRECT, MEMORY_BYTES, NEXT, Part, Rig, Ring, SIZE, USED, WRITE,
-};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::gate::IoPermit;
 use drover_vmm::devices::pci::PciDevice;
@@ -29,9 +19,13 @@ use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, NO_VECTOR};
 use drover_vmm::memory::Mapped;
-use malformed::Malformed;
 use proptest::prelude::*;
 use tempfile::TempDir;
+
+use crate::driver::{
+    AVAILABLE, DATA, DESCRIPTORS, INDIRECT, MEMORY_BYTES, NEXT, Part, Rig, Ring, SIZE, USED, WRITE,
+};
+use crate::malformed::Malformed;
 
 const IN: u32 = 0;
 const OUT: u32 = 1;

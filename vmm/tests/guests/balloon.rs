@@ -1,22 +1,19 @@
 //! A guest that gives memory up and says which is free, on real KVM: what its host gets back, and what a move and an upgrade make of it.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming_by,
-    listen_addr, seconds, send_with, text,
-};
 use drover_proto::v1::{
     MigrationOptions, OutcomeRequest, Receipt, SetMemoryRequest, StartOutgoingRequest, VmMemory, VmmInfo,
     VmmState,
 };
 use drover_proto::{Code, LOCAL_PREFIX};
 use drover_vmm::machine::Machine;
+
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming_by,
+    listen_addr, seconds, send_with, text,
+};
 
 const MEMORY_MIB: u64 = 192;
 const PAGES_A_MIB: u64 = 256;

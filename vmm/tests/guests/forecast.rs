@@ -1,18 +1,15 @@
 //! A dry run of a real guest: it tells what the guest writes, and leaves nothing behind, whether or not a migration comes in between.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::sync::Arc;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
-};
 use drover_proto::Code;
 use drover_proto::v1::{ForecastRequest, MigrationOptions, StartOutgoingRequest, VmmState};
 use drover_vmm::forecast;
 use drover_vmm::machine::Machine;
+
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
+};
 
 /// A guest that rewrites 64 MiB as fast as it can.
 fn flat_out(config: &mut serde_json::Value) {

@@ -1,20 +1,18 @@
 //! Post-copy between two machines on real KVM: a guest that writes faster than the link carries runs at the target before its pages are
 //! there, and finds each as it had left it, or the VM ends.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::sync::Arc;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, failure, flat_out, grant, grant_for,
-    has_seconds, incoming, listen_addr, seconds, send_with, slow_link, text,
-};
 use drover_proto::Code;
 use drover_proto::v1::{MigrationOptions, OutcomeRequest, VmmState};
 use drover_vmm::machine::Machine;
 use drover_vmm::uffd::Uffd;
+
+use crate::common;
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, failure, flat_out, grant, grant_for,
+    has_seconds, incoming, listen_addr, seconds, send_with, slow_link, text,
+};
 
 /// Whether pages can be missing here; says loudly when not.
 fn can() -> bool {

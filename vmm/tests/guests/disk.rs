@@ -1,24 +1,20 @@
 //! Disks on real KVM: the probe guest keeps a journal, its VMM is killed, or moves, and nothing that was acknowledged is lost.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/journal.rs"]
-mod journal;
-#[path = "common/process.rs"]
-mod running;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use common::{World, await_console, await_info, await_state, grant, grant_for, has_seconds, seconds, text};
 use drover_proto::v1::{GrantRequest, ReadConsoleRequest, StartOutgoingRequest, VmmState};
 use drover_proto::{Code, LOCAL_PREFIX};
 use drover_vmm::machine::Machine;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
-use journal::{assert_kept, await_growth, found, newest, outcome, run_and_freeze_twice};
-use running::Process;
 use serde_json::json;
+
+use crate::common;
+use crate::common::{
+    World, await_console, await_info, await_state, grant, grant_for, has_seconds, seconds, text,
+};
+use crate::journal::{assert_kept, await_growth, found, newest, outcome, run_and_freeze_twice};
+use crate::running::Process;
 
 const CMDLINE: &str = "own=16M hot=4M rate=20000 disk=journal";
 

@@ -1,15 +1,8 @@
 //! Disks that come, grow and go while the probe guest runs, on real KVM, and what a migration has to do with it.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
-};
 use drover_proto::Code;
 use drover_proto::v1::{
     AttachDiskRequest, DetachDiskRequest, OutcomeRequest, PowerButtonRequest, ResizeDiskRequest,
@@ -17,6 +10,11 @@ use drover_proto::v1::{
 };
 use drover_vmm::machine::Machine;
 use serde_json::json;
+
+use crate::common;
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
+};
 
 const MIB: u64 = 1 << 20;
 

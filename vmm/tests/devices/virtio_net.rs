@@ -1,17 +1,7 @@
 //! A NIC against a driver without a guest: frames in and out, commands, announcements, and every way to break the rules.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/malformed.rs"]
-mod malformed;
-#[path = "common/nic.rs"]
-mod nic;
-
 use std::sync::Arc;
 
-use driver::{DATA, MEMORY_BYTES, Part, Ring, SIZE};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
@@ -22,9 +12,12 @@ use drover_vmm::devices::virtio::net::{
 };
 use drover_vmm::devices::virtio::pci::Work;
 use drover_vmm::devices::virtio::transport::status;
-use malformed::Malformed;
-use nic::{MAC, Nic};
 use proptest::prelude::*;
+
+use crate::driver;
+use crate::driver::{DATA, MEMORY_BYTES, Part, Ring, SIZE};
+use crate::malformed::Malformed;
+use crate::nic::{MAC, Nic};
 
 const HEADER: usize = 12;
 

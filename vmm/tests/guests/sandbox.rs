@@ -2,18 +2,6 @@
 //!
 //! Real processes. What is tried is tried by the VMM itself, in a build for tests, as code would that a guest has taken over.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/caged.rs"]
-mod cage;
-mod common;
-#[path = "common/inside.rs"]
-mod inside;
-#[path = "common/nbd.rs"]
-mod nbd;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs;
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::ExitStatusExt;
@@ -21,17 +9,20 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cage::{UID, caged, hand_disk, hand_in, hand_peer, stranger};
-use common::{PATIENCE, World, flat_out, has_seconds, incoming, seconds, slow_link};
 use drover_proto::fd_passing::Kind;
 use drover_proto::v1::{
     AttachDiskRequest, MigrationOptions, OutcomeRequest, SetMemoryRequest, VmmState, WatchInfoRequest,
     WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
-use inside::{Caged, hand_host_way};
 use nix::libc;
-use running::{Process, watch};
+
+use crate::cage::{UID, caged, hand_disk, hand_in, hand_peer, stranger};
+use crate::common;
+use crate::common::{PATIENCE, World, flat_out, has_seconds, incoming, seconds, slow_link};
+use crate::inside::{Caged, hand_host_way};
+use crate::running::{Process, watch};
+use crate::servers;
 
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
@@ -374,7 +365,7 @@ enum Outcome {
 fn attempt(world: &World, only: Option<&str>, thread: &str, what: &str) -> Outcome {
     static NUMBER: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
     let epoch = NUMBER.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-    let server = (thread == "export").then(|| nbd::Server::start(1 << 20));
+    let server = (thread == "export").then(|| servers::Server::start(1 << 20));
     let config = world.write("host2", epoch, |config| {
         config["rng"] = true.into();
         if let Some(server) = &server {

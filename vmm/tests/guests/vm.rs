@@ -1,14 +1,9 @@
 //! A VM on real KVM with the probe guest: boot, pause, dirty log, save and restore.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::process::Command;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, assert_intact, await_console, empty_vm, has_seconds, probe_vm, probe_vm_of, seconds};
 use drover_migration::vm::PageSet;
 use drover_proto::Code;
 use drover_vmm::boot;
@@ -21,6 +16,11 @@ use drover_vmm::cpu::profile;
 use drover_vmm::save;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
 use drover_vmm::vm::Vm;
+
+use crate::common;
+use crate::common::{
+    PATIENCE, assert_intact, await_console, empty_vm, has_seconds, probe_vm, probe_vm_of, seconds,
+};
 
 const FOREVER: u64 = u64::MAX;
 

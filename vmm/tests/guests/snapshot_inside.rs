@@ -2,16 +2,6 @@
 //!
 //! Real processes on real KVM, each in its own cage. What a snapshot is in itself: `snapshot.rs`.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/caged.rs"]
-mod cage;
-mod common;
-#[path = "common/inside.rs"]
-mod inside;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -20,20 +10,22 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use cage::{hand_in, hand_snapshot, hand_snapshot_files, stranger};
-use common::{PATIENCE, World, has_seconds, seconds};
 use drover_proto::fd_passing::Kind;
 use drover_proto::v1::{
     CancelSnapshotRequest, SnapshotDisk, SnapshotStage, TakeSnapshotRequest, VmmInfo, VmmSnapshot, VmmState,
 };
 use drover_proto::{ApiError, Code};
-use inside::Caged;
 use nix::libc;
-use running::watch;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
 use serde_json::json;
+
+use crate::cage::{hand_in, hand_snapshot, hand_snapshot_files, stranger};
+use crate::common;
+use crate::common::{PATIENCE, World, has_seconds, seconds};
+use crate::inside::Caged;
+use crate::running::watch;
 
 /// The disk's slot: nothing else is on the bus.
 const SLOT: u32 = 1;

@@ -1,11 +1,5 @@
 //! Snapshots on real KVM: the probe guest writes flat out, keeps a journal, is taken, goes on, and goes on again from what was taken.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -13,10 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming,
-    listen_addr, seconds, send, text,
-};
 use drover_proto::v1::{
     DestroyRequest, GrantRequest, OutcomeRequest, SnapshotDisk, SnapshotStage, TakeSnapshotRequest, VmmInfo,
     VmmSnapshot, VmmState, WatchInfoRequest,
@@ -25,11 +15,17 @@ use drover_proto::{ApiError, Code};
 use drover_vmm::machine::Machine;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
 use drover_vmm::uffd::Uffd;
-use running::Process;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
 use serde_json::json;
+
+use crate::common;
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming,
+    listen_addr, seconds, send, text,
+};
+use crate::running::Process;
 
 /// The disk's slot: nothing else is on the bus.
 const SLOT: u32 = 1;
@@ -484,7 +480,7 @@ async fn a_vm_that_is_destroyed_in_the_middle_ends_at_once() {
     assert!(!folder.join("manifest").exists());
 }
 
-/// What a snapshot costs the guest, printed: `cargo test -p drover-vmm --test snapshot -- --ignored --nocapture what_a_snapshot_costs`.
+/// What a snapshot costs the guest, printed: `cargo test -p drover-vmm --test guests -- --ignored --nocapture what_a_snapshot_costs`.
 #[test]
 #[ignore = "measures, which takes a quiet machine"]
 fn what_a_snapshot_costs() {

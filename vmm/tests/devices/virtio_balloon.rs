@@ -1,16 +1,5 @@
 //! A balloon against a driver without a guest: pages given up, taken back and reported, and every way to break the rules.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/balloon.rs"]
-mod balloon;
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/malformed.rs"]
-mod malformed;
-
-use balloon::{Ballooned, DEFLATE, F_REPORTING, INFLATE, PAGE, REPORT};
-use driver::{DATA, MEMORY_BYTES, Part, SIZE};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::pci::bus::Bus;
@@ -19,8 +8,11 @@ use drover_vmm::devices::virtio::balloon::Target;
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
 use drover_vmm::uffd::Uffd;
-use malformed::{Malformed, garbage};
 use proptest::prelude::*;
+
+use crate::balloon::{Ballooned, DEFLATE, F_REPORTING, INFLATE, PAGE, REPORT};
+use crate::driver::{DATA, MEMORY_BYTES, Part, SIZE};
+use crate::malformed::{Malformed, garbage};
 
 /// The first of the pages that tests give up, beyond rings and data.
 const FIRST: u32 = 1024;

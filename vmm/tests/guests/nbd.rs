@@ -1,18 +1,9 @@
 //! Disks on exports of NBD servers: what a server that dies, hangs and forgets does to a disk, without a guest; and the probe guest's journal on a real
 //! server, over moves, kills and cuts.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/journal.rs"]
-mod journal;
-#[path = "common/nbd.rs"]
-mod servers;
-
 use std::path::Path;
 use std::sync::Arc;
 
-use common::{World, await_info, await_state, grant, incoming_by, listen_addr, send_by};
 use drover_proto::v1::{AttachDiskRequest, DetachDiskRequest, VmmInfo, VmmState};
 use drover_proto::{ApiError, Code};
 use drover_vmm::devices::gate::LeasedResource;
@@ -20,11 +11,13 @@ use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::devices::virtio::blk::fence::FencingToken;
 use drover_vmm::devices::virtio::blk::nbd::{DiskOnExport, NbdDisk};
 use drover_vmm::machine::Machine;
-use journal::{assert_kept, await_growth, found, newest, outcome, run_and_freeze_twice};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use serde_json::json;
-use servers::{FLAGS, Real, Server, has_real};
+
+use crate::common::{World, await_info, await_state, grant, incoming_by, listen_addr, send_by};
+use crate::journal::{assert_kept, await_growth, found, newest, outcome, run_and_freeze_twice};
+use crate::servers::{FLAGS, Real, Server, has_real};
 
 const MIB: usize = 1 << 20;
 const TAIL: usize = 64 << 10;

@@ -1,26 +1,21 @@
 //! NICs that come and go while the probe guest runs, on real KVM and taps of the test's own network.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/lan.rs"]
-mod lan;
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{
-    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming_by,
-    listen_addr, send_by, text,
-};
 use drover_proto::Code;
 use drover_proto::v1::{
     AttachNicRequest, DetachNicRequest, OutcomeRequest, VmmDevice, VmmDeviceState, VmmInfo, VmmState,
 };
 use drover_vmm::devices::virtio::net::tap::{EarlyOpen, Tap};
 use drover_vmm::machine::Machine;
-use lan::{Pinger, ip, tap};
 use serde_json::json;
+
+use crate::common::{
+    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming_by,
+    listen_addr, send_by, text,
+};
+use crate::lan::{Pinger, ip, tap};
 
 const MAC: &str = "52:54:00:77:00:02";
 const OTHER_MAC: &str = "52:54:00:77:00:03";

@@ -1,27 +1,18 @@
 //! Connections to the probe guest's vsock port on real KVM, by the control sockets of VMMs in their sandboxes: over an abort and a move, and
 //! however a client behaves.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/caged.rs"]
-mod cage;
-mod common;
-#[path = "common/inside.rs"]
-mod inside;
-#[path = "common/process.rs"]
-mod running;
-
-use common::{PATIENCE, World, has_seconds, incoming_by, seconds};
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, DestroyRequest, VmmState};
 use drover_proto::{ApiError, Code};
-use inside::{Caged, hand_host_way};
-use running::watch;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
+
+use crate::common::{PATIENCE, World, has_seconds, incoming_by, seconds};
+use crate::inside::{Caged, hand_host_way};
+use crate::running::watch;
 
 /// Where the guest sends back what it gets.
 const ECHO: u32 = 7;

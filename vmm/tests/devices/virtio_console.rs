@@ -1,15 +1,5 @@
 //! A virtio console against a driver without a guest: what is typed and written, over moves too, and every way to break the rules.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-#[path = "common/malformed.rs"]
-mod malformed;
-#[path = "common/port.rs"]
-mod port;
-
-use driver::{DATA, DESCRIPTORS, INDIRECT, MEMORY_BYTES, NEXT, Part, SIZE};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::console::SCROLLBACK_BYTES;
 use drover_vmm::devices::pci::PciDevice;
@@ -19,10 +9,12 @@ use drover_vmm::devices::virtio::console::input::INPUT_BYTES_MAX;
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, RxSource};
 use drover_vmm::time::{NS_PER_S, boottime_ns};
-use malformed::{Malformed, garbage};
-use port::{INPUT, OUTPUT, Ported};
 use proptest::prelude::*;
 use vmm_sys_util::epoll::EpollEvent;
+
+use crate::driver::{DATA, DESCRIPTORS, INDIRECT, MEMORY_BYTES, NEXT, Part, SIZE};
+use crate::malformed::{Malformed, garbage};
+use crate::port::{INPUT, OUTPUT, Ported};
 
 /// Where the second queue's rings are.
 const SECOND: u64 = 0x8000;

@@ -1,17 +1,9 @@
 //! A VMM is replaced on its own host: the next one takes over the memory itself, on real KVM, under a guest that writes.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use common::{
-    PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, probe_vm,
-    seconds, text,
-};
 use drover_proto::v1::{OutcomeRequest, Receipt, StartOutgoingRequest, VmmInfo, VmmState};
 use drover_proto::{Code, LOCAL_ADDR, LOCAL_PREFIX};
 use drover_vmm::config::CpuProfile;
@@ -19,6 +11,11 @@ use drover_vmm::cpu::clock::Away;
 use drover_vmm::machine::Machine;
 use drover_vmm::vm::{Shape, Vm};
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common::{
+    PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, probe_vm,
+    seconds, text,
+};
 
 const FOREVER: u64 = u64::MAX;
 

@@ -2,25 +2,16 @@
 //!
 //! The test is agents and controllers: it says how a migration has ended, and who may run. `chaos-tests/cluster` has them real.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/caged.rs"]
-mod cage;
-mod common;
-#[path = "common/inside.rs"]
-mod inside;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, World, has_seconds, incoming_by};
 use drover_proto::Code;
 use drover_proto::v1::{VmmState, WatchInfoRequest};
-use inside::Caged;
-use running::watch;
+
+use crate::common::{PATIENCE, World, has_seconds, incoming_by};
+use crate::inside::Caged;
+use crate::running::watch;
 
 /// From the source's pause until it is told the outcome.
 const STEPS: [&str; 8] = [

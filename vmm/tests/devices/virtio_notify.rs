@@ -2,16 +2,10 @@
 //!
 //! That no order of their steps leaves a chain lying is gone through in `devices/virtio/notify_model.rs`; here both sides are real threads.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "common/driver.rs"]
-mod driver;
-
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use driver::{AVAILABLE, DATA, MEMORY_BYTES, Rig, SIZE, USED};
 use drover_vmm::devices::gate::{IoGate, IoPermit};
 use drover_vmm::devices::pci::bus::Bus;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
@@ -21,6 +15,9 @@ use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::worker;
 use drover_vmm::devices::virtio::{Device, F_EVENT_INDEX};
 use drover_vmm::memory::Mapped;
+
+use crate::driver;
+use crate::driver::{AVAILABLE, DATA, MEMORY_BYTES, Rig, SIZE, USED};
 
 /// Where the driver says at which index it wants an interrupt, and the device at which it wants a doorbell.
 const USED_EVENT: u64 = AVAILABLE + 4 + 2 * SIZE as u64;
