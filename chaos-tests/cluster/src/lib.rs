@@ -24,6 +24,7 @@ pub mod client;
 pub mod cluster;
 pub mod connection;
 pub mod console;
+mod ctl;
 mod dice;
 pub mod failed;
 pub mod losses;

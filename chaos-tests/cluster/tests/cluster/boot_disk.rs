@@ -3,6 +3,8 @@
 #[path = "../../../../vmm/tests/common/image.rs"]
 mod image;
 
+use std::process::Command;
+
 use drover_proto::v1::{RestartPolicy, VmDisk, VmSpec, VmState};
 
 use super::*;
@@ -74,4 +76,44 @@ fn a_vm_without_a_kernel_boots_from_its_disk_moves_and_boots_from_it_again() {
         vm.state() == VmState::Running && vm.placement.as_ref().is_some_and(|at| at.epoch == epoch + 2)
     });
     assert_sound_at_the_end(&cluster, &mut Console::new(VM));
+}
+
+#[test]
+fn images_with_the_layouts_of_debian_ubuntu_and_alpine_are_imported_and_boot_by_their_menus() {
+    let Some(cluster) = cluster() else { return };
+    let made = Command::new("sh")
+        .args(["-c", include_str!("cloud-layouts.sh"), "cloud-layouts.sh"])
+        .args([cluster.scratch(), &cluster.images().join("probe")])
+        .arg("cpus=1 own=12M rate=2000")
+        .output()
+        .expect("there is a shell");
+    if made.status.code() == Some(127) {
+        println!("SKIPPED: {}", String::from_utf8_lossy(&made.stderr));
+        return;
+    }
+    assert!(made.status.success(), "{made:?}");
+    let ctl = |line: String| {
+        let ended = cluster.ctl().args(line.split(' ')).output().expect("ctl starts");
+        assert!(ended.status.success(), "{line}: {ended:?}");
+        println!("$ ctl {line}\n{}", String::from_utf8_lossy(&ended.stdout));
+    };
+    for (vm, image) in [
+        ("debian", "debian-12-genericcloud-amd64.qcow2"),
+        ("ubuntu", "ubuntu-24.04-server-cloudimg-amd64.img"),
+        ("alpine", "nocloud_alpine-3.20.3-x86_64-bios-cloudinit-r0.qcow2"),
+    ] {
+        ctl(format!("image import {image}"));
+        ctl(format!("volume create {vm} --image {image} --size 1G"));
+        ctl(format!(
+            "vm create {vm} --disk {vm} --memory 64MiB --start --wait"
+        ));
+        let (host, epoch) = cluster.await_runs_exactly_once(vm);
+        Console::new(vm).await_more(&cluster.client, 1);
+        let log = cluster.vm_dir(host, vm).join(format!("e{epoch}-start/vmm.log"));
+        let log = std::fs::read_to_string(log).expect("each VMM has a log");
+        assert!(
+            log.contains("own=12M"),
+            "{vm} has not the options of its menu: {log}"
+        );
+    }
 }

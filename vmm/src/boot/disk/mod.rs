@@ -4,7 +4,8 @@
 //! ```text
 //!   disk ─partitions─► file systems ─ext─► 1. Boot Loader Specification: loader/entries/*.conf ┐
 //!                                          2. GRUB's menu: grub/grub.cfg, grubenv              ├─► kernel, initial RAM disk,
-//!                                          3. the newest vmlinuz-*, with a generated root=     ┘   command line
+//!                                          3. Syslinux's menu: extlinux.conf, syslinux.cfg     │   command line
+//!                                          4. the newest vmlinuz-*, with a generated root=     ┘
 //! ```
 //!
 //! Each method is tried on all file systems before the next one; entries that name missing files are skipped. This
@@ -25,6 +26,7 @@ pub mod ext;
 pub mod journal;
 pub mod partitions;
 pub mod storage;
+pub mod syslinux;
 pub mod words;
 
 use std::io;
@@ -48,6 +50,16 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 const ENTRY_FOLDERS: [&str; 2] = ["/loader/entries", "/boot/loader/entries"];
 /// Folders of GRUB's menu and its environment block.
 const GRUB_FOLDERS: [&str; 4] = ["/boot/grub", "/grub", "/boot/grub2", "/grub2"];
+/// Folders and names of Syslinux's menu.
+const SYSLINUX_FOLDERS: [&str; 6] = [
+    "/boot",
+    "",
+    "/boot/extlinux",
+    "/extlinux",
+    "/boot/syslinux",
+    "/syslinux",
+];
+const SYSLINUX_MENUS: [&str; 2] = ["extlinux.conf", "syslinux.cfg"];
 /// Folders of kernels.
 const KERNEL_FOLDERS: [&str; 2] = ["/boot", ""];
 /// Linux's name of the first disk, if it has no partitions.
@@ -220,6 +232,18 @@ fn by_menu(volume: &Volume<'_>, _: &[Volume<'_>]) -> io::Result<Option<Found>> {
     Ok(entry.map(|entry| volume.load(&entry)).transpose()?.flatten())
 }
 
+fn by_syslinux(volume: &Volume<'_>, _: &[Volume<'_>]) -> io::Result<Option<Found>> {
+    for folder in SYSLINUX_FOLDERS {
+        for name in SYSLINUX_MENUS {
+            let menu = volume.text(&format!("{folder}/{name}"))?;
+            if let Some(entry) = menu.and_then(|menu| syslinux::chosen(&menu, folder)) {
+                return volume.load(&entry);
+            }
+        }
+    }
+    Ok(None)
+}
+
 fn newest(volume: &Volume<'_>, all: &[Volume<'_>]) -> io::Result<Option<Found>> {
     for folder in KERNEL_FOLDERS {
         let names = volume.names(folder)?;
@@ -257,7 +281,7 @@ fn newest(volume: &Volume<'_>, all: &[Volume<'_>]) -> io::Result<Option<Found>> 
 /// # Errors
 /// `boot_not_found`, with a description of the disk's content.
 pub fn find(disk: &dyn Storage, name: &str) -> Result<Found, ApiError> {
-    const WAYS: [Way; 3] = [specified, by_menu, newest];
+    const WAYS: [Way; 4] = [specified, by_menu, by_syslinux, newest];
     let searched = BoundedStorage::new(disk);
     let whole = searched.whole();
     let partitions = partitions::read(&whole).into_iter().take(PARTITIONS_MAX);
@@ -287,7 +311,7 @@ pub fn find(disk: &dyn Storage, name: &str) -> Result<Found, ApiError> {
     why.dedup();
     let message = format!(
         "disk {name} has nothing to boot that can be read: {}; looked for on ext2, ext3 and ext4: loader/entries/*.conf, grub/grub.cfg, \
-         vmlinuz-*, also in boot/; else the VM needs a kernel from outside: --image, --initrd, --cmdline",
+         extlinux.conf, vmlinuz-*, also in boot/; else the VM needs a kernel from outside: --image, --initrd, --cmdline",
         why.join("; ")
     );
     Err(ApiError::new(Code::BootNotFound, message).field("disks"))
