@@ -401,6 +401,21 @@ mod tests {
     }
 
     #[test]
+    fn the_drain_of_a_host_that_dies_halfway_fails_and_says_so() {
+        let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Wait);
+        let first = Drains.plan(&state, at(0)).remove(0);
+        apply(&mut state, first);
+        carry_out(&mut state);
+        apply(&mut state, Kind::HostDown(HostDown { host: "host1".into() }));
+        for next in Drains.plan(&state, at(0)) {
+            apply(&mut state, next);
+        }
+        let drain = state.host("host1").unwrap().drain.clone().unwrap();
+        assert_eq!(drain.phase(), DrainPhase::Failed);
+        assert_eq!(drain.reason.unwrap().code, Code::HostDown.as_str());
+    }
+
+    #[test]
     fn what_fits_nowhere_ends_the_drain_is_stopped_or_waits_as_was_asked() {
         for on_stuck in [OnStuck::Fail, OnStuck::Stop, OnStuck::Wait] {
             let mut state = draining(&[("wide", 400)], on_stuck);

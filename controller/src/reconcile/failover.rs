@@ -51,7 +51,8 @@ impl Reconciler for Failover {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{
-        CreateVm, HostDown, HostUp, PlaceVm, RaiseFeatureLevel, ReportVmRequest, RestartPolicy, VmState,
+        CreateVm, HostDown, HostUp, PlaceVm, RaiseFeatureLevel, ReportVmRequest, RestartPolicy, VmPriority,
+        VmSpec, VmState,
     };
 
     use super::*;
@@ -59,11 +60,24 @@ mod tests {
 
     /// `a` (highly available) and `b` run on host1, which is then declared down.
     fn host1_is_lost(memory_mib: u64, level: u32) -> State {
+        lost_with(
+            [highly_available("a", memory_mib), vm_spec("b", memory_mib)],
+            level,
+        )
+    }
+
+    fn highly_available(name: &str, memory_mib: u64) -> VmSpec {
+        VmSpec {
+            restart: RestartPolicy::OnFailure.into(),
+            ..vm_spec(name, memory_mib)
+        }
+    }
+
+    fn lost_with(specs: impl IntoIterator<Item = VmSpec>, level: u32) -> State {
         let mut state = cluster();
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
-        for (vm, restart) in [("a", RestartPolicy::OnFailure), ("b", RestartPolicy::Never)] {
-            let mut spec = vm_spec(vm, memory_mib);
-            spec.set_restart(restart);
+        for spec in specs {
+            let vm = &spec.name.clone();
             let create = CreateVm {
                 spec: Some(spec),
                 start: true,
@@ -141,6 +155,27 @@ mod tests {
         );
         let vm = state.vm("a").unwrap();
         assert_eq!((vm.state(), drover_state::epoch_of(vm)), (VmState::Running, 1));
+    }
+
+    #[test]
+    fn vms_start_by_their_priority() {
+        let specs = [
+            ("a", VmPriority::Low),
+            ("b", VmPriority::High),
+            ("c", VmPriority::default()),
+        ];
+        let specs = specs.map(|(name, priority)| VmSpec {
+            priority: priority.into(),
+            ..highly_available(name, 64)
+        });
+        let (mut state, mut started) = (lost_with(specs, FAILOVER), Vec::new());
+        while let Some(Kind::FailOverVm(next)) =
+            Failover::new(memory()).plan(&state, now()).into_iter().next()
+        {
+            started.push(next.vm.clone());
+            apply(&mut state, Kind::FailOverVm(next));
+        }
+        assert_eq!(started, ["b", "c", "a"]);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! ```
 //!
 //! With `--parallel` several hosts go this way at once, and the next ones when all of these are done.
+//! A VM that moves gets the VMM that is installed then; those that are out of date at the end are upgraded in place.
 //!
 //! What is done is noted on this machine after each step, beside the development cluster's folder. So a run that stopped, or was killed, goes on when the same
 //! command is typed again; the drains themselves are the cluster's, and go on in any case.
@@ -22,11 +23,12 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::drain::{emptied, returned};
-use super::{POLL_INTERVAL, Session};
+use super::{POLL_INTERVAL, Session, upgrade};
 use crate::args::MaintenanceArgs;
 use crate::client::RetryPolicy;
 use crate::context::{default_dev_dir, env_path};
 use crate::failure::{CliError, Exit, Result};
+use crate::text::quoted;
 use crate::wait::{Wait, WaitStatus};
 
 /// Of a run's cordons.
@@ -34,11 +36,6 @@ const REASON: &str = "maintenance run";
 
 /// An answer that takes longer came after an outage of the controllers.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
-
-/// For a shell, as it is.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
 
 /// Where a run is.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,7 +151,7 @@ pub async fn run(mut session: Session, args: &MaintenanceArgs) -> Result<()> {
             let outcomes = join_all(together.iter().map(|host| whole(session, args, host, &noted))).await;
             outcomes.into_iter().collect::<Result<()>>()?;
         }
-        Ok::<_, CliError>(())
+        upgrade::outdated_on(session, &hosts).await
     };
     tokio::select! {
         biased;

@@ -40,6 +40,22 @@ pub async fn run(session: &Session, args: &UpgradeArgs) -> Result<()> {
     ended
 }
 
+/// Upgrades the VMs on these hosts that run in another VMM than the installed one.
+pub async fn outdated_on(session: &Session, names: &[String]) -> Result<()> {
+    let hosts = session.client.hosts(RetryPolicy::default()).await?;
+    for vm in session.client.vms(RetryPolicy::default()).await? {
+        let is_there = names.iter().any(|name| host_of(&vm) == Some(name));
+        let is_idle = vm.state() == v1::VmState::Running && vm.migration.is_empty();
+        let installed = installed_on(&hosts, &vm);
+        let mut row = UpgradeView::new(&vm, installed.as_ref());
+        if is_there && is_idle && installed.is_some() && !row.is_up_to_date() {
+            upgrade(session, &mut row, v1::MigrationOptions::default()).await?;
+            session.out.note(&row.sentence());
+        }
+    }
+    Ok(())
+}
+
 fn options(args: &UpgradeArgs) -> Result<v1::MigrationOptions> {
     Ok(v1::MigrationOptions {
         max_downtime_ms: length_ms("max-downtime", args.max_downtime)?,

@@ -4,26 +4,17 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
-
-use drover_chaos_cluster::cluster::{CLUSTER_ID, controller_addrs};
-use drover_chaos_cluster::machine::target_dir;
-use drover_pki::IdentityKind;
-use serde_json::json;
+use std::process::Stdio;
 
 use super::*;
 
 /// A run of `ctl` that is killed at the first word that none before it was killed at; whether it came to its end.
-fn run_until_new(context: &Path, folder: &Path, states: &mut BTreeSet<String>) -> bool {
-    let ctl = target_dir()
-        .expect("tests run from a target folder")
-        .join("chaos-bin/ctl");
-    let mut child = Command::new(ctl)
+fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>) -> bool {
+    let mut child = cluster
+        .ctl()
         .args(["maintenance", "run", "--settle", "1s", "--exec"])
         .arg(r#"echo "$DROVER_HOST" >> "$DONE""#)
         .env("DONE", folder.join("done"))
-        .env("DROVER_CONTEXT", context)
-        .env("DROVER_DEV_DIR", folder.join("dev"))
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
@@ -48,14 +39,10 @@ fn a_maintenance_run_that_is_killed_at_each_step_goes_on_and_ends_with_all_hosts
     let home = cluster.await_runs_exactly_once(VM).0;
     let folder = cluster.scratch().join("maintenance");
     fs::create_dir(&folder).expect("a folder");
-    let tls = cluster.issue(IdentityKind::User, "admin").expect("a certificate");
-    let context = folder.join("client.json");
-    let config = json!({ "cluster_id": CLUSTER_ID, "controllers": controller_addrs(), "tls": tls });
-    fs::write(&context, config.to_string()).expect("it can be written");
 
     let mut states = BTreeSet::new();
     let mut kills = 0;
-    while !run_until_new(&context, &folder, &mut states) {
+    while !run_until_new(&cluster, &folder, &mut states) {
         kills += 1;
         assert!(kills < 100, "it never ends: {states:?}");
     }
@@ -74,4 +61,46 @@ fn a_maintenance_run_that_is_killed_at_each_step_goes_on_and_ends_with_all_hosts
         assert!(host.cordon.is_none() && host.drain.is_none(), "{host:?}");
     }
     cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_run_gives_up_on_a_command_that_never_ends_drains_two_hosts_at_once_and_leaves_no_old_vmm() {
+    let Some(cluster) = cluster() else { return };
+    let mut console = boot(&cluster, 1, STEADY);
+    let run = |options: &str, exec: &str| {
+        let mut ctl = cluster.ctl();
+        ctl.args(["maintenance", "run", "--settle", "1s", "--exec", exec])
+            .args(options.split(' '));
+        let ended = ctl.output().expect("ctl starts");
+        (
+            ended.status.code(),
+            String::from_utf8_lossy(&ended.stderr).into_owned(),
+        )
+    };
+    let (code, said) = run("--hosts host2 --timeout 3s", "exec sleep 600");
+    assert!(
+        code == Some(7) && said.contains("again to continue"),
+        "{code:?}: {said}"
+    );
+
+    // The first two wait for each other. The last installs another VMM on host1, to which the VM has returned by then.
+    assert_eq!(cluster.await_runs_exactly_once(VM).0, 0);
+    let new = super::upgrade::another_build(&cluster.vmm_program(), 1);
+    fs::write(cluster.scratch().join("new"), new).expect("it can be written");
+    let exec = format!(
+        r#"touch "$DROVER_HOST.empty"
+        until [ -e host1.empty ] && [ -e host2.empty ]; do sleep 0.1; done
+        [ "$DROVER_HOST" = host3 ] || exit 0
+        chmod +x new && mv new host1/drover-vmm
+        until {:?} vm show {VM} -o json | grep -q '"upgrade_due": true'; do sleep 0.1; done"#,
+        cluster.ctl().get_program()
+    );
+    let (code, said) = run("--anew --parallel 2 --timeout 2m", &exec);
+    assert_eq!(code, Some(0), "{said}");
+    let last = cluster
+        .client
+        .await_end(&cluster.client.vm(VM).expect("it exists").last_migration);
+    assert_eq!((&*last.from, &*last.to), ("host1", "host1"), "{said}");
+    assert_done(&last);
+    assert_sound_at_the_end(&cluster, &mut console);
 }

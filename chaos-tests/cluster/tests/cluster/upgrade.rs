@@ -16,7 +16,7 @@ const IN_A_ROW: usize = 20;
 const LOOKS: usize = 60;
 
 /// The VMM of this build with another build id in it: another program by its own word, which does the same.
-fn another_build(program: &Path, mark: u8) -> Vec<u8> {
+pub fn another_build(program: &Path, mark: u8) -> Vec<u8> {
     let answer = Command::new(program).arg("--version").output().expect("it runs");
     let answer = String::from_utf8(answer.stdout).expect("it answers in words");
     let id = answer.split_whitespace().last().expect("a build id");
