@@ -11,10 +11,10 @@ use drover_state::limits::VMS_MAX;
 /// How long a forecast is kept for a following migration.
 const CACHE_TTL: Duration = Duration::from_secs(600);
 
-/// Recent forecasts, one per VM.
+/// Recent forecasts, one per VM and target: people compare hosts before they choose.
 #[derive(Debug, Default)]
 pub struct Forecasts {
-    by_vm: Mutex<BTreeMap<String, CachedForecast>>,
+    by_vm: Mutex<BTreeMap<(String, String), CachedForecast>>,
 }
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ struct CachedForecast {
 }
 
 impl Forecasts {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedForecast>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), CachedForecast>> {
         self.by_vm.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -41,16 +41,15 @@ impl Forecasts {
                 forecast,
                 asked,
             };
-            by_vm.insert(cached.asked.vm.clone(), cached);
+            by_vm.insert((cached.asked.vm.clone(), cached.asked.to.clone()), cached);
         }
     }
 
     /// The forecast of the same request for the same run, if it is recent.
     pub(super) fn find(&self, asked: &MigrateVmRequest, epoch: u64, now: Instant) -> Option<Forecast> {
         let by_vm = self.lock();
-        let cached = by_vm.get(&asked.vm)?;
+        let cached = by_vm.get(&(asked.vm.clone(), asked.to.clone()))?;
         let same = !asked.upgrade
-            && cached.asked.to == asked.to
             && cached.asked.options.unwrap_or_default() == asked.options.unwrap_or_default()
             && cached.epoch == epoch
             && now.saturating_duration_since(cached.made) < CACHE_TTL;
@@ -85,6 +84,7 @@ mod tests {
             ..Forecast::default()
         };
         forecasts.insert(asked("host2", 50), 3, forecast.clone(), now);
+        forecasts.insert(asked("host4", 50), 3, Forecast::default(), now);
         let mut same = asked("host2", 50);
         same.request_id = "another".into();
         assert_eq!(forecasts.find(&same, 3, now), Some(forecast));
