@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::{HOSTS, host_name};
-use drover_chaos_cluster::{Cluster, Console, Settings, Setup, await_some};
+use drover_chaos_cluster::{Cluster, Console, Settings, await_some};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     Command, CreateVm, DrainPhase, HostCapacity, HostSpec, Image, MigrationPhase, OnStuck, PlaceVm, VmSpec,
@@ -20,9 +20,9 @@ use crate::options::ClusterOptions;
 /// VMs of the host that is emptied.
 const VMS: usize = 10;
 const VM_MEMORY_MIB: u64 = 256;
-/// They write all the time.
-const WORK: &str = "own=192M hot=8M rate=2000";
-const HOST_MEMORY_MIB: u64 = 8192;
+/// They write all the time. Without hardware virtualization, a thousand ticks a second of ten guests would take most of two
+/// processors; with a hundred, a gap looks up to 10 ms longer than it is.
+const WORK: &str = "own=192M hot=8M rate=2000 hz=100";
 /// VMs of the host for which only a plan is made.
 const PLANNED: usize = 500;
 const MADE_BY: &str = "cargo xtask bench drain";
@@ -53,6 +53,8 @@ struct Run {
     ratio: f64,
     /// The longest that any guest stood still in the drain, by its own clock.
     guest_gap_ms: f64,
+    /// The longest blackout in the receipts; the rest of a gap is time in which the guest got no processor.
+    blackout_ms: f64,
 }
 
 /// Measures, prints the figures, and writes the JSON.
@@ -62,18 +64,10 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         plan_ms: plan()?.as_secs_f64() * 1000.0,
         ..Report::default()
     };
-    let setup = Setup {
-        settings: Settings {
-            max_downtime_ms: crate::DOWNTIME_MS,
-            ..Settings::default()
-        },
-        binaries: arguments.cluster.binaries.clone(),
-        probe: arguments.cluster.probe.clone(),
-        hosts: HOSTS,
-        host_memory_mib: HOST_MEMORY_MIB,
-        watched: false,
-        sandbox: None,
-    };
+    let setup = arguments.cluster.setup(Settings {
+        max_downtime_ms: crate::DOWNTIME_MS,
+        ..Settings::default()
+    });
     let cluster = Cluster::start(&setup)?;
     let mut consoles = Vec::new();
     for number in 0..VMS {
@@ -138,6 +132,17 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         let since = console.reports[heard..].iter().map(|report| report.gap_us);
         gap_us = since.fold(gap_us, u64::max);
     }
+    let mut blackout_us = 0;
+    for vm in (0..VMS).map(vm_name) {
+        let last = cluster.client.vm(&vm).map_err(to_error)?.last_migration;
+        let receipt = cluster.client.await_end(&last).receipt.unwrap_or_default();
+        eprintln!(
+            "{vm}: {} rounds, {:?}",
+            receipt.rounds,
+            receipt.blackout_us.unwrap_or_default()
+        );
+        blackout_us = blackout_us.max(receipt.blackout_us.unwrap_or_default().total);
+    }
     cluster.client.open_host(&home, true).map_err(to_error)?;
     Ok(Run {
         one_by_one_ms: millis(one_by_one),
@@ -145,6 +150,7 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         ratio: drain.as_secs_f64() / one_by_one.as_secs_f64(),
         #[allow(clippy::cast_precision_loss, reason = "microseconds of a gap")]
         guest_gap_ms: gap_us as f64 / 1000.0,
+        blackout_ms: Duration::from_micros(blackout_us).as_secs_f64() * 1000.0,
     })
 }
 

@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: what we cost beside QEMU, of one guest in turns.
 //!
-//! `vmm`, `disk` and `net` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied. The rest is of `migration`: one guest, moved by us and by QEMU over the same
+//! `vmm`, `disk` and `net` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface. The rest is of `migration`: one guest, moved by us and by QEMU over the same
 //! links, and what it cost.
 //!
 //! ```text
@@ -16,6 +16,7 @@
 //!
 //! It does not know how either side works, and fails only if pages are lost: people and programs judge the figures.
 
+mod api;
 mod beside;
 mod copy;
 mod disk;
@@ -49,7 +50,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
-use drover_chaos_cluster::cluster::HOSTS;
 use drover_chaos_cluster::{Cluster, Settings, Setup};
 
 use crate::host::Host;
@@ -79,9 +79,6 @@ const DOWNTIME_MS: u32 = 100;
 /// Of the guests that have a disk.
 const DISK_BYTES: u64 = 1 << 30;
 
-/// What each host offers to guests: one of the largest, and the rest of its predecessor.
-const HOST_MEMORY_MIB: u64 = 8192;
-
 /// What makes the programs that are measured.
 const MADE_BY: &str = "cargo xtask bench migration";
 
@@ -101,6 +98,8 @@ enum Benchmark {
     Drain(drain::Arguments),
     /// The loss of a host with 20 VMs, and of the leading controller
     Failover(failover::Arguments),
+    /// Reads of the REST interface with 1,000 VMs and 200 event streams
+    Api(api::Arguments),
     /// A VMM's start and what it holds of memory beside its guest's
     Vmm(beside::Arguments),
     /// Requests a second of a virtio disk
@@ -129,6 +128,7 @@ fn main() -> ExitCode {
         Benchmark::Migration(arguments) => bench(&arguments),
         Benchmark::Drain(arguments) => drain::bench(&arguments),
         Benchmark::Failover(arguments) => failover::bench(&arguments),
+        Benchmark::Api(arguments) => api::bench(&arguments),
         Benchmark::Vmm(arguments) => vmm::bench(&arguments),
         Benchmark::Disk(arguments) => disk::bench(&arguments),
         Benchmark::Net(arguments) => net::bench(&arguments),
@@ -172,19 +172,15 @@ fn run(arguments: &Migration, workloads: &[Workload]) -> Result<Report> {
         host: Host::here(),
         workloads: Vec::new(),
     };
+    let settings = Settings {
+        max_downtime_ms: DOWNTIME_MS,
+        // For the workloads that ask for it; the others are encrypted all the same.
+        allow_plaintext: true,
+        ..Settings::default()
+    };
     let setup = Setup {
-        settings: Settings {
-            max_downtime_ms: DOWNTIME_MS,
-            // For the workloads that ask for it; the others are encrypted all the same.
-            allow_plaintext: true,
-            ..Settings::default()
-        },
-        binaries: arguments.cluster.binaries.clone(),
-        probe: arguments.cluster.probe.clone(),
-        hosts: HOSTS,
-        host_memory_mib: HOST_MEMORY_MIB,
-        watched: false,
         sandbox: Some("off"),
+        ..arguments.cluster.setup(settings)
     };
     let cluster = Cluster::start(&setup)?;
     let pairs = usize::try_from(arguments.pairs).context("a number of pairs that fits")?;

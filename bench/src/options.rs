@@ -3,8 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use drover_chaos_cluster::cluster::HOSTS;
 use drover_chaos_cluster::machine::missing_requirement;
+use drover_chaos_cluster::{Settings, Setup};
 use serde::Serialize;
+
+/// What each host offers to guests: one of the largest, and the rest of its predecessor.
+const HOST_MEMORY_MIB: u64 = 8192;
 
 /// Options of a benchmark that starts a cluster.
 #[derive(clap::Args)]
@@ -28,6 +33,19 @@ impl ClusterOptions {
             bail!("no benchmark on this machine: {why}");
         }
         self.write("")
+    }
+
+    /// A cluster of these programs that no observer slows down.
+    pub fn setup(&self, settings: Settings) -> Setup {
+        Setup {
+            settings,
+            binaries: self.binaries.clone(),
+            probe: self.probe.clone(),
+            hosts: HOSTS,
+            host_memory_mib: HOST_MEMORY_MIB,
+            watched: false,
+            sandbox: None,
+        }
     }
 
     /// Writes the figures, if there is to be a file of them.

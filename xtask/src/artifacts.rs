@@ -79,6 +79,24 @@ pub fn build_plain() -> Outcome<Plain> {
     })
 }
 
+/// Builds the program that measures, as the tests build it, and the probe.
+pub fn build_bench() -> Outcome<(PathBuf, PathBuf)> {
+    // With a test, dependencies have the features that they have for the tests.
+    let what = [
+        "build",
+        "--workspace",
+        "--test",
+        "smoke",
+        "--bin",
+        "drover-bench",
+        "--features",
+        &chaos_features(),
+    ];
+    show(cargo().args(what))?;
+    let target = target_dir()?;
+    Ok((target.join("debug/drover-bench"), build_probe(&target)?))
+}
+
 /// Builds the probe guest.
 pub fn build_probe(target: &Path) -> Outcome<PathBuf> {
     show(cargo().args(["build", "-p", "drover-probe", "--profile", "guest"]))?;
@@ -103,13 +121,20 @@ pub fn build_chaos() -> Outcome<()> {
     build_probe(&target).map(|_| ())
 }
 
-/// Builds the daemons as they are installed, or the VMM alone, and puts them aside; the folder where they are.
+/// Builds the programs as they are installed, or the VMM alone, and puts them aside; the folder where they are.
 pub fn build_installed(vmm_alone: bool) -> Outcome<PathBuf> {
-    let daemons: &[Daemon] = if vmm_alone { &[VMM] } else { &DAEMONS };
-    let packages = daemons.iter().flat_map(|(package, _)| ["-p", package]);
-    // The VMM alone has no RocksDB.
-    let features = plain_features().filter(|_| !vmm_alone);
-    show(cargo().args(["build", "--release"]).args(packages).args(features))?;
+    let all = [&DAEMONS[..], &[CTL]].concat();
+    let daemons: &[Daemon] = if vmm_alone { &[VMM] } else { &all };
+    // Always with the features of all packages, so that no dependency is built twice.
+    let packages = all.iter().flat_map(|(package, _)| ["-p", package]);
+    let programs = daemons.iter().flat_map(|(_, name)| ["--bin", name]);
+    show(
+        cargo()
+            .args(["build", "--release"])
+            .args(packages)
+            .args(programs)
+            .args(plain_features()),
+    )?;
     let target = target_dir()?;
     let aside = target.join("bench-bin");
     put_aside(&target.join("release"), &aside, daemons)?;

@@ -7,12 +7,13 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::artifacts::{build_installed, build_plain};
+use crate::artifacts::{build_bench, build_installed};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::typed;
 
 /// The benchmarks and their options, each with a value. Their values are judged by `drover-bench`.
-const BENCHMARKS: [(&str, &[&str]); 6] = [
+const BENCHMARKS: [(&str, &[&str]); 7] = [
+    ("api", &["--json", "--runs"]),
     ("drain", &["--json", "--runs"]),
     ("failover", &["--json", "--runs"]),
     ("migration", &["--json", "--pairs", "--only", "--pictures"]),
@@ -22,11 +23,12 @@ const BENCHMARKS: [(&str, &[&str]); 6] = [
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|failover|drain|vmm|disk|net [options]
+usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net [options]
 
   migration        one guest moved by us and by QEMU in turns
   failover         from a host's death to the last of its 20 VMs elsewhere; from the leader's to the next write
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
+  api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
   vmm              a VMM's start, and what it holds of memory beside its guest's
   disk             requests a second of a virtio disk
   net              frames through a virtio NIC on a tap
@@ -47,16 +49,16 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         return Err(problem);
     }
     prepare(Need::Tests)?;
-    let plain = build_plain()?;
-    let of_cluster = ["migration", "failover", "drain"].contains(&words[0]);
+    let (program, probe) = build_bench()?;
+    let of_cluster = ["migration", "failover", "drain", "api"].contains(&words[0]);
     let aside = build_installed(!of_cluster)?;
-    let mut bench = Command::new(plain.ctl.with_file_name("drover-bench"));
+    let mut bench = Command::new(program);
     bench
         .args(words)
         .arg("--binaries")
         .arg(aside)
         .arg("--probe")
-        .arg(plain.probe);
+        .arg(probe);
     eprintln!("+ {}", typed(&bench));
     // In this process' place: Ctrl-C then reaches the one that takes the cluster down.
     let error = bench.exec();

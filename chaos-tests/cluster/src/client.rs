@@ -100,7 +100,7 @@ impl Client {
     }
 
     /// Sends a request, and again to the next controller while the answer is "no leader".
-    fn call<R, T, F, A>(&self, request: &R, send: F) -> Result<T, ApiError>
+    pub fn call<R, T, F, A>(&self, request: &R, send: F) -> Result<T, ApiError>
     where
         R: Clone,
         F: Fn(ControllerClient<Channel>, R) -> A,

@@ -122,7 +122,13 @@ pub struct Daemon {
 
 impl Daemon {
     /// Starts `command` inside `spawner`'s namespace.
-    pub fn start(spawner: &Spawner, command: Command) -> Result<Self> {
+    pub fn start(spawner: &Spawner, mut command: Command) -> Result<Self> {
+        // Many kernels share processors by session (sched(7), autogroup), and each VMM has its own. In the test's session all
+        // daemons together would get as much as one guest.
+        // SAFETY: between fork and exec the closure makes one system call.
+        unsafe {
+            command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
+        }
         Ok(Self {
             child: spawner.spawn(command)?,
         })
