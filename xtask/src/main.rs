@@ -37,6 +37,7 @@ usage: cargo xtask <command>
   test cluster         real processes and KVM guests in network namespaces, broken at every step
   test seeded-bugs     puts each deliberate mistake in and expects its test to fail
   test linux-guest     a stock Debian kernel, migrated inside an emulated host
+  test upgrade         a cluster of the released version, built if need be, is upgraded while its guests move
   test cloud-image     a whole Debian cloud image there, with its cloud-init; not part of `test`
   test --emulated NAME the tests with VMs that have NAME in their names, in a host that QEMU emulates: needs no /dev/kvm;
                        without NAME those that `test` runs there on a machine that has none

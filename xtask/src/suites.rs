@@ -4,19 +4,17 @@
 //! `.config/nextest.toml`), else the tests' own binaries (`binaries`). Both are built with the whole workspace's features, so
 //! that no suite builds a crate again. Every suite runs although another failed; the last line counts all tests.
 
+mod lint;
 mod python;
+mod released;
 
-use crate::artifacts::{build_chaos, plain_features};
+use crate::artifacts::build_chaos;
 use crate::emulated::{self, Wanted};
 use crate::follow::View;
 use crate::runner::{CLOUD_IMAGE, CLUSTER, LINUX_GUEST, Selection, run_tests};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::summary::{TestResult, TestSummary};
-use crate::tool::{cargo, command, show};
 use crate::{Outcome, seeded, web};
-
-/// Compares the dashboard and the alerts with the list of metrics.
-const CHECK_METRICS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/grafana/check.py");
 
 /// A suite of the tests that `cargo xtask test NAME` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +35,8 @@ pub enum TestSuite<'a> {
     LinuxGuest,
     /// A whole cloud image there.
     CloudImage,
+    /// Of the cluster tests only the upgrade from the released version, which is built if need be.
+    Upgrade,
     /// Tests with VMs in emulated hosts.
     Emulated(Wanted<'a>),
 }
@@ -55,7 +55,7 @@ const ALL: [TestSuite<'static>; 7] = [
 impl TestSuite<'_> {
     /// The suite of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        let mut suites = ALL.into_iter().chain([TestSuite::CloudImage]);
+        let mut suites = ALL.into_iter().chain([TestSuite::CloudImage, TestSuite::Upgrade]);
         suites.find(|suite| suite.name() == name)
     }
 
@@ -69,6 +69,7 @@ impl TestSuite<'_> {
             TestSuite::SeededBugs => "seeded-bugs",
             TestSuite::LinuxGuest => "linux-guest",
             TestSuite::CloudImage => "cloud-image",
+            TestSuite::Upgrade => "upgrade",
             TestSuite::Emulated(_) => emulated::SUITE,
         }
     }
@@ -117,11 +118,12 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
         );
     }
     let mut built = None;
+    let (lints, mut beside) = (suites.contains(&TestSuite::Lint), None);
     for &suite in suites {
         eprintln!("=== {} ===", suite.name());
         // These need nothing of the build that follows, which embeds the web console.
         if suite == TestSuite::Lint {
-            lint(total);
+            lint::quick(total);
             continue;
         }
         if suite == TestSuite::Web {
@@ -133,10 +135,14 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
             total.check("web: the build", web::build());
         }
         // Built once, before the first suite that needs it.
-        let built: &Outcome<()> = built.get_or_insert_with(build_chaos);
+        let built: &Outcome<()> =
+            built.get_or_insert_with(|| build_chaos().and_then(|()| released::unpack()));
         if let Err(why) = built {
             total.check(&format!("build for {}", suite.name()), Err(why.clone()));
             continue;
+        }
+        if lints {
+            beside.get_or_insert_with(|| std::thread::spawn(lint::slow));
         }
         match suite {
             TestSuite::Unit => total.add(run_tests("unit", &Selection::the_rest(), View::Shown, &[])),
@@ -147,6 +153,15 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
                 &[],
             )),
             TestSuite::Operators => python::operators(total),
+            TestSuite::Upgrade => match released::provide() {
+                Ok(()) => total.add(run_tests(
+                    "upgrade",
+                    &Selection::test(CLUSTER, released::TEST),
+                    View::Shown,
+                    &[],
+                )),
+                Err(why) => total.check("the released programs", Err(why)),
+            },
             TestSuite::SeededBugs => seeded::run(total),
             TestSuite::LinuxGuest => total.add(linux_guest()),
             TestSuite::CloudImage => total.add(run_tests(
@@ -162,32 +177,14 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
             TestSuite::Lint | TestSuite::Web => {}
         }
     }
+    match beside {
+        Some(thread) => total.add(thread.join().expect("lints report their errors and do not panic")),
+        None if lints => total.add(lint::slow()),
+        None => {}
+    }
 }
 
 fn linux_guest() -> TestSummary {
     let selection = Selection::linux_guest(LINUX_GUEST.1);
     run_tests("linux-guest", &selection, View::Shown, &[])
-}
-
-fn lint(total: &mut TestSummary) {
-    total.check(
-        "formatting (cargo fmt --check)",
-        show(cargo().args(["fmt", "--all", "--check"])),
-    );
-    let mut clippy = cargo();
-    clippy
-        .args(["clippy", "--workspace", "--all-targets"])
-        .args(plain_features())
-        .args(["--", "-D", "warnings"]);
-    total.check("lints (cargo clippy)", show(&mut clippy));
-    let mut doc = cargo();
-    doc.args(["doc", "--workspace", "--no-deps"])
-        .args(plain_features())
-        .env("RUSTDOCFLAGS", "-D warnings");
-    total.check("the documentation's links (cargo doc)", show(&mut doc));
-    total.check(
-        "metrics of the dashboard and the alerts",
-        show(&mut command("python3", &[CHECK_METRICS])),
-    );
-    python::lint(total);
 }

@@ -10,7 +10,19 @@ use crate::Outcome;
 /// The cargo that runs us, as if typed by hand: what it told us of our own package is not for what it builds now, and some
 /// build scripts run again, with all that depends on them, where these variables differ.
 pub fn cargo() -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    as_typed(Command::new(
+        std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()),
+    ))
+}
+
+/// [`cargo`] with the lowest priority.
+pub fn idle_cargo() -> Command {
+    let mut nice = command("nice", &["-n", "19"]);
+    nice.arg(cargo().get_program());
+    as_typed(nice)
+}
+
+fn as_typed(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         let told = name
             .to_str()

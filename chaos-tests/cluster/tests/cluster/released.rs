@@ -1,9 +1,10 @@
 //! A cluster of the released version becomes one of this version, part by part, while guests write and move.
 //!
-//! `DROVER_RELEASED` names the folder with the released programs (docs/testing.md).
+//! docs/testing.md says where the released programs come from.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::machine::{missing_requirement, target_dir};
 use drover_chaos_cluster::{Setup, await_some};
@@ -14,19 +15,20 @@ use super::*;
 
 /// This one is highly available, the other is left alone.
 const OTHER: &str = "vm2";
+/// A link over which a migration takes longer than a daemon's restart.
+const SLOW_MBIT_S: u32 = 16;
+/// In this time a guest reads back all its pages.
+const REPORTS_BETWEEN_MOVES: usize = 11;
 
 /// The released programs, and those of this build.
 fn programs() -> Option<(PathBuf, PathBuf)> {
-    let Some(released) = std::env::var_os("DROVER_RELEASED").map(PathBuf::from) else {
-        println!("SKIPPED: DROVER_RELEASED names no folder with the released programs");
-        return None;
-    };
-    let own = target_dir()
-        .expect("tests run from a target folder")
-        .join("chaos-bin");
+    let target = target_dir().expect("tests run from a target folder");
+    let released =
+        std::env::var_os("DROVER_RELEASED").map_or_else(|| target.join("released/bin"), PathBuf::from);
+    let own = target.join("chaos-bin");
     let missing = [&released, &own]
         .into_iter()
-        .find_map(|folder| missing_requirement(folder, &released.join("probe"), "cargo xtask test cluster"));
+        .find_map(|folder| missing_requirement(folder, &released.join("probe"), "cargo xtask test upgrade"));
     if let Some(why) = missing {
         println!("SKIPPED: {why}");
         return None;
@@ -57,6 +59,30 @@ fn move_on(cluster: &Cluster, consoles: &mut [Console]) {
     }
 }
 
+/// Upgrades one part while a migration copies, then keeps the VMs moving for this step's share of `DROVER_MIXED_MINUTES`.
+fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&mut Cluster)) {
+    let (source, _) = cluster.await_runs_exactly_once(VM);
+    cluster.shape_host(source, SLOW_MBIT_S);
+    let id = migrate_on(cluster, source).id;
+    await_some("the copy to begin", || match cluster.client.migration(&id) {
+        Ok(migration) if migration.phase() == MigrationPhase::PreCopy => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    upgrade(cluster);
+    cluster.await_ready();
+    cluster.unshape_host(source);
+    assert_done(&cluster.client.await_end(&id));
+    move_on(cluster, consoles);
+
+    let minutes: u64 =
+        std::env::var("DROVER_MIXED_MINUTES").map_or(0, |text| text.parse().expect("a number of minutes"));
+    let until = Instant::now() + Duration::from_secs(minutes * 60 / (CONTROLLERS + HOSTS) as u64);
+    while Instant::now() < until {
+        consoles[0].await_more(&cluster.client, REPORTS_BETWEEN_MOVES);
+        move_on(cluster, consoles);
+    }
+}
+
 #[test]
 fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move() {
     let Some((released, own)) = programs() else { return };
@@ -74,19 +100,18 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
     cluster.use_programs(&own);
     let leader = cluster.leader();
     for controller in [next(leader), next(next(leader)), leader] {
-        cluster.kill_controller(controller);
-        cluster.start_controller(controller);
-        cluster.await_ready();
-        move_on(&cluster, &mut consoles);
+        step(&mut cluster, &mut consoles, |cluster| {
+            cluster.kill_controller(controller);
+            cluster.start_controller(controller);
+        });
     }
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..HOSTS {
-        cluster.kill_agent(host);
-        cluster.install_vmm(host, &vmm);
-        cluster.start_agent(host);
-        cluster.await_ready();
-        // To a host of the other version, and on from it.
-        move_on(&cluster, &mut consoles);
+        step(&mut cluster, &mut consoles, |cluster| {
+            cluster.install_vmm(host, &vmm);
+            cluster.kill_agent(host);
+            cluster.start_agent(host);
+        });
     }
     for (vm, console) in [VM, OTHER].into_iter().zip(&mut consoles) {
         let upgraded = await_some("the upgrade to be planned", || {
