@@ -270,8 +270,18 @@ impl Network {
         };
         let tunnel = format!("type vxlan id {vni} dstport 4789 local {ip} dev eth0 nolearning");
         tool("ip", &format!("link add pinger {tunnel}"));
+        // Agents drop what strangers send to a tunnel, at priority -300. Packets of this one have another port for that moment.
+        let admit = format!(
+            "table ip pinger {{
+                chain hide {{ type filter hook input priority -301; ip saddr {ip} udp dport 4789 udp dport set 9; }}
+                chain show {{ type filter hook input priority -299; ip saddr {ip} udp dport 9 udp dport set 4789; }}
+            }}"
+        );
         for peer in peers {
-            let to = self.endpoints[*peer].ip;
+            let Endpoint {
+                namespace, ip: to, ..
+            } = &self.endpoints[*peer];
+            namespace.tool("nft", &[&admit]).expect("rules can be added");
             tool(
                 "bridge",
                 &format!("fdb append 00:00:00:00:00:00 dev pinger dst {to}"),

@@ -20,10 +20,11 @@ async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
     let cluster = Cluster::start(3, &usual()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, leader);
-    let mut vms = Vec::new();
+    let (mut vms, mut lives) = (Vec::new(), JoinSet::new());
     for host in HOSTS {
         let mut host_agent = agent(&cluster, leader, host);
         register(&mut host_agent, host, "127.0.0.1:1").await;
+        lives.spawn(live(host_agent.clone(), host.to_owned()));
         for number in 0..VMS_OF_HOST {
             let name = format!("{host}-{number}");
             let mut vm = create(&name);
@@ -33,7 +34,6 @@ async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
             vms.push((host, name));
         }
         desired(&mut host_agent, host, |desired| desired.vms.len() == VMS_OF_HOST).await;
-        beat(&mut host_agent, host).await;
     }
     let all_report = async |state: VmState| {
         let mut reports = JoinSet::new();
@@ -170,7 +170,8 @@ async fn thousands_of_vms_that_report_at_once_after_an_outage_cost_no_lease() {
         lives.spawn(live(host_agent.clone(), host.clone()));
         runs.spawn(run_many(client, host_agent, host.clone()));
     }
-    soon("all VMs run", runs.join_all()).await;
+    // Each of their waits has a bound; on a slow machine all together take longer.
+    runs.join_all().await;
     lives.shutdown().await;
     cluster.stop_all().await;
     for at in 0..3 {

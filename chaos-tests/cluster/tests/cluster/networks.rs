@@ -139,7 +139,7 @@ fn a_guest_is_reached_by_its_address_before_and_after_its_vm_moves() {
     await_devices(&cluster, target, (0, 0, 0));
     let rules = || cluster.at_host(target, "nft", "list tables");
     await_some("no rules to be left", || match rules() {
-        rules if rules.is_empty() => Ok(()),
+        rules if !rules.contains("drover") => Ok(()),
         rules => Err(rules),
     });
     cluster.at_most_one_runner.assert_clean();

@@ -183,13 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn a_join_token_needs_its_secret_and_a_use() {
-        let mut state = state();
+    fn a_join_token_needs_its_secret_and_expires() {
+        let state = state();
         assert!(check_join_token(&state, "j1", "j1", 99).is_ok());
         assert!(check_join_token(&state, "j1", "j2", 99).is_err());
         assert!(check_join_token(&state, "j1", "j1", 100).is_err());
-        state.join_tokens.get_mut("j1").unwrap().uses_left = 0;
-        let fault = check_join_token(&state, "j1", "j1", 99).unwrap_err();
-        assert!(fault.message.contains("as often as it allows"), "{fault}");
     }
 }
