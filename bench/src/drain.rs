@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use crate::many::{millis, to_error, vm_name};
 use crate::options::ClusterOptions;
+use crate::prefault::touch_memory;
 
 /// VMs of the host that is emptied.
 const VMS: usize = 10;
@@ -103,8 +104,10 @@ fn gather(cluster: &Cluster, host: &str) -> Result<Duration> {
 fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
     let (home, other) = (host_name(0), host_name(1));
     gather(cluster, &home)?;
+    touch_memory(VMS as u64 * VM_MEMORY_MIB)?;
     let one_by_one = gather(cluster, &other)?;
     gather(cluster, &home)?;
+    touch_memory(VMS as u64 * VM_MEMORY_MIB)?;
     for console in &mut *consoles {
         console.catch_up(&cluster.client);
     }

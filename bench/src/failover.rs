@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::{HOSTS, host_name};
-use drover_chaos_cluster::{Client, Cluster, Settings, Setup, await_some};
+use drover_chaos_cluster::{Client, Cluster, Settings, await_some};
 use drover_proto::v1::{Event, HostState, RestartPolicy};
 use serde::Serialize;
 
@@ -22,7 +22,8 @@ const VMS: usize = 20;
 const VM_MEMORY_MIB: u64 = 32;
 /// How often the leader is killed.
 const LEADERS: usize = 20;
-const HOST_MEMORY_MIB: u64 = 8192;
+/// Few ticks: without hardware virtualization, those of 20 guests would take two processors.
+const WORK: &str = "own=4M hot=1M rate=10 hz=100";
 const MADE_BY: &str = "cargo xtask bench failover";
 /// What a VMM's log says of one whose lease ran out.
 const FROZEN: &str = "VMM_STATE_FROZEN";
@@ -65,15 +66,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         heartbeat_ms: 1_000,
         ..Settings::default()
     };
-    let setup = Setup {
-        settings: settings.clone(),
-        binaries: arguments.cluster.binaries.clone(),
-        probe: arguments.cluster.probe.clone(),
-        hosts: HOSTS,
-        host_memory_mib: HOST_MEMORY_MIB,
-        watched: false,
-        sandbox: None,
-    };
+    let setup = arguments.cluster.setup(settings.clone());
     let mut cluster = Cluster::start(&setup)?;
     let mut report = Report::default();
     for number in 1..=arguments.runs {
@@ -102,7 +95,7 @@ fn boot_all(cluster: &mut Cluster) -> Result<()> {
     await_hosts(&cluster.client, 1);
     release_hosts(&cluster.client)?;
     for number in 0..VMS {
-        let mut spec = probe_spec(&vm_name(number), "", VM_MEMORY_MIB, 1, "own=4M hot=1M rate=10");
+        let mut spec = probe_spec(&vm_name(number), "", VM_MEMORY_MIB, 1, WORK);
         spec.set_restart(RestartPolicy::OnFailure);
         cluster.client.create_vm(&spec, true).map_err(to_error)?;
     }
