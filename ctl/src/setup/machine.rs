@@ -210,11 +210,6 @@ fn check_pool(given: &str, user: &User) -> Result<String> {
     let folder = folder.ok_or_else(|| {
         wrong("has characters that a unit of systemd cannot name; use another folder".to_owned())
     })?;
-    if path.starts_with("/home") || path.starts_with("/root") {
-        return Err(wrong(
-            "is hidden from the agent, as all home folders are; use one below /mnt or /srv".to_owned(),
-        ));
-    }
     if HIDDEN.iter().any(|hidden| path.starts_with(hidden)) {
         return Err(wrong(
             "is in a home folder, which the agent's unit hides; use one below /mnt or /srv".to_owned(),
