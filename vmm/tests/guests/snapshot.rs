@@ -448,7 +448,7 @@ async fn a_vmm_that_is_killed_in_the_middle_leaves_no_snapshot_and_its_disk_is_t
     assert!(folder.join("memory").exists() && !folder.join("manifest").exists());
     let fault = refused(&restored(&world, 2, &folder, config));
     assert_eq!(fault.code, Code::SnapshotDamaged);
-    assert!(fault.message.contains("no snapshot"), "{fault}");
+    assert!(fault.message.contains("not a complete snapshot"), "{fault}");
     // The guest's next boot finds its journal whole.
     let machine = world.machine("host1", 3, config);
     grant(&machine);

@@ -143,10 +143,11 @@ fn an_installed_vmm_that_is_no_good_costs_the_guest_nothing() {
         .expect_err("there is nothing to upgrade to");
     assert_eq!(fault.code.as_str(), "vmm_start_failed", "{fault}");
 
-    // It says so and then ends at once, or hangs.
+    // It says so and then ends at once, or hangs. An agent reports a VMM only when it knows its features.
     for (build, rest) in [("0bad", "exit 1"), ("0bae", "exec sleep 1000")] {
         let script = format!(
-            "#!/bin/sh\n[ \"$1\" = --version ] && {{ echo drover-vmm 9.9.9 build {build}; exit; }}\n{rest}\n"
+            "#!/bin/sh\n[ \"$1\" = --version ] && {{ echo drover-vmm 9.9.9 build {build}; exit; }}\n\
+             case $1 in --device-model | --cpu-features) exit 2; esac\n{rest}\n"
         );
         install(&cluster, host, script.as_bytes());
         let ended = upgrade(&cluster);
