@@ -118,7 +118,8 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
         );
     }
     let mut built = None;
-    let (lints, mut beside) = (suites.contains(&TestSuite::Lint), None);
+    // Cluster tests mostly wait, so the slow lints and the operators' tests run beside what follows them.
+    let (mut lints_due, mut beside) = (suites.contains(&TestSuite::Lint), Vec::new());
     for &suite in suites {
         eprintln!("=== {} ===", suite.name());
         // These need nothing of the build that follows, which embeds the web console.
@@ -141,8 +142,8 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
             total.check(&format!("build for {}", suite.name()), Err(why.clone()));
             continue;
         }
-        if lints {
-            beside.get_or_insert_with(|| std::thread::spawn(lint::slow));
+        if std::mem::take(&mut lints_due) {
+            beside.push(std::thread::spawn(lint::slow));
         }
         match suite {
             TestSuite::Unit => total.add(run_tests("unit", &Selection::the_rest(), View::Shown, &[])),
@@ -152,7 +153,7 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
                 View::Shown,
                 &[],
             )),
-            TestSuite::Operators => python::operators(total),
+            TestSuite::Operators => beside.push(std::thread::spawn(python::operators)),
             TestSuite::Upgrade => match released::provide() {
                 Ok(()) => total.add(run_tests(
                     "upgrade",
@@ -177,10 +178,15 @@ fn run_parts(suites: &[TestSuite<'_>], total: &mut TestSummary) {
             TestSuite::Lint | TestSuite::Web => {}
         }
     }
-    match beside {
-        Some(thread) => total.add(thread.join().expect("lints report their errors and do not panic")),
-        None if lints => total.add(lint::slow()),
-        None => {}
+    if lints_due {
+        total.add(lint::slow());
+    }
+    for thread in beside {
+        total.add(
+            thread
+                .join()
+                .expect("suites report their errors and do not panic"),
+        );
     }
 }
 

@@ -88,15 +88,17 @@ pub fn lint(total: &mut TestSummary) {
 }
 
 /// Runs the suite `operators` with the binaries that have been built.
-pub fn operators(total: &mut TestSummary) {
+pub fn operators() -> TestSummary {
+    let mut total = TestSummary::default();
     match Environment::prepare() {
         Ok(environment) => {
-            if let Err(why) = pytest(&environment, total) {
+            if let Err(why) = pytest(&environment, &mut total) {
                 total.check("operators", Err(why));
             }
         }
         Err(why) => total.skip("operators", &why),
     }
+    total
 }
 
 /// An error is a failure that is no test's.
