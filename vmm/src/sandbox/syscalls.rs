@@ -153,8 +153,7 @@ const LOCKS: [libc::c_long; 4] = [
     libc::SYS_nanosleep,
 ];
 /// Reads and writes of files that are open.
-const FILES: [libc::c_long; 8] = [
-    libc::SYS_fadvise64,
+const FILES: [libc::c_long; 7] = [
     libc::SYS_fallocate,
     libc::SYS_fstatfs,
     libc::SYS_ftruncate,

@@ -1,4 +1,4 @@
-//! A file system with one file, whose syncs fail when that is asked for.
+//! A file system with one file, whose syncs, or all requests, fail when that is asked for.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -19,7 +19,13 @@ const TTL: Duration = Duration::from_secs(60);
 
 struct Files {
     content: Mutex<Vec<u8>>,
-    fails: Arc<AtomicBool>,
+    faults: Arc<Faults>,
+}
+
+#[derive(Default)]
+struct Faults {
+    next_sync: AtomicBool,
+    all: AtomicBool,
 }
 
 impl Files {
@@ -73,6 +79,9 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        if self.faults.all.load(Ordering::SeqCst) {
+            return reply.error(Errno::EIO);
+        }
         let content = self.content.lock().unwrap();
         let from = usize::try_from(offset).unwrap().min(content.len());
         let to = (from + size as usize).min(content.len());
@@ -91,13 +100,16 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        if self.faults.all.load(Ordering::SeqCst) {
+            return reply.error(Errno::EIO);
+        }
         let from = usize::try_from(offset).unwrap();
         self.content.lock().unwrap()[from..from + data.len()].copy_from_slice(data);
         reply.written(u32::try_from(data.len()).unwrap());
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        if self.fails.swap(false, Ordering::SeqCst) {
+        if self.faults.next_sync.swap(false, Ordering::SeqCst) || self.faults.all.load(Ordering::SeqCst) {
             reply.error(Errno::EIO);
         } else {
             reply.ok();
@@ -109,16 +121,16 @@ impl Filesystem for Files {
 pub struct Flaky {
     _served: BackgroundSession,
     dir: TempDir,
-    fails: Arc<AtomicBool>,
+    faults: Arc<Faults>,
 }
 
 impl Flaky {
     /// Its file has so many bytes. `None`, loudly, where there is no FUSE.
     pub fn mount(bytes: usize) -> Option<Self> {
-        let (dir, fails) = (tempfile::tempdir().unwrap(), Arc::<AtomicBool>::default());
+        let (dir, faults) = (tempfile::tempdir().unwrap(), Arc::<Faults>::default());
         let files = Files {
             content: Mutex::new(vec![0; bytes]),
-            fails: fails.clone(),
+            faults: faults.clone(),
         };
         let apart = || {
             unshare(CloneFlags::CLONE_NEWNS)?;
@@ -129,7 +141,7 @@ impl Flaky {
             Ok(served) => Some(Self {
                 _served: served,
                 dir,
-                fails,
+                faults,
             }),
             Err(error) => {
                 println!("SKIPPED: a file system in user space (/dev/fuse, as root): {error}");
@@ -145,6 +157,11 @@ impl Flaky {
 
     /// The next sync fails, and none after it.
     pub fn fail_once(&self) {
-        self.fails.store(true, Ordering::SeqCst);
+        self.faults.next_sync.store(true, Ordering::SeqCst);
+    }
+
+    /// Every request fails from now on, as on an NFS client whose lock the server has dropped.
+    pub fn fail_all(&self) {
+        self.faults.all.store(true, Ordering::SeqCst);
     }
 }

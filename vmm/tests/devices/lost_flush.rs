@@ -1,6 +1,8 @@
-//! A flush that failed once: the kernel says so once, and the disk for as long as the VM has it.
+//! Storage that loses writes. A failed flush: the kernel says so once, and the disk for as long as the VM has it. A lost
+//! lock: the run ends.
 
-use std::sync::Arc;
+use std::fs::{File, TryLockError};
+use std::sync::{Arc, mpsc};
 
 use drover_proto::Code;
 use drover_vmm::devices::gate::LeasedResource;
@@ -45,4 +47,37 @@ fn after_a_flush_that_failed_none_says_done_and_nobody_else_gets_the_disk() {
     // The next run opens it anew.
     let next = Disk::open(&flaky.file(), false, "vol-1").unwrap();
     next.sync().unwrap();
+}
+
+#[test]
+fn shared_storage_that_refuses_a_request_ends_the_run_which_keeps_its_lock_until_then() {
+    let written = [7; 512];
+    for (read_only, kind, data, room) in [
+        (false, OUT, &written[..], 0),
+        (false, FLUSH, &[], 0),
+        (true, IN, &[], 512),
+    ] {
+        let Some(flaky) = Flaky::mount(1 << 20) else {
+            return;
+        };
+        let disk = Arc::new(Disk::open(&flaky.file(), read_only, "vol-1").unwrap());
+        let (tell, lost) = mpsc::channel();
+        disk.set_lost_handler(Arc::new(move |fault| tell.send(fault).unwrap()));
+        disk.acquire().unwrap();
+        let mut rig = Rig::new(Arc::new(Blk::new(disk.clone(), 1)));
+        rig.start();
+        // A guest's own mistake ends nothing.
+        assert_eq!(rig.request(IN, 1 << 40, &[], 512).0, IO_ERROR);
+        assert!(lost.try_recv().is_err());
+
+        flaky.fail_all();
+        assert_eq!(rig.request(kind, 0, data, room).0, IO_ERROR);
+        let fault = lost.try_recv().expect("before the guest is answered");
+        assert!(
+            fault.code == Code::DiskUnusable && fault.message.contains("lock"),
+            "{fault}"
+        );
+        let other = File::open(flaky.file()).unwrap();
+        assert!(matches!(other.try_lock(), Err(TryLockError::WouldBlock)));
+    }
 }

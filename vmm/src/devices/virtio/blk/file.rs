@@ -8,7 +8,6 @@
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
-use std::num::NonZeroU64;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,10 +17,9 @@ use drover_proto::ApiError;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Whence, lseek};
-use rustix::fs::{Advice, FlockOperation, fadvise, flock, fstatfs};
+use rustix::fs::{FlockOperation, flock, fstatfs};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::SECTOR;
 use super::backend::{Backend, ConnectionStatus, unusable};
 use super::fence::Fence;
 use super::file_lock::{lock, lock_within};
@@ -31,11 +29,15 @@ use crate::sandbox;
 /// Time limit for a target that only checks the lock: it is shorter because the source waits for it, and needs the
 /// lock itself if the migration fails.
 const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// `f_type` of NFS (statfs(2)).
-const NFS_MAGIC: i64 = 0x6969;
-/// `f_type` of local file systems: ext4, XFS, btrfs, tmpfs (device nodes, too), overlayfs.
-const OWN_FILE_SYSTEMS: [i64; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630];
-const PAGE: usize = 4096;
+/// `f_type` (statfs(2)) of local file systems: ext4, XFS, btrfs, ZFS, tmpfs (device nodes, too), overlayfs.
+const OWN_FILE_SYSTEMS: [i64; 6] = [
+    0xef53,
+    0x5846_5342,
+    0x9123_683e,
+    0x2fc1_2fc1,
+    0x0102_1994,
+    0x794c_7630,
+];
 /// Zeroes written in one call if the file cannot have holes.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -83,21 +85,10 @@ impl FileDisk {
         self.fence.as_ref().map_or(Ok(()), Fence::sync)
     }
 
-    /// Whether it is on NFS, whose server drops the lock if it does not hear from this host for too long.
-    fn is_on_nfs(&self) -> bool {
-        fstatfs(&self.file).is_ok_and(|stat| stat.f_type == NFS_MAGIC)
-    }
-
     /// Whether it is on a local file system: its locks are kept by this kernel, and end with their processes; space is
     /// reserved when the page cache takes a write.
     fn has_local_locks(&self) -> bool {
         fstatfs(&self.file).is_ok_and(|stat| OWN_FILE_SYSTEMS.contains(&stat.f_type))
-    }
-
-    /// Reads the disk's first page from the storage, not from the page cache.
-    fn read_past_cache(&self) -> io::Result<()> {
-        fadvise(&self.file, 0, NonZeroU64::new(PAGE as u64), Advice::DontNeed)?;
-        self.file.read_exact_at(&mut [0; SECTOR as usize], 0)
     }
 
     fn allocate(&self, mode: FallocateFlags, at: u64, len: u64) -> io::Result<bool> {
@@ -221,20 +212,13 @@ impl Backend for FileDisk {
     }
 
     fn lost_with(&self, error: &io::Error) -> Option<ApiError> {
-        let refused = |error: &io::Error| error.raw_os_error() == Some(libc::EIO);
-        if self.read_only || !refused(error) || !self.is_on_nfs() {
+        if error.raw_os_error() != Some(libc::EIO) || self.has_local_locks() {
             return None;
         }
-        // Once the server has dropped the lock, the client refuses all requests that depend on it. It has also
-        // discarded writes that it had not sent, although the guest was told that they are done. So the run cannot
-        // continue, even if the lock can be acquired again.
-        self.read_past_cache().err().filter(refused)?;
-        self.release();
-        let again = lock(&self.file, FlockOperation::NonBlockingLockExclusive, &self.path);
-        if again.is_ok() && self.read_past_cache().is_err() {
-            return None;
-        }
-        let what = "was given up by its NFS server, which had not heard of this host for too long: what was not flushed may be lost. Start the VM again";
+        // Once a server has dropped the lock, its client answers with EIO (fcntl(2), "Lost locks"), and discards writes
+        // that the guest was told are done. So the run cannot continue, even if the lock could be acquired again. Nor may
+        // it be released here to find that out: the client would then send the requests in progress, over the next run's.
+        let what = "has failed on its shared storage, which may have dropped this host's lock: what was not flushed may be lost. Check the storage, and start the VM again";
         Some(unusable(&self.path, what))
     }
 
