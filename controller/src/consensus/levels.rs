@@ -66,12 +66,13 @@ impl Levels {
     }
 }
 
-/// Decodes the command of an entry; `None` if this version does not know all of it.
-pub(crate) fn read_whole(bytes: &[u8]) -> Result<Option<Command>, prost::DecodeError> {
+/// Decodes the command of an entry; if this version does not know all of it, the feature level that it needs at least.
+pub(crate) fn read_whole(bytes: &[u8]) -> Result<Result<Command, u32>, prost::DecodeError> {
     let command = Command::decode(bytes)?;
     // Decoding drops unknown fields, so encoding the command again would give fewer bytes.
     let is_whole = command.encoded_len() == bytes.len() && command.feature_level <= FEATURE_LEVEL;
-    Ok(is_whole.then_some(command))
+    let needed = command.feature_level.max(FEATURE_LEVEL + 1);
+    Ok(is_whole.then_some(command).ok_or(needed))
 }
 
 #[cfg(test)]
@@ -114,14 +115,17 @@ mod tests {
             ..Command::default()
         };
         let bytes = known.encode_to_vec();
-        assert_eq!(read_whole(&bytes).unwrap(), Some(known.clone()));
+        assert_eq!(read_whole(&bytes).unwrap(), Ok(known.clone()));
         // Field 2000, a varint.
         let newer = [bytes, vec![0x80, 0x7d, 1]].concat();
-        assert_eq!(read_whole(&newer).unwrap(), None);
+        assert_eq!(read_whole(&newer).unwrap(), Err(FEATURE_LEVEL + 1));
         let marked = Command {
-            feature_level: FEATURE_LEVEL + 1,
+            feature_level: FEATURE_LEVEL + 3,
             ..known
         };
-        assert_eq!(read_whole(&marked.encode_to_vec()).unwrap(), None);
+        assert_eq!(
+            read_whole(&marked.encode_to_vec()).unwrap(),
+            Err(FEATURE_LEVEL + 3)
+        );
     }
 }

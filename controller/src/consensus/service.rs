@@ -135,7 +135,7 @@ impl RaftRpc for RaftService {
         let mut request = request.into_inner();
         let agreed = request.digest.take();
         let request = wire::append_from_proto(request).map_err(|error| {
-            if error == WireError::Newer {
+            if matches!(error, WireError::Newer(_)) {
                 let fault = ApiError::new(Code::ProtocolVersion, error.to_string());
                 self.0.fatal_error.raise(fault);
             }

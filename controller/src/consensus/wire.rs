@@ -36,9 +36,10 @@ pub(crate) enum WireError {
     #[error("invalid protobuf message: {0}")]
     Malformed(#[from] prost::DecodeError),
     #[error(
-        "an entry needs a newer version than this controller has: install the version of the other controllers"
+        "an entry needs feature level {0}, and this controller, version {version}, has {FEATURE_LEVEL}: install the version of the other controllers",
+        version = env!("CARGO_PKG_VERSION")
     )]
-    Newer,
+    Newer(u32),
 }
 
 type Wire<T> = Result<T, WireError>;
@@ -139,7 +140,7 @@ pub(crate) fn entry_from_proto(entry: v1::LogEntry) -> Wire<Entry> {
     let payload = match required("entries.payload", entry.payload)? {
         Payload::Blank(_) => EntryPayload::Blank,
         Payload::Command(bytes) => {
-            let command = levels::read_whole(&bytes)?.ok_or(WireError::Newer)?;
+            let command = levels::read_whole(&bytes)?.map_err(WireError::Newer)?;
             EntryPayload::Normal(Proposal(command))
         }
         Payload::Membership(membership) => EntryPayload::Membership(membership_from_proto(membership)),
