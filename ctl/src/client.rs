@@ -272,10 +272,9 @@ impl Client {
 
     /// The VMs.
     pub async fn vms(&self, policy: RetryPolicy) -> Result<Vec<v1::Vm>> {
-        let request = v1::ListVmsRequest { allow_stale: false };
         let answer = self
             .call(policy, CALL_TIMEOUT, async |mut grpc| {
-                grpc.list_vms(request).await
+                grpc.list_vms(v1::ListVmsRequest::default()).await
             })
             .await?;
         Ok(answer.vms)

@@ -67,17 +67,31 @@ impl Freezes {
 
     /// The VM with its frozen state, as the leader of `term` shows it.
     pub(super) fn merge(&self, term: Option<u64>, mut vm: Vm) -> Vm {
-        let name = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let table = self.table();
-        if term == Some(table.term)
-            && let Some(newest) = table.vms.get(name).filter(|newest| newest.frozen)
-            && newest.at.0 == epoch_of(&vm)
-            && matches!(vm.state(), VmState::Running | VmState::Starting)
-        {
+        if let Some(freeze) = self.table().freeze_of(term, &vm) {
             vm.set_state(VmState::Paused);
-            vm.reason.clone_from(&newest.reason);
+            vm.reason.clone_from(&freeze.reason);
         }
         vm
+    }
+
+    /// The state that [`Self::merge`] gives it.
+    pub(crate) fn state_of(&self, term: Option<u64>, vm: &Vm) -> VmState {
+        match self.table().freeze_of(term, vm) {
+            Some(_) => VmState::Paused,
+            None => vm.state(),
+        }
+    }
+}
+
+impl FreezeTable {
+    fn freeze_of(&self, term: Option<u64>, vm: &Vm) -> Option<&FreezeReport> {
+        let name = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        self.vms.get(name).filter(|newest| {
+            term == Some(self.term)
+                && newest.frozen
+                && newest.at.0 == epoch_of(vm)
+                && matches!(vm.state(), VmState::Running | VmState::Starting)
+        })
     }
 }
 
@@ -110,6 +124,7 @@ mod tests {
         let freezes = Freezes::default();
         freezes.note(TERM, "vm1", (3, 5), true, None);
         assert_eq!(freezes.merge(Some(TERM), at(3)).state(), VmState::Paused);
+        assert_eq!(freezes.state_of(Some(TERM), &at(3)), VmState::Paused);
         assert_eq!(freezes.merge(Some(TERM), at(4)).state(), VmState::Running);
         assert_eq!(freezes.merge(Some(TERM + 1), at(3)).state(), VmState::Running);
         assert_eq!(freezes.merge(None, at(3)).state(), VmState::Running);

@@ -88,6 +88,7 @@ pub(crate) use self::authority::believed;
 pub(crate) use self::caller::{Caller, Service};
 use self::channels::Channels;
 pub use self::leader_memory::LeaderMemory;
+pub(crate) use self::vms::is_asked_for;
 use crate::consensus::Consensus;
 
 /// Bytes of a client's request: the largest has 64 KiB for a console.

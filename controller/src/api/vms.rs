@@ -3,10 +3,11 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CreateVm, CreateVmRequest, ExplainPlacementRequest, GetVmRequest, ListVmsRequest, ListVmsResponse,
-    PlacementExplanation, Vm,
+    PlacementExplanation, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::cloud_input;
+use drover_views::vm_state_word;
 
 use super::Shared;
 use super::access::Reader;
@@ -36,15 +37,48 @@ pub(super) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
     call.change(&request.request_id, create).await
 }
 
-pub(super) fn list(api: &Shared, _: &ListVmsRequest, reader: &Reader) -> Result<ListVmsResponse, ApiError> {
+/// Copies only the VMs that are answered with: the state is locked meanwhile.
+pub(super) fn list(
+    api: &Shared,
+    request: &ListVmsRequest,
+    reader: &Reader,
+) -> Result<ListVmsResponse, ApiError> {
     let term = *api.consensus.leadership().borrow();
+    let limit = match request.limit {
+        0 => usize::MAX,
+        limit => limit as usize,
+    };
+    let freezes = &api.memory.freezes;
     let vms = api.consensus.read(|state| {
         let visible = Visible::new(state, &reader.permissions);
-        let vms = state.vms().filter(|vm| visible.has_vm(vm));
-        let shown = vms.map(drover_state::without_secrets);
-        shown.map(|vm| api.memory.freezes.merge(term, vm)).collect()
+        let wanted = state
+            .vms_after(&request.after)
+            .filter(|vm| visible.has_vm(vm) && is_asked_for(request, vm, freezes.state_of(term, vm)));
+        let shown = wanted.take(limit).map(drover_state::without_secrets);
+        shown.map(|vm| freezes.merge(term, vm)).collect()
     });
     Ok(ListVmsResponse { vms })
+}
+
+/// Whether a VM in this state passes the filters of a list.
+pub(crate) fn is_asked_for(request: &ListVmsRequest, vm: &Vm, state: VmState) -> bool {
+    let Some(spec) = &vm.spec else {
+        return false;
+    };
+    let host = vm.placement.as_ref().map_or("", |placement| &placement.host);
+    let contains = |text: &String| {
+        let addresses = spec.nics.iter().map(|nic| &nic.ip);
+        let mut texts = std::iter::once(&spec.name).chain(&spec.labels).chain(addresses);
+        texts.any(|part| part.contains(text.as_str()))
+    };
+    let ListVmsRequest { label, search, .. } = request;
+    request
+        .state
+        .as_ref()
+        .is_none_or(|word| vm_state_word(state) == word)
+        && request.host.as_ref().is_none_or(|wanted| host == wanted)
+        && label.as_ref().is_none_or(|label| spec.labels.contains(label))
+        && search.as_ref().is_none_or(contains)
 }
 
 pub(super) fn explain_placement(

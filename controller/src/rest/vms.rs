@@ -9,7 +9,7 @@ use drover_proto::v1::{
     StartVmRequest, StopVmRequest, Vm, VmPriority,
 };
 use drover_state::Revised;
-use drover_views::{ExplanationView, VmView, vm_state_word};
+use drover_views::{ExplanationView, VmView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -21,6 +21,7 @@ use super::labels::LabelChange;
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, present, tagged};
 use super::vm_spec::{NewVm, Priority, Restart, rules};
+use crate::api::is_asked_for;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
@@ -43,42 +44,25 @@ list_query! { VmQuery of "vms" {
     search: Option<String>,
 } }
 
-impl VmQuery {
-    fn wants(&self, vm: &Vm) -> bool {
-        let Some(spec) = &vm.spec else {
-            return false;
-        };
-        let host = vm
-            .placement
-            .as_ref()
-            .map_or("", |placement| placement.host.as_str());
-        let contains = |text: &String| {
-            let addresses = spec.nics.iter().map(|nic| &nic.ip);
-            let mut texts = std::iter::once(&spec.name).chain(&spec.labels).chain(addresses);
-            texts.any(|part| part.contains(text.as_str()))
-        };
-        self.state
-            .as_ref()
-            .is_none_or(|state| vm_state_word(vm.state()) == state)
-            && self.host.as_ref().is_none_or(|wanted| host == wanted)
-            && self
-                .label
-                .as_ref()
-                .is_none_or(|label| spec.labels.contains(label))
-            && self.search.as_ref().is_none_or(contains)
-    }
-}
-
 /// List the VMs
 #[utoipa::path(get, path = "/vms", params(VmQuery), responses((status = 200, body = Page<VmView>)))]
 async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmView>> {
+    let part = query.part();
     let request = ListVmsRequest {
         allow_stale: query.allow_stale(),
+        after: part.after()?.unwrap_or_default(),
+        // One more says whether there is a next page.
+        limit: u32::try_from(part.limit()? + 1).unwrap_or(u32::MAX),
+        state: query.state.clone(),
+        host: query.host.clone(),
+        label: query.label.clone(),
+        search: query.search.clone(),
     };
-    let mut vms = message(call.api.list_vms(call.with(request))).await?.vms;
-    vms.retain(|vm| query.wants(vm));
+    let mut vms = message(call.api.list_vms(call.with(request.clone()))).await?.vms;
+    // An older leader answers with all.
+    vms.retain(|vm| is_asked_for(&request, vm, vm.state()));
     let name = |vm: &Vm| vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-    Ok(Json(query.part().of(vms, name, VmView::from)?))
+    Ok(Json(part.of(vms, name, VmView::from)?))
 }
 
 /// Create a VM, and start it with `start`

@@ -1,6 +1,7 @@
 //! The state and its getters. Only `apply` changes it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CommandResponse, Event, Host, HostState,
@@ -179,6 +180,12 @@ impl State {
     /// All VMs, by name.
     pub fn vms(&self) -> impl Iterator<Item = &Vm> {
         self.vms.values()
+    }
+
+    /// The VMs behind this name, by name.
+    pub fn vms_after(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        let behind = self.vms.range::<str, _>((Bound::Excluded(name), Bound::Unbounded));
+        behind.map(|(_, vm)| vm)
     }
 
     /// The stored answer to the request with this id.

@@ -156,7 +156,13 @@ async fn a_role_for_some_vms_shows_these_and_no_others_at_every_controller() {
     for at in 0..3 {
         let mut ada = program(&cluster, at, &token).await;
         for allow_stale in [false, true] {
-            let listed = ada.list_vms(v1::ListVmsRequest { allow_stale }).await.unwrap();
+            let listed = ada
+                .list_vms(v1::ListVmsRequest {
+                    allow_stale,
+                    ..Default::default()
+                })
+                .await
+                .unwrap();
             let names: Vec<String> = listed
                 .into_inner()
                 .vms

@@ -210,7 +210,15 @@ async fn roles_are_kept_apart_and_a_host_speaks_for_itself() {
     let host1 = credentials(&cluster, IdentityKind::Host, "host1");
     let mut as_user = ControllerClient::new(channel(&cluster, 0, &host1));
     assert_eq!(
-        fault(as_user.list_vms(v1::ListVmsRequest { allow_stale: true }).await).code,
+        fault(
+            as_user
+                .list_vms(v1::ListVmsRequest {
+                    allow_stale: true,
+                    ..Default::default()
+                })
+                .await
+        )
+        .code,
         Code::Denied
     );
     let mut as_host = FleetClient::new(channel(

@@ -44,7 +44,7 @@ async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
         assert!(reports.join_all().await.iter().all(|is_current| *is_current));
     };
     let mut all_are = async |state: VmState| {
-        let request = v1::ListVmsRequest { allow_stale: false };
+        let request = v1::ListVmsRequest::default();
         let listed = client.list_vms(request).await.unwrap().into_inner().vms;
         assert_eq!(listed.len(), vms.len());
         assert!(listed.iter().all(|vm| vm.state() == state), "{listed:?}");

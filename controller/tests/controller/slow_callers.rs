@@ -29,19 +29,19 @@ async fn a_thousand_calls_that_never_end_keep_nobody_else_from_answers() {
     // All that may be are under way once one is refused.
     let refused = soon("a refusal", calls.join_next()).await.unwrap().unwrap();
     assert_eq!(refused, Code::ResourceExhausted);
-    let request = ListVmsRequest { allow_stale: false };
+    let request = ListVmsRequest::default();
     let status = ControllerClient::new(slow.clone())
-        .list_vms(request)
+        .list_vms(request.clone())
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     assert!(status.message().contains("user/slow"), "{status}");
-    user(&cluster, leader).list_vms(request).await.unwrap();
+    user(&cluster, leader).list_vms(request.clone()).await.unwrap();
     beat(&mut host, "host1").await;
     calls.shutdown().await;
     let again = async {
         while ControllerClient::new(slow.clone())
-            .list_vms(request)
+            .list_vms(request.clone())
             .await
             .is_err()
         {

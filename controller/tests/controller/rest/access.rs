@@ -83,8 +83,8 @@ async fn the_service_of_ctl_takes_a_token_at_the_same_port() {
             request.metadata_mut().insert("authorization", bearer.clone());
             Ok(request)
         });
-    let request = ListVmsRequest { allow_stale: false };
-    client.list_vms(request).await.unwrap();
+    let request = ListVmsRequest::default();
+    client.list_vms(request.clone()).await.unwrap();
     let refused = ControllerClient::new(channel)
         .list_vms(request)
         .await

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use drover_pki::IdentityKind;
-use drover_proto::v1::{self, Role, VmState};
+use drover_proto::v1::{self, ListVmsRequest, Role, VmState};
 use serde_json::{Value, json};
 use tonic::codegen::Service;
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::host;
-use crate::support::callers::{agent, channel, credentials, desired, report};
+use crate::support::callers::{agent, channel, credentials, desired, report, user};
 use crate::support::http::Http;
 use crate::support::{Cluster, usual};
 
@@ -162,6 +162,22 @@ async fn a_list_is_read_in_pages_at_any_controller() {
             .done();
     }
     assert_eq!(names, ["a", "b", "c", "d", "e"]);
+    let found = program.get("/vms?consistent=true&limit=1&search=e").await.done();
+    assert_eq!(found["items"][0]["name"], "e", "the limit counts what is found");
+    assert_eq!(found["next_page"], Value::Null);
+    let part = ListVmsRequest {
+        after: "b".into(),
+        limit: 2,
+        ..ListVmsRequest::default()
+    };
+    let vms = user(&cluster, leader)
+        .list_vms(part)
+        .await
+        .unwrap()
+        .into_inner()
+        .vms;
+    let names: Vec<_> = vms.into_iter().map(|vm| vm.spec.unwrap().name).collect();
+    assert_eq!(names, ["c", "d"]);
     let token = program.get("/vms?consistent=true&limit=2").await.done()["next_page"].clone();
     let elsewhere = format!("/hosts?page_token={}", token.as_str().unwrap());
     assert_eq!(program.get(&elsewhere).await.refusal(400).1, "page_token");
