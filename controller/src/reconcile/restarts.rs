@@ -107,6 +107,19 @@ mod tests {
         assert!(Restarts.plan(&state, at(next_start_ms)).is_empty());
     }
 
+    #[test]
+    fn waiting_for_a_lock_of_the_storage_is_no_attempt() {
+        let mut state = failed(RestartPolicy::OnFailure, Code::DiskLocked);
+        let died = failed(RestartPolicy::OnFailure, Code::VmmDied);
+        let next_start_ms = |state: &State| state.vm("vm1").unwrap().next_start_ms;
+        assert_eq!(next_start_ms(&state) - next_start_ms(&died), 5_000 - 1_000);
+        let commands = Restarts.plan(&state, later());
+        apply(&mut state, commands[0].clone());
+        let vm = state.vm("vm1").unwrap();
+        assert_eq!((vm.state(), vm.restarts), (VmState::Pending, 0));
+        assert_eq!(vm.reason.as_ref().unwrap().message, "waits for its disk: it died");
+    }
+
     fn later() -> Clock {
         Clock {
             unix_ms: u64::MAX,

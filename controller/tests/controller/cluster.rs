@@ -183,6 +183,23 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged() {
+    let mut cluster = Cluster::start(3, &usual()).await;
+    cluster.propose(register("host1")).await;
+    let leader = cluster.leader().await;
+    for at in (0..3).filter(|&at| at != leader) {
+        cluster.stop(at).await;
+    }
+    no_leader(cluster.node(leader).propose(register("host2")).await);
+    cluster.stop(leader).await;
+    cluster.start_again(leader).await;
+    assert!(cluster.node(leader).read(|state| state.host("host2").is_none()));
+    cluster.start_again((leader + 1) % 3).await;
+    assert_eq!(cluster.leader().await, leader, "it has the longer log");
+    assert!(cluster.node(leader).read(|state| state.host("host2").is_some()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn five_controllers_survive_two() {
     let mut cluster = Cluster::start(5, &usual()).await;
     cluster.propose(register("host1")).await;

@@ -8,6 +8,7 @@ mod api;
 mod bmc;
 mod certificates;
 mod cluster;
+mod copies;
 mod exchange;
 mod freezes;
 mod images;

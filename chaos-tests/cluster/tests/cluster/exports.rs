@@ -18,6 +18,16 @@ fn uri(name: &str) -> String {
     NbdServer::uri().replace("data", name)
 }
 
+/// The sockets of a host that could still send to the server, also closed ones that its kernel keeps.
+fn connections_to_storage(cluster: &Cluster, host: usize) -> String {
+    let words = "-Htn state connected exclude syn-sent exclude time-wait dport = :10809";
+    let endpoint = cluster.network.endpoint(CONTROLLERS + host);
+    let listed = endpoint
+        .namespace
+        .output("ss", &words.split(' ').collect::<Vec<_>>());
+    listed.expect("iproute2 has ss")
+}
+
 #[test]
 fn a_volume_on_an_export_follows_its_vm_and_outlives_its_server_and_its_host() {
     let Some(mut cluster) = cluster() else { return };
@@ -91,12 +101,18 @@ fn a_volume_on_an_export_follows_its_vm_and_outlives_its_server_and_its_host() {
     );
 
     // Its host is cut off from all others, with its unfinished requests.
+    assert_ne!(connections_to_storage(&cluster, target), "");
     cluster.network.unplug(CONTROLLERS + target);
     let cut_off = Instant::now();
     client.await_vm(VM, "started elsewhere", |vm| {
         let moved_on = vm.placement.as_ref().is_some_and(|now| now.epoch > epoch + 1);
         vm.state() == VmState::Running && moved_on
     });
+    assert_eq!(
+        connections_to_storage(&cluster, target),
+        "",
+        "nothing can be sent late"
+    );
     let mut console = Console::new(VM);
     let after = acknowledged(&cluster, &mut console, 2);
     let found = console.journal_found(arrived);
