@@ -6,7 +6,10 @@ import { render } from "preact";
 
 import { resume } from "./api/session";
 import { App } from "./app";
+import { path } from "./lib/router";
+import { readOverviewAhead } from "./pages/overview";
 
 const root = document.getElementById("app");
 if (root) render(<App />, root);
 void resume();
+if (path.value === "/") readOverviewAhead();

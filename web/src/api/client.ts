@@ -3,15 +3,33 @@
 import { signal } from "@preact/signals";
 
 import { backoffMs } from "../lib/backoff";
-import { withQuery } from "../lib/path";
+import { filled, withQuery } from "../lib/path";
 import { ApiError, errorFrom, unreachable } from "./errors";
+import {
+  BASE,
+  type Inputs,
+  type Item,
+  type Last,
+  type ListRoute,
+  type Method,
+  type Output,
+  type Route,
+} from "./routes";
+import type { Page } from "./types";
 
-const BASE = "/api/v1";
 const READ_TIMEOUT_MS = 15_000;
 /** A change waits out an election, as `ctl` does. */
 const PATIENCE_MS = 20_000;
 
-export type Query = Record<string, string | number | boolean | null | undefined>;
+export type ReadOptions<R> = Inputs<"GET", R> & { signal?: AbortSignal };
+
+/** The options of any route, once the compiler has checked them. */
+interface Untyped {
+  path?: object | undefined;
+  query?: object | undefined;
+  body?: unknown;
+  signal?: AbortSignal;
+}
 
 export interface Answer<T> {
   value: T;
@@ -28,32 +46,38 @@ const NO_CONTROLLER = [502, 504];
 export const refusals = signal(0);
 
 /** Reads something. */
-export async function read<T>(path: string, query: Query = {}, signal?: AbortSignal): Promise<Answer<T>> {
-  const timeout = AbortSignal.timeout(READ_TIMEOUT_MS);
-  return await exchange<T>(withQuery(BASE + path, query), {
-    signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
-  });
+export function read<R extends Route<"GET">>(
+  route: R,
+  ...[options]: Last<ReadOptions<R>>
+): Promise<Answer<Output<"GET", R>>> {
+  return get(route, options);
+}
+
+/** Reads the page of a list that `token` names; null: the first. */
+export async function readPage<R extends ListRoute>(
+  route: R,
+  options: ReadOptions<R>,
+  limit: number,
+  token: string | null,
+): Promise<Page<Item<R>>> {
+  const given: Untyped = options;
+  const query = { ...given.query, limit, page_token: token };
+  return (await get<Page<Item<R>>>(route, { ...given, query })).value;
 }
 
 /** Reads all of a list, which the cluster keeps below some thousand entries. */
-export async function readAll<T>(path: string, query: Query = {}, signal?: AbortSignal): Promise<T[]> {
-  const items: T[] = [];
-  let page: string | null = null;
+export async function readAll<R extends ListRoute>(route: R, options: ReadOptions<R>): Promise<Item<R>[]> {
+  const items: Item<R>[] = [];
+  let token: string | null = null;
   do {
-    const answer: Answer<{ items: T[]; next_page: string | null }> = await read(
-      path,
-      { ...query, limit: 1000, page_token: page },
-      signal,
-    );
-    items.push(...answer.value.items);
-    page = answer.value.next_page;
-  } while (page !== null);
+    const page: Page<Item<R>> = await readPage(route, options, 1000, token);
+    items.push(...page.items);
+    token = page.next_page;
+  } while (token !== null);
   return items;
 }
 
 export interface ChangeOptions {
-  body?: unknown;
-  query?: Query;
   /** The specification that the change was decided on; another one is not overwritten. */
   ifMatch?: string | null;
   /** How long to wait for a leader, or for any answer. */
@@ -64,18 +88,20 @@ export interface ChangeOptions {
  * Changes something. It is sent again while there is no leader or no answer: the key makes the cluster do it once, however often it
  * arrives.
  */
-export async function change<T>(
-  method: "POST" | "PATCH" | "DELETE",
-  path: string,
-  { body, query = {}, ifMatch, patienceMs = PATIENCE_MS }: ChangeOptions = {},
-): Promise<T> {
+export async function change<M extends Exclude<Method, "GET">, R extends Route<M>>(
+  method: M,
+  route: R,
+  ...[options]: Last<Inputs<M, R> & ChangeOptions>
+): Promise<Output<M, R>> {
+  const given: Untyped & ChangeOptions = options ?? {};
+  const { body, ifMatch, patienceMs = PATIENCE_MS } = given;
   const headers: Record<string, string> = { "Idempotency-Key": crypto.randomUUID() };
   if (body !== undefined) headers["Content-Type"] = "application/json";
   if (ifMatch) headers["If-Match"] = ifMatch;
   const begun = performance.now();
   for (let failures = 1; ; failures += 1) {
     try {
-      const answer = await exchange<T>(withQuery(BASE + path, query), {
+      const answer = await exchange<Output<M, R>>(addressOf(route, given), {
         method,
         headers,
         body: body === undefined ? null : JSON.stringify(body),
@@ -88,6 +114,16 @@ export async function change<T>(
       await new Promise((resolve) => setTimeout(resolve, pause));
     }
   }
+}
+
+function addressOf(route: string, { path, query }: Untyped): string {
+  return withQuery(BASE + filled(route, { ...path }), { ...query });
+}
+
+function get<T>(route: string, options: Untyped = {}): Promise<Answer<T>> {
+  const timeout = AbortSignal.timeout(READ_TIMEOUT_MS);
+  const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
+  return exchange(addressOf(route, options), { signal });
 }
 
 async function exchange<T>(url: string, init: RequestInit): Promise<Answer<T>> {

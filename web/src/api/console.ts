@@ -9,7 +9,6 @@ import { count } from "../lib/format";
 import { at, withQuery } from "../lib/path";
 import { read } from "./client";
 import { errorOf } from "./errors";
-import type { Vm } from "./types";
 
 export type ConsoleState =
   | { state: "connecting" }
@@ -109,7 +108,7 @@ export class ConsoleConnection {
     this.failures += 1;
     // A browser does not say why a connection was refused. Whether there is a VM, and a session, this does.
     const { attempt } = this;
-    const refusal = await read<Vm>(at`/vms/${this.vm}`).then(() => null, errorOf);
+    const refusal = await read("/vms/{vm}", { path: { vm: this.vm } }).then(() => null, errorOf);
     if (attempt !== this.attempt) return;
     if (refusal && !refusal.passing) this.end(refusal.message);
     else this.retry = setTimeout(() => this.connect(), backoffMs(this.failures));

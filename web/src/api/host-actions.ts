@@ -1,20 +1,27 @@
 // What can be done with a host.
 
-import { at } from "../lib/path";
 import { change } from "./client";
 import { touch } from "./live";
+import type { Body } from "./routes";
 import type { Host } from "./types";
 
 export type HostAction =
   "cordon" | "uncordon" | "drain" | "abort-drain" | "restore" | "confirm-off" | "release";
 
-export async function actOnHost(host: string, action: HostAction, body: object = {}): Promise<Host> {
-  const changed = await change<Host>("POST", at`/hosts/${host}/${action}`, { body });
+type Bodies = { [A in HostAction]: Body<"POST", `/hosts/{host}/${A}`> };
+
+export async function actOnHost<A extends HostAction>(
+  host: string,
+  action: A,
+  body?: Bodies[A],
+): Promise<Host> {
+  const route: `/hosts/{host}/${HostAction}` = `/hosts/{host}/${action}`;
+  const changed = await change("POST", route, { path: { host }, body });
   touch(`host/${host}`);
   return changed;
 }
 
 export async function removeHost(host: string): Promise<void> {
-  await change("DELETE", at`/hosts/${host}`);
+  await change("DELETE", "/hosts/{host}", { path: { host } });
   touch(`host/${host}`);
 }

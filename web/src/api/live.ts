@@ -5,9 +5,10 @@ import { signal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 
 import { Alarm } from "../lib/alarm";
-import { type Answer, type Query, read, readAll } from "./client";
+import { type Answer, read, readAll, type ReadOptions } from "./client";
 import { type ApiError, errorOf } from "./errors";
 import { listen } from "./events";
+import type { Inputs, Item, Last, ListRoute, Output, Route } from "./routes";
 
 /** Something to read, and when to read it again. */
 export interface Source<T> {
@@ -36,29 +37,29 @@ const GATHER_MS = 300;
 /** What nobody looks at stays for a quick way back. */
 const KEEP_MS = 60_000;
 
-export function one<T>(
-  path: string,
+export function one<R extends Route<"GET">>(
+  route: R,
+  inputs: Inputs<"GET", R>,
   about: readonly string[],
-  everyMs = 10_000,
-  query: Query = {},
-): Source<T> {
+  everyMs: number,
+): Source<Output<"GET", R>> {
   return {
-    key: `${path} ${JSON.stringify(query)}`,
-    read: (signal) => read<T>(path, query, signal),
+    key: `${route} ${JSON.stringify(inputs)}`,
+    read: (signal) => read(route, ...([{ ...inputs, signal }] as Last<ReadOptions<R>>)),
     about,
     everyMs,
   };
 }
 
-export function list<T>(
-  path: string,
+export function list<R extends ListRoute>(
+  route: R,
+  inputs: Inputs<"GET", R>,
   about: readonly string[],
-  everyMs = 10_000,
-  query: Query = {},
-): Source<T[]> {
+  everyMs: number,
+): Source<Item<R>[]> {
   return {
-    key: `${path} all ${JSON.stringify(query)}`,
-    read: async (signal) => ({ value: await readAll<T>(path, query, signal), etag: null }),
+    key: `${route} all ${JSON.stringify(inputs)}`,
+    read: async (signal) => ({ value: await readAll(route, { ...inputs, signal }), etag: null }),
     about,
     everyMs,
   };
@@ -100,7 +101,7 @@ class Entry<T> {
     if (this.users > 0) this.alarm.set(inMs);
   }
 
-  private async refresh(): Promise<void> {
+  async refresh(): Promise<void> {
     if (this.reading) {
       this.again = true;
       return;
@@ -140,6 +141,11 @@ export function useLive<T>(source: Source<T> | null): Live<T> {
   const everyMs = source?.everyMs ?? 0;
   useEffect(() => entry?.use(everyMs), [entry, everyMs]);
   return entry ? entry.state.value : NOTHING;
+}
+
+/** Reads `source` now, for a part of a page that is about to be drawn. */
+export function readAhead(source: Source<unknown>): void {
+  void entryOf(source).refresh();
 }
 
 /** Reads again what is shown about `subject`, after a change that this page made: its event may be late. */

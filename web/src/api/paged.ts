@@ -5,28 +5,28 @@ import { signal } from "@preact/signals";
 import { Alarm } from "../lib/alarm";
 import { Pages } from "../lib/pages";
 import type { Range } from "../lib/rows";
-import { type Query, read } from "./client";
+import { readPage } from "./client";
 import { type ApiError, errorOf } from "./errors";
 import { listen } from "./events";
-import type { Page } from "./types";
+import type { Inputs, Item, ListRoute } from "./routes";
 
 const PAGE_ROWS = 200;
 /** A storm of events, as when a host is lost, must not become one of requests. */
 const REFRESH_MS = 1000;
 const POLL_MS = 15_000;
 
-export class PagedList<T> {
+export class PagedList<R extends ListRoute> {
   /** Rises when there is something new to show. */
   readonly version = signal(0);
   readonly error = signal<ApiError | null>(null);
-  readonly pages = new Pages<T>();
+  readonly pages = new Pages<Item<R>>();
   private range: Range = { first: 0, end: 1 };
   private stopped = new AbortController();
   private reading = false;
 
   constructor(
-    private readonly path: string,
-    private readonly query: Query,
+    private readonly route: R,
+    private readonly inputs: Inputs<"GET", R>,
     private readonly about: string,
   ) {}
 
@@ -69,9 +69,8 @@ export class PagedList<T> {
       for (;;) {
         const request = this.pages.missing(this.range.first, this.range.end);
         if (!request) break;
-        const query = { ...this.query, limit: PAGE_ROWS, page_token: request.token };
-        const { value } = await read<Page<T>>(this.path, query, signal);
-        this.pages.put(request, value.items, value.next_page);
+        const page = await readPage(this.route, { ...this.inputs, signal }, PAGE_ROWS, request.token);
+        this.pages.put(request, page.items, page.next_page);
         this.error.value = null;
         this.version.value += 1;
       }

@@ -19,7 +19,7 @@ export const session = signal<SessionState>({ state: "asking", error: null });
 /** Finds out whether the browser still has a session. */
 export async function resume(): Promise<void> {
   try {
-    enter((await read<Session>("/session")).value);
+    enter((await read("/session")).value);
   } catch (error) {
     const problem = errorOf(error);
     if (problem.status === 401) return;
@@ -31,7 +31,7 @@ export async function resume(): Promise<void> {
 export async function logIn(user: string, password: string): Promise<void> {
   // Somebody looks at the button: better an error soon than a log-in late.
   const options = { body: { user, password }, patienceMs: 4000 };
-  enter(await change<Session>("POST", "/session", options));
+  enter(await change("POST", "/session", options));
 }
 
 /** Whether the controller has an OpenID Connect provider. In doubt it has none: passwords work regardless. */

@@ -1,6 +1,5 @@
 // What can be done with a VM, for one or for many.
 
-import { at } from "../lib/path";
 import type { Role } from "../lib/roles";
 import { change } from "./client";
 import { touch } from "./live";
@@ -18,9 +17,9 @@ export interface VmAction {
   done: string;
 }
 
-function act(method: "POST" | "DELETE", path: string): (vm: string) => Promise<unknown> {
+function act(send: (path: { vm: string }) => Promise<unknown>): (vm: string) => Promise<unknown> {
   return async (vm) => {
-    const answer = await change(method, at`/vms/${vm}` + path);
+    const answer = await send({ vm });
     touch(`vm/${vm}`);
     return answer;
   };
@@ -33,7 +32,7 @@ export const start: VmAction = {
   role: "vm-user",
   loses: null,
   obstacle: (vm) => (vm.wanted_running && vm.state !== "failed" ? `It is ${vm.state} already` : null),
-  run: act("POST", "/start"),
+  run: act((path) => change("POST", "/vms/{vm}/start", { path })),
   done: "is starting",
 };
 
@@ -42,7 +41,7 @@ export const shutdown: VmAction = {
   role: "vm-user",
   loses: null,
   obstacle: (vm) => (vm.state === "running" ? null : `It is ${vm.state}, so there is no guest to ask`),
-  run: act("POST", "/shutdown"),
+  run: act((path) => change("POST", "/vms/{vm}/shutdown", { path })),
   done: "was asked to shut down",
 };
 
@@ -52,7 +51,7 @@ export const stop: VmAction = {
   loses:
     "The guest is cut off at once, as by pulling its plug: what it has not written to its disks is lost.",
   obstacle: (vm) => (isOff(vm) ? `It is ${vm.state}` : null),
-  run: act("POST", "/stop"),
+  run: act((path) => change("POST", "/vms/{vm}/stop", { path })),
   done: "is stopping",
 };
 
@@ -61,6 +60,6 @@ export const remove: VmAction = {
   role: "operator",
   loses: "The VM is stopped at once, and its settings are lost for good. Its volumes and snapshots stay.",
   obstacle: (vm) => (vm.deleting ? "It is being deleted" : null),
-  run: act("DELETE", ""),
+  run: act((path) => change("DELETE", "/vms/{vm}", { path })),
   done: "is being deleted",
 };

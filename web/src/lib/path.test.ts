@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { at, match, withQuery } from "./path";
+import { at, filled, match, withQuery } from "./path";
 
 test("parameters are taken from their places and decoded", () => {
   expect(match("/vms/:vm/move", "/vms/web%20a/move/")).toEqual({ vm: "web a" });
@@ -16,6 +16,7 @@ test("an address that cannot be decoded matches nothing", () => {
 test("names cannot leave their place in an address", () => {
   const path = at`/vms/${"../hosts/a?b#c"}/move`;
   expect(path).toBe("/vms/..%2Fhosts%2Fa%3Fb%23c/move");
+  expect(filled("/vms/{vm}/move", { vm: "../hosts/a?b#c" })).toBe(path);
   expect(match("/vms/:vm/move", path)).toEqual({ vm: "../hosts/a?b#c" });
 });
 

@@ -22,6 +22,11 @@ export function at(parts: TemplateStringsArray, ...names: string[]): string {
   return parts.reduce((path, part, index) => path + encodeURIComponent(names[index - 1] ?? "") + part);
 }
 
+/** A route of the REST interface, such as `/vms/{vm}`, with names in place of its braces. */
+export function filled(route: string, names: Params): string {
+  return route.replace(/\{(\w+)\}/g, (_, key: string) => encodeURIComponent(names[key] ?? ""));
+}
+
 /** `path?a=1`, without parameters that are empty. */
 export function withQuery(
   path: string,

@@ -8,7 +8,8 @@ import { change } from "../api/client";
 import { useLive } from "../api/live";
 import { forbidden } from "../api/session";
 import { hosts } from "../api/sources";
-import type { CreatedJoinToken } from "../api/types";
+import type { CreatedJoinToken, Host } from "../api/types";
+import { FOLDER, joinLine } from "../lib/join-line";
 import { at } from "../lib/path";
 import { useAction } from "../parts/action";
 import { Button } from "../parts/button";
@@ -21,14 +22,15 @@ import { Ago } from "../parts/time";
 
 export function JoinPage() {
   const [created, setCreated] = useState<CreatedJoinToken | null>(null);
-  const [before, setBefore] = useState<ReadonlySet<string>>(new Set());
+  const [before, setBefore] = useState<readonly Host[]>([]);
   const creating = useAction({ quiet: true });
   const known = useLive(hosts).value;
-  const come = created ? (known ?? []).filter(({ name }) => !before.has(name)) : [];
+  const come = created ? (known ?? []).filter(({ name }) => !before.some((host) => host.name === name)) : [];
+  const pools = before.flatMap((host) => host.pools);
   const create = () =>
     creating.run(async () => {
-      const token = await change<CreatedJoinToken>("POST", "/join-tokens", { body: {} });
-      setBefore(new Set((known ?? []).map(({ name }) => name)));
+      const token = await change("POST", "/join-tokens", { body: {} });
+      setBefore(known ?? []);
       setCreated(token);
     });
   return (
@@ -43,7 +45,22 @@ export function JoinPage() {
               Type this as root:
               {created ? (
                 <>
-                  <Copy text={`ctl join ${created.text}`} />
+                  <Copy text={joinLine(created.text, pools)} />
+                  {pools.length > 0 ? (
+                    <p>
+                      Replace each {FOLDER} with the folder at which the pool is mounted on the new machine.
+                      Leave out pools that it does not reach.
+                    </p>
+                  ) : (
+                    <p>
+                      For VMs with disks, add <code>--pool NAME={FOLDER}</code> with a folder that the hosts
+                      share.
+                    </p>
+                  )}
+                  <p>
+                    For VMs in a bridged network, add <code>--bridge NETWORK=BRIDGE</code>, such as{" "}
+                    <code>--bridge lan=br0</code>.
+                  </p>
                   <p class="muted">
                     It is for one machine, ends <Ago ms={created.token.expires_ms} />, and is not shown again.
                   </p>

@@ -2,7 +2,7 @@
 
 import "./overview.css";
 
-import { type Live, useLive } from "../api/live";
+import { type Live, readAhead, useLive } from "../api/live";
 import { cluster, hosts, vmsInState } from "../api/sources";
 import type { Cluster, Host } from "../api/types";
 import { type Matter, ofCluster, ofHosts, ofVms, worstFirst } from "../lib/attention";
@@ -17,6 +17,11 @@ import { Panel } from "../parts/panel";
 import { Status } from "../parts/status";
 
 const TROUBLED = ["failed", "unknown", "pending"] as const;
+
+/** Begins the page's reads, which need not wait until the session is known. */
+export function readOverviewAhead(): void {
+  for (const source of [cluster, hosts, ...TROUBLED.map(vmsInState)]) readAhead(source);
+}
 
 export function OverviewPage() {
   const clusterNow = useLive(cluster);

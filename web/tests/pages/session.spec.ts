@@ -28,6 +28,24 @@ test("whoever is not logged in comes to the page that they asked for", async ({ 
   await expect(page.getByRole("heading", { level: 1, name: "host1" })).toBeVisible();
 });
 
+test("the overview is read beside the session, and shown only with one", async ({ page }) => {
+  await serve(page);
+  const asked = Promise.all(["cluster", "hosts"].map((name) => page.waitForRequest(`**/api/v1/${name}?*`)));
+  await page.route("**/api/v1/**", async (route) => {
+    await asked;
+    await answer(route, refused, 401);
+  });
+  await page.goto("/");
+  await expect(page.getByLabel("User")).toBeFocused();
+  await expect(page.getByText("Your session has ended")).toHaveCount(0);
+  await page.unrouteAll({ behavior: "wait" });
+  await serve(page);
+  await page.getByLabel("User").fill("ada");
+  await page.getByLabel("Password").fill("correct horse battery");
+  await page.getByRole("button", { name: "Log in" }).click();
+  await expect(page.getByRole("region", { name: "Controllers" })).toContainText("leader");
+});
+
 test("a session that ends leads to the log-in and back", async ({ page }) => {
   await serve(page);
   await page.goto("/access");

@@ -10,15 +10,22 @@ const CHOICES: readonly (readonly [Role, string])[] = ROLES.map((role) => [
   `${role}: ${ROLE_MEANINGS[role]}`,
 ]);
 
+/** A role as it is sent: answers have any text there, requests only known roles. */
+export type ChosenRole = RoleBinding & { role: Role };
+
+export function chosenRole({ role, vms }: RoleBinding): ChosenRole {
+  return { role: ROLES.find((known) => known === role) ?? "viewer", vms };
+}
+
 export interface RolesFieldProps {
-  roles: readonly RoleBinding[];
-  setRoles: (roles: RoleBinding[]) => void;
+  roles: readonly ChosenRole[];
+  setRoles: (roles: ChosenRole[]) => void;
   /** What it means that there is none. */
   none: string;
 }
 
 export function RolesField({ roles, setRoles, none }: RolesFieldProps) {
-  const replace = (index: number, changes: Partial<RoleBinding>) =>
+  const replace = (index: number, changes: Partial<ChosenRole>) =>
     setRoles(roles.map((each, at) => (at === index ? { ...each, ...changes } : each)));
   return (
     <fieldset class="roles">
@@ -28,7 +35,7 @@ export function RolesField({ roles, setRoles, none }: RolesFieldProps) {
         <div key={index} class="role">
           <Choice
             label="May do"
-            value={ROLES.find((known) => known === role) ?? "viewer"}
+            value={role}
             onValue={(chosen) => replace(index, { role: chosen })}
             options={CHOICES}
           />

@@ -4,8 +4,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { tokens } from "../../api/sources";
-import type { CreatedToken, RoleBinding, Token } from "../../api/types";
-import { at } from "../../lib/path";
+import type { CreatedToken, Token } from "../../api/types";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { Copy } from "../../parts/copy";
@@ -15,7 +14,7 @@ import { Loaded } from "../../parts/loaded";
 import { Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { Ago } from "../../parts/time";
-import { RolesField, rolesInWords } from "./roles-field";
+import { type ChosenRole, RolesField, rolesInWords } from "./roles-field";
 
 const DAY_MS = 86_400_000;
 
@@ -84,7 +83,7 @@ export function TokensPanel() {
               : "Programs that use it cannot use the cluster any more."
           }
           onSubmit={async () => {
-            await change("DELETE", at`/tokens/${question.token.id}`);
+            await change("DELETE", "/tokens/{id}", { path: { id: question.token.id } });
             touch("token/");
           }}
           onClose={close}
@@ -139,10 +138,10 @@ interface CreateDialogProps {
 function CreateDialog({ onCreated, onClose }: CreateDialogProps) {
   const [description, setDescription] = useState("");
   const [days, setDays] = useState("90");
-  const [roles, setRoles] = useState<RoleBinding[]>([]);
+  const [roles, setRoles] = useState<ChosenRole[]>([]);
   const submit = async () => {
     const body = { description: description || null, roles, valid_ms: Number(days) * DAY_MS };
-    onCreated(await change<CreatedToken>("POST", "/tokens", { body }));
+    onCreated(await change("POST", "/tokens", { body }));
     touch("token/");
   };
   return (

@@ -4,8 +4,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { users } from "../../api/sources";
-import type { RoleBinding, User } from "../../api/types";
-import { at } from "../../lib/path";
+import type { User } from "../../api/types";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -14,7 +13,7 @@ import { Loaded } from "../../parts/loaded";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { say } from "../../parts/toasts";
-import { RolesField, rolesInWords } from "./roles-field";
+import { type ChosenRole, chosenRole, RolesField, rolesInWords } from "./roles-field";
 
 type Question = { what: "create" } | { what: "change" | "delete"; user: User };
 
@@ -91,7 +90,7 @@ export function UsersPanel() {
           submit={`Delete ${question.user.name}`}
           loses="Its sessions end, and programs with its tokens cannot use the cluster any more."
           onSubmit={async () => {
-            await change("DELETE", at`/users/${question.user.name}`);
+            await change("DELETE", "/users/{user}", { path: { user: question.user.name } });
             touch("user/", "token/");
           }}
           onClose={close}
@@ -111,7 +110,7 @@ const PASSWORD = {
 function CreateDialog({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState("");
   const [password, setPassword] = useState("");
-  const [roles, setRoles] = useState<RoleBinding[]>([{ role: "viewer", vms: null }]);
+  const [roles, setRoles] = useState<ChosenRole[]>([{ role: "viewer", vms: null }]);
   const submit = async () => {
     await change("POST", "/users", { body: { name, roles, password: password || null } });
     touch("user/");
@@ -139,11 +138,11 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 
 function ChangeDialog({ user, onClose }: { user: User; onClose: () => void }) {
   const [password, setPassword] = useState("");
-  const [roles, setRoles] = useState<RoleBinding[]>(user.roles);
+  const [roles, setRoles] = useState(user.roles.map(chosenRole));
   const [isDisabled, setDisabled] = useState(user.disabled);
   const submit = async () => {
     const body = { roles, disabled: isDisabled, ...(password && { password }) };
-    await change("PATCH", at`/users/${user.name}`, { body });
+    await change("PATCH", "/users/{user}", { path: { user: user.name }, body });
     touch("user/", "token/");
     say(`${user.name} is changed`);
   };

@@ -2,7 +2,6 @@ import { useCallback, useEffect, useState } from "preact/hooks";
 
 import { PagedList } from "../../api/paged";
 import { forbidden } from "../../api/session";
-import type { AuditRecord } from "../../api/types";
 import { query, setQuery } from "../../lib/router";
 import type { Range } from "../../lib/rows";
 import { callerName, inWords } from "../../lib/words";
@@ -42,7 +41,7 @@ function Filter({ name, value, label }: { name: string; value: string; label: st
 
 function Records({ caller, subject }: { caller: string; subject: string }) {
   // Every change makes an event.
-  const [list] = useState(() => new PagedList<AuditRecord>("/audit", { caller, subject }, ""));
+  const [list] = useState(() => new PagedList("/audit", { query: { caller, subject } }, ""));
   useEffect(() => list.follow(), [list]);
   const onLook = useCallback((range: Range) => list.look(range), [list]);
   const { pages } = list;

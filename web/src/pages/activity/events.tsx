@@ -2,7 +2,7 @@ import { useCallback, useEffect, useState } from "preact/hooks";
 
 import { read } from "../../api/client";
 import { listen } from "../../api/events";
-import type { Event, Page } from "../../api/types";
+import type { Event } from "../../api/types";
 import { count, counted } from "../../lib/format";
 import { kindOf, merge, olderThan } from "../../lib/event-log";
 import { query, setQuery } from "../../lib/router";
@@ -25,7 +25,7 @@ export function EventLog() {
   const add = useCallback((more: Event[]) => setEvents((known) => merge(known ?? [], more)), []);
   useEffect(() => {
     const readNewest = () =>
-      run(async () => add((await read<Page<Event>>("/events", { limit: AT_ONCE })).value.items));
+      run(async () => add((await read("/events", { query: { limit: AT_ONCE } })).value.items));
     void readNewest();
     return listen({ events: add, gap: () => void readNewest() });
   }, [run, add]);
@@ -33,7 +33,7 @@ export function EventLog() {
   const readOlder = () =>
     run(async () => {
       const older = olderThan(events ?? [], AT_ONCE);
-      const { items } = older ? (await read<Page<Event>>("/events", { ...older })).value : { items: [] };
+      const { items } = older ? (await read("/events", { query: older })).value : { items: [] };
       // The oldest events are not kept for ever.
       const isLast =
         !older || older.after === 0 || items.length === 0 || (items[0]?.seq ?? 0) > older.after + 1;

@@ -5,7 +5,6 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { labelChange, listed } from "../../lib/labels";
-import { at } from "../../lib/path";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
 import { TextField } from "../../parts/field";
@@ -25,7 +24,8 @@ export function LabelsButton({ host }: { host: Host }) {
 function LabelsDialog({ host, onClose }: { host: Host; onClose: () => void }) {
   const [text, setText] = useState(host.labels.join(", "));
   const submit = async () => {
-    await change("PATCH", at`/hosts/${host.name}`, {
+    await change("PATCH", "/hosts/{host}", {
+      path: { host: host.name },
       body: { labels: labelChange(host.labels, listed(text)) },
     });
     touch(`host/${host.name}`);

@@ -5,7 +5,6 @@ import { useEffect, useState } from "preact/hooks";
 import { read } from "../../api/client";
 import { type ApiError, errorOf } from "../../api/errors";
 import type { DryRun } from "../../api/types";
-import { at } from "../../lib/path";
 
 /** Hosts that are asked about without being told to. */
 export const FORECASTS_MAX = 6;
@@ -20,10 +19,12 @@ export function useForecasts(vm: string, hosts: readonly string[]): Forecasts {
     const left = new AbortController();
     const next = async () => {
       for (const to of wanted.split(" ").filter(Boolean)) {
-        const found = await read<DryRun>(at`/vms/${vm}/forecast`, { to }, left.signal).then(
-          ({ value }) => value,
-          errorOf,
-        );
+        // With `to` the answer is one dry run, not a list.
+        const found = await read("/vms/{vm}/forecast", {
+          path: { vm },
+          query: { to },
+          signal: left.signal,
+        }).then(({ value }) => value as DryRun, errorOf);
         if (left.signal.aborted) return;
         setForecasts((all) => new Map(all).set(to, found));
       }

@@ -9,7 +9,7 @@ import { ApiError } from "../../api/errors";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { cluster, placement, vm as vmSource } from "../../api/sources";
-import type { DryRun, HostFit, Migration, Placement, Vm } from "../../api/types";
+import type { DryRun, HostFit, Placement, Vm } from "../../api/types";
 import { bytes, micros, millis } from "../../lib/format";
 import { DEFAULTS, isApplied, type OptionsForm, remedies, requestOf } from "../../lib/migration-options";
 import { at } from "../../lib/path";
@@ -60,7 +60,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
     (vm.state === "running" ? null : `It is ${vm.state}: only a running VM is migrated`);
   const migrate = (to: string) =>
     starting.run(async () => {
-      const { id } = await change<Migration>("POST", "/migrations", { body: requestOf(vm.name, to, form) });
+      const { id } = await change("POST", "/migrations", { body: requestOf(vm.name, to, form) });
       navigate(at`/migrations/${id}`);
     });
   return (

@@ -80,8 +80,8 @@ function Actions({ migration }: { migration: Migration }) {
   const denied = forbidden("operator", labels);
   if (hasEnded(phase)) return <ButtonLink href={at`/vms/${vm}`}>{`Go to ${vm}`}</ButtonLink>;
   const committed = COMMITTED.includes(phase) ? "The VM belongs to the target already" : null;
-  const post = (what: string) => async () => {
-    await change("POST", at`/migrations/${id}` + what);
+  const post = (what: "postcopy" | "cancel") => async () => {
+    await change("POST", `/migrations/{id}/${what}`, { path: { id } });
     touch(`migration/${id}`);
   };
   return (
@@ -90,16 +90,12 @@ function Actions({ migration }: { migration: Migration }) {
         <Button
           why={denied ?? committed}
           busy={switching.busy}
-          onClick={() => switching.run(post("/postcopy"))}
+          onClick={() => switching.run(post("postcopy"))}
         >
           Post-copy now
         </Button>
       )}
-      <Button
-        why={denied ?? committed}
-        busy={cancelling.busy}
-        onClick={() => cancelling.run(post("/cancel"))}
-      >
+      <Button why={denied ?? committed} busy={cancelling.busy} onClick={() => cancelling.run(post("cancel"))}>
         Cancel the migration
       </Button>
     </>

@@ -3,10 +3,8 @@
 import { change, read } from "../../api/client";
 import { ApiError } from "../../api/errors";
 import { touch } from "../../api/live";
-import type { Volume } from "../../api/types";
 import { percent } from "../../lib/format";
 import { type NewVmForm, vmOf, volumeOf } from "../../lib/new-vm";
-import { at } from "../../lib/path";
 
 const POLL_MS = 1000;
 
@@ -30,7 +28,7 @@ export async function createVm(form: NewVmForm, report: (step: string) => void):
 /** Waits until the volume has the image's content. */
 async function copied(name: string, report: (step: string) => void): Promise<void> {
   for (;;) {
-    const { value } = await read<Volume>(at`/volumes/${name}`);
+    const { value } = await read("/volumes/{volume}", { path: { volume: name } });
     if (value.state === "ready") return;
     if (value.state === "failed") {
       const reason = value.reason?.message ?? "the copy failed";

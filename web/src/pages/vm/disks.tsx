@@ -5,7 +5,6 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { volumes } from "../../api/sources";
 import type { Disk, Vm } from "../../api/types";
-import { at } from "../../lib/path";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -19,7 +18,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
   const [leaving, setLeaving] = useState<Disk | null>(null);
   const why = forbidden("operator", vm.spec.labels) ?? whyNoHotPlug(vm);
   const detach = async (volume: string) => {
-    await change("DELETE", at`/vms/${vm.name}/disks/${volume}`);
+    await change("DELETE", "/vms/{vm}/disks/{volume}", { path: { vm: vm.name, volume } });
     touch(`vm/${vm.name}`);
     say(vm.state === "running" ? `The guest was asked to release ${volume}` : `${volume} is detached`);
   };
@@ -78,7 +77,10 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const known = useLive(volumes).value ?? [];
   const free = known.filter(({ vms, read_only }) => vms.length === 0 || read_only || isReadOnly);
   const submit = async () => {
-    await change("POST", at`/vms/${vm.name}/disks`, { body: { volume, read_only: isReadOnly } });
+    await change("POST", "/vms/{vm}/disks", {
+      path: { vm: vm.name },
+      body: { volume, read_only: isReadOnly },
+    });
     touch(`vm/${vm.name}`, "volume/");
     say(`${volume} is attached to ${vm.name}`);
   };

@@ -5,7 +5,6 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
 import type { Nic, Vm } from "../../api/types";
-import { at } from "../../lib/path";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -19,7 +18,7 @@ export function NicsPanel({ vm }: { vm: Vm }) {
   const [leaving, setLeaving] = useState<Nic | null>(null);
   const why = forbidden("operator", vm.spec.labels) ?? whyNoHotPlug(vm);
   const detach = async (nic: Nic) => {
-    await change("DELETE", at`/vms/${vm.name}/nics/${nic.mac ?? nic.network}`);
+    await change("DELETE", "/vms/{vm}/nics/{nic}", { path: { vm: vm.name, nic: nic.mac ?? nic.network } });
     touch(`vm/${vm.name}`);
     say(
       vm.state === "running"
@@ -84,7 +83,7 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [ip, setIp] = useState("");
   const known = useLive(networks).value ?? [];
   const submit = async () => {
-    await change("POST", at`/vms/${vm.name}/nics`, { body: { network, ip: ip || null } });
+    await change("POST", "/vms/{vm}/nics", { path: { vm: vm.name }, body: { network, ip: ip || null } });
     touch(`vm/${vm.name}`);
     say(`${vm.name} has a NIC in ${network}`);
   };

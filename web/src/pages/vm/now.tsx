@@ -1,6 +1,6 @@
 import { change } from "../../api/client";
 import { forbidden } from "../../api/session";
-import type { Migration, NewMigration, Vm } from "../../api/types";
+import type { NewMigration, Vm } from "../../api/types";
 import { mib } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -45,7 +45,7 @@ function Vmm({ vm, version }: { vm: Vm; version: string }) {
   if (!vm.upgrade_due) return <>{version}</>;
   const upgrade = async () => {
     const body: NewMigration = { vm: vm.name, upgrade: true };
-    const { id } = await change<Migration>("POST", "/migrations", { body });
+    const { id } = await change("POST", "/migrations", { body });
     navigate(at`/migrations/${id}`);
   };
   return (

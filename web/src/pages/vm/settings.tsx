@@ -6,7 +6,6 @@ import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { counted, mib } from "../../lib/format";
-import { at } from "../../lib/path";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
@@ -65,7 +64,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
   const isOff = vm.state === "stopped";
   const changes = changeOf(before.vm, form);
   const submit = async () => {
-    await change("PATCH", at`/vms/${vm.name}`, { body: changes, ifMatch: before.etag });
+    await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes, ifMatch: before.etag });
     touch(`vm/${vm.name}`);
     say(`${vm.name} is changed`);
   };

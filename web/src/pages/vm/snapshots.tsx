@@ -79,7 +79,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
           submit="Restore"
           loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost.`}
           onSubmit={async () => {
-            await change("POST", at`/snapshots/${question.snapshot.id}/restore`, { body: {} });
+            await change("POST", "/snapshots/{id}/restore", { path: { id: question.snapshot.id }, body: {} });
             touch(`vm/${vm.name}`);
             say(`${vm.name} is being restored from ${question.snapshot.name}`);
           }}
@@ -92,7 +92,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
           submit="Delete the snapshot"
           loses={`${vm.name} can never go back to this instant. The VM itself and its disks stay as they are.`}
           onSubmit={async () => {
-            await change("DELETE", at`/snapshots/${question.snapshot.id}`);
+            await change("DELETE", "/snapshots/{id}", { path: { id: question.snapshot.id } });
             touch(`vm/${vm.name}`);
           }}
           onClose={close}
@@ -159,7 +159,7 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
 function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [name, setName] = useState("");
   const submit = async () => {
-    await change("POST", at`/vms/${vm.name}/snapshots`, { body: { name: name || null } });
+    await change("POST", "/vms/{vm}/snapshots", { path: { vm: vm.name }, body: { name: name || null } });
     touch(`vm/${vm.name}`);
   };
   return (
@@ -180,7 +180,7 @@ function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () =>
   const [hasNewAddresses, setNewAddresses] = useState(true);
   const submit = async () => {
     const body = { clone: name, new_addresses: hasNewAddresses };
-    await change("POST", at`/snapshots/${snapshot.id}/restore`, { body });
+    await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
     navigate(at`/vms/${name}`);
   };
   return (

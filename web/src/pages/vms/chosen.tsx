@@ -32,13 +32,13 @@ export function ChosenBar({
   setChosen,
   list,
   filters,
-}: ChosenProps & { list: PagedList<Vm>; filters: Filters }) {
+}: ChosenProps & { list: PagedList<"/vms">; filters: Filters }) {
   const [action, setAction] = useState<VmAction | null>(null);
   const reading = useAction();
   const { pages } = list;
   const mayBeMore = !pages.complete && chosen.size >= pages.count;
   const chooseAll = () =>
-    reading.run(async () => setChosen(choose(await readAll<Vm>("/vms", { ...filters }))));
+    reading.run(async () => setChosen(choose(await readAll("/vms", { query: filters }))));
   return (
     <div class="chosen" role="region" aria-label="Chosen VMs">
       <strong>{counted(chosen.size, "VM")} chosen</strong>

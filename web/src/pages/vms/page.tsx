@@ -40,7 +40,7 @@ export function VmsPage() {
 
 /** The VMs that match. Other filters make another list, of which nothing is chosen yet. */
 function Matching({ filters }: { filters: Filters }) {
-  const [list] = useState(() => new PagedList<Vm>("/vms", { ...filters }, "vm/"));
+  const [list] = useState(() => new PagedList("/vms", { query: filters }, "vm/"));
   useEffect(() => list.follow(), [list]);
   const onLook = useCallback((range: Range) => list.look(range), [list]);
   const [chosen, setChosen] = useState(() => choose([]));

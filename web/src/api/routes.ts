@@ -1,0 +1,58 @@
+// What each route of the REST interface takes and answers, from its description: a call that does not fit it does not compile.
+
+import type { paths } from "./schema";
+
+export const BASE = "/api/v1";
+
+export type Method = "GET" | "POST" | "PATCH" | "DELETE";
+
+type Routes = { [P in keyof paths as P extends `${typeof BASE}${infer R}` ? R : never]: paths[P] };
+type Field<T, K> = K extends keyof T ? NonNullable<T[K]> : never;
+type Json<T> = T extends { content: { "application/json": infer Value } } ? Value : never;
+type Operation<M extends Method, R> = Field<Field<Routes, R>, Lowercase<M>>;
+
+/** The routes that have the method, such as `/vms/{vm}`. */
+export type Route<M extends Method> = {
+  [R in keyof Routes]: [Operation<M, R>] extends [never] ? never : R;
+}[keyof Routes];
+
+/** Parameters that may be left out may also be null. */
+type Nullable<T> = { [K in keyof T]: undefined extends T[K] ? T[K] | null : T[K] };
+
+/** The field `K` of a call's options: forbidden, optional or required, as `Source` is in `Holder`. */
+type Option<K extends string, Holder, Source, Value> = [Field<Holder, Source>] extends [never]
+  ? Partial<Record<K, never>>
+  : undefined extends Holder[Source & keyof Holder]
+    ? Partial<Record<K, Value | undefined>>
+    : Record<K, Value>;
+
+type Parameters<M extends Method, R> = Field<Operation<M, R>, "parameters">;
+
+export type Body<M extends Method, R> = Json<Field<Operation<M, R>, "requestBody">>;
+
+/** What a call says beside its route: `path` has the names for the route's braces. */
+export type Inputs<M extends Method, R> = Option<
+  "path",
+  Parameters<M, R>,
+  "path",
+  Field<Parameters<M, R>, "path">
+> &
+  Option<"query", Parameters<M, R>, "query", Nullable<Field<Parameters<M, R>, "query">>> &
+  Option<"body", Operation<M, R>, "requestBody", Body<M, R>>;
+
+/** A last argument that may be left out if nothing in it is required. */
+export type Last<T> = Partial<T> extends T ? [options?: T] : [options: T];
+
+/** Entries of lists have all their keys, as single objects do, although the description calls some optional there. */
+type Complete<T> = T extends { items: (infer Entry)[] } ? Omit<T, "items"> & { items: Required<Entry>[] } : T;
+
+/** The answer to a call that succeeds. */
+export type Output<M extends Method, R> = Complete<
+  Json<Field<Field<Operation<M, R>, "responses">, 200 | 201 | 202>>
+>;
+
+/** An entry of the list at a route. */
+export type Item<R> = Output<"GET", R> extends { items: (infer Entry)[] } ? Entry : never;
+
+/** The routes that answer with a page of a list. */
+export type ListRoute = { [R in Route<"GET">]: [Item<R>] extends [never] ? never : R }[Route<"GET">];
