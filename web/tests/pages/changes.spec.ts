@@ -1,0 +1,145 @@
+// Buttons send the right change, and the page shows what the cluster then has.
+
+import { expect, type Page, test } from "@playwright/test";
+
+import type { Host, Migration } from "../../src/api/types";
+import { answer, host, hosts, migration, serve, snapshots, vm } from "./fixtures";
+
+/** Answers one change with what `apply` gives for its body. */
+async function onChange(page: Page, request: string, apply: (body: unknown) => unknown): Promise<void> {
+  const [method, path = ""] = request.split(" ");
+  await page.route(`**/api/v1${path}`, (route) =>
+    route.request().method() === method
+      ? answer(route, apply(route.request().postDataJSON()))
+      : route.fallback(),
+  );
+}
+
+const click = (page: Page, name: string) => page.getByRole("button", { name, exact: true }).click();
+
+async function submit(page: Page, name: string): Promise<void> {
+  await page.getByRole("dialog").getByRole("button", { name, exact: true }).click();
+  await expect(page.getByRole("dialog")).toHaveCount(0);
+}
+
+test("the line for a new host has the pools of the others, and the host appears", async ({ page }) => {
+  const items = [...hosts, host("odd", { pools: ["a b"] })];
+  await serve(page, undefined, { "/hosts": { items, next_page: null } });
+  await onChange(page, "POST /join-tokens", () => ({
+    text: "id.secret",
+    token: { expires_ms: Date.now() + 3_600_000 },
+  }));
+  await page.goto("/add/host");
+  await click(page, "Show the line to type");
+  await expect(page.getByText("ctl join")).toHaveText(
+    "ctl join id.secret --pool 'a b'=FOLDER --pool default=FOLDER --pool fast=FOLDER",
+  );
+  await expect(page.getByText("Replace each FOLDER")).toBeVisible();
+  await expect(page.getByText("--bridge NETWORK=BRIDGE")).toBeVisible();
+  await expect(page.getByText("Waiting for the host")).toBeVisible();
+  items.push(host("host5"));
+  await expect(page.getByText("has joined the cluster")).toHaveText(/^host5 has joined/);
+});
+
+test("disks and NICs are attached to a running VM, and detached", async ({ page }) => {
+  const web = vm("web");
+  const { disks, nics } = web.spec;
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "POST /vms/web/disks", (body) => {
+    expect(body).toEqual({ volume: "data", read_only: true });
+    disks.push({ volume: "data", read_only: true, serial: null, error: null, trouble: null });
+    return web;
+  });
+  await onChange(page, "POST /vms/web/nics", (body) => {
+    expect(body).toEqual({ network: "dmz", ip: null });
+    nics.push({ network: "dmz", mac: "52:54:00:00:00:02", ip: "10.9.0.2", seen: [], unplugged: false });
+    return web;
+  });
+  await onChange(page, "DELETE /vms/web/disks/data", () => disks.pop() && web);
+  await onChange(page, "DELETE /vms/web/nics/52%3A54%3A00%3A00%3A00%3A02", () => nics.pop() && web);
+  await page.goto("/vms/web");
+
+  const diskPanel = page.getByRole("region", { name: "Disks" });
+  await diskPanel.getByRole("button", { name: "Attach" }).click();
+  await page.getByRole("dialog").getByLabel("Volume").fill("data");
+  await page.getByLabel("The guest can only read it").check();
+  await submit(page, "Attach");
+  await click(page, "Detach data");
+  await submit(page, "Detach data");
+  await expect(diskPanel.getByRole("row")).toHaveText([/web-root/, /shared-tools/]);
+
+  const nicPanel = page.getByRole("region", { name: "NICs" });
+  await nicPanel.getByRole("button", { name: "Attach" }).click();
+  await page.getByRole("dialog").getByLabel("Network").fill("dmz");
+  await submit(page, "Attach");
+  await click(page, "Detach the NIC in dmz");
+  await expect(page.getByRole("dialog")).toContainText("10.9.0.2 may go to another VM");
+  await submit(page, "Detach the NIC");
+  await expect(nicPanel.getByRole("row")).toHaveText([/lan/]);
+});
+
+test("a snapshot is taken, restored in place and as a new VM, and deleted", async ({ page }) => {
+  const web = vm("web");
+  const items: unknown[] = [];
+  const restores: unknown[] = [];
+  await serve(page, undefined, { "/vms/web": web, "/snapshots": { items, next_page: null } });
+  await onChange(page, "POST /vms/web/snapshots", (body) => {
+    items.push({ ...snapshots[0], ...(body as object), vm: "web" });
+    return items[0];
+  });
+  await onChange(page, "POST /vms/web/stop", () => Object.assign(web, { state: "stopped" }));
+  await onChange(page, "POST /snapshots/s7/restore", (body) => {
+    restores.push(body);
+    return Object.assign(web, { state: "running" });
+  });
+  await onChange(page, "DELETE /snapshots/s7", () => items.pop());
+  await page.goto("/vms/web");
+  await click(page, "Take a snapshot");
+  await page.getByRole("dialog").getByLabel("Name").fill("monday");
+  await submit(page, "Take the snapshot");
+  const restore = page.getByRole("button", { name: "Restore monday" });
+  await expect(restore).toHaveAccessibleDescription(/Stop web first/);
+
+  await click(page, "Stop");
+  await submit(page, "Stop web");
+  await restore.click();
+  await submit(page, "Restore");
+  await click(page, "New VM from monday");
+  await page.getByLabel("Name of the new VM").fill("copy");
+  await submit(page, "Create");
+  await expect(page).toHaveURL("/vms/copy");
+  expect(restores).toEqual([{}, { clone: "copy", new_addresses: true }]);
+
+  await page.goBack();
+  await expect(page.getByRole("heading", { level: 1, name: "web" })).toBeVisible();
+  await click(page, "Delete monday");
+  await submit(page, "Delete the snapshot");
+  await expect(page.getByRole("region", { name: "Snapshots" })).toContainText("There is none");
+});
+
+test("a migration is cancelled", async ({ page }) => {
+  let current: Migration = migration;
+  await serve(page, undefined, { "/migrations/m42": () => current });
+  await onChange(page, "POST /migrations/m42/cancel", () => {
+    return (current = { ...migration, phase: "aborted", ended_in: "pre-copy", progress: null });
+  });
+  await page.goto("/migrations/m42");
+  await click(page, "Cancel the migration");
+  await expect(page.getByText("web-00002 stays on host1")).toBeVisible();
+  await expect(page.getByRole("button", { name: "Cancel the migration" })).toHaveCount(0);
+});
+
+test("a drain is aborted", async ({ page }) => {
+  const { cordon = null, drain } = hosts.find((each) => each.drain) ?? {};
+  const inPhase = (phase: string): Host =>
+    host("host3", { cordon, drain: drain ? { ...drain, phase } : null });
+  let current = inPhase("moving");
+  await serve(page, undefined, { "/hosts/host3": () => current });
+  await onChange(page, "POST /hosts/host3/abort-drain", () => (current = inPhase("aborted")));
+  await page.goto("/maintenance/host3");
+  await expect(page.getByText("2 of 14 have left")).toBeVisible();
+  await click(page, "Abort");
+  await expect(page.getByText("VMs that have moved stay where they are")).toBeVisible();
+  await expect(page.getByRole("button", { name: "Drain host3" })).toBeVisible();
+  await expect(page.getByRole("button", { name: "Restore, and bring its VMs back" })).toBeVisible();
+});
