@@ -4,6 +4,7 @@
 //! each release, so the controller's package has a copy. An upgrade of the system then also leaves the format of the data alone.
 
 mod tree;
+mod verify;
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use crate::setup::{self, Need};
 use crate::tool::{ask, command};
 use crate::{Outcome, artifacts, web};
 
-const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N]";
+const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N] [--verify]";
 const PROGRAMS: [&str; 4] = ["ctl", "drover-controller", "drover-agent", "drover-vmm"];
 /// The controller and its RocksDB; `deploy/debian/controller.sh` has the same.
 const PRIVATE_DIR: &str = "usr/lib/drover";
@@ -27,6 +28,7 @@ struct Options {
     binaries: Option<PathBuf>,
     out: Option<PathBuf>,
     revision: Option<u32>,
+    verify: bool,
 }
 
 impl Options {
@@ -34,8 +36,12 @@ impl Options {
         let folder = |option: &str, path: &str| {
             std::path::absolute(path).map_err(|error| format!("{option} {path:?}: {error}; name a folder"))
         };
-        let mut options = Self::default();
-        for pair in words.chunks(2) {
+        let (flags, pairs): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| **word == "--verify");
+        let mut options = Self {
+            verify: !flags.is_empty(),
+            ..Self::default()
+        };
+        for pair in pairs.chunks(2) {
             match *pair {
                 [option @ "--binaries", path] => options.binaries = Some(folder(option, path)?),
                 [option @ "--out", path] => options.out = Some(folder(option, path)?),
@@ -66,6 +72,9 @@ impl Options {
 /// Makes the three packages and prints their paths.
 pub fn run(words: &[&str]) -> Outcome<()> {
     let options = Options::parse(words)?;
+    if options.verify {
+        verify::check_tool()?;
+    }
     if options.binaries.is_none() {
         setup::prepare(Need::Packages)?;
     }
@@ -86,12 +95,18 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     // For dpkg, `~` sorts a pre-release before its release.
     let release = env!("CARGO_PKG_VERSION").replace('-', "~");
     let version = format!("{release}-{}", options.revision.unwrap_or(1));
+    let mut packages = Vec::new();
     for tree in [
         ctl(&out, &binaries, &probe)?,
         controller(&out, &binaries)?,
         agent(&out, &binaries)?,
     ] {
-        println!("{}", tree.pack(&version)?.display());
+        let package = tree.pack(&version)?;
+        println!("{}", package.display());
+        packages.push(package);
+    }
+    if options.verify {
+        verify::run(&out, &packages)?;
     }
     Ok(())
 }
@@ -205,7 +220,7 @@ mod tests {
         for (words, expected) in [
             (&["--out"][..], "\"--out\" is not an option with its value"),
             (&["--out", ""], "name a folder"),
-            (&["--revision", "new"], "--revision \"new\""),
+            (&["--verify", "--revision", "new"], "--revision \"new\""),
             (&["--binaries", env!("CARGO_MANIFEST_DIR")], "ctl is missing"),
         ] {
             let why = Options::parse(words).unwrap_err();

@@ -54,7 +54,7 @@ usage: cargo xtask <command>
   bench vmm|disk|net   a VMM's start and memory, its disk's requests, its NIC's frames, beside QEMU's
   fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default (needs cargo-fuzz)
   dist                 Debian packages, in target/dist or --out DIR; --binaries DIR packs programs that are built already,
-                       --revision N numbers another build of the same version";
+                       --revision N numbers another build of the same version, --verify installs them on a minimal Debian 12 and 13";
 
 /// What ends a command early: one sentence for a person.
 type Outcome<T> = Result<T, String>;
