@@ -98,7 +98,7 @@ async fn run(cli: &Cli) -> Result<()> {
     match &cli.command {
         Command::Dev(command) => return dev::run(command, out).await,
         Command::Ca(CaCommand::Entrust { dir }) => {
-            return ca::entrust(&Session::open(&cli.global)?, dir).await;
+            return ca::entrust(&Session::open(&cli.global).await?, dir).await;
         }
         Command::Ca(command) => return ca::run(command, out),
         Command::Pool(command) => return pool::run(command, out),
@@ -109,7 +109,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::SupportBundle { file } => return support::bundle(&cli.global, file, out).await,
         _ => {}
     }
-    let session = Session::open(&cli.global)?;
+    let session = Session::open(&cli.global).await?;
     match &cli.command {
         Command::Cluster(ClusterCommand::Status) => objects::cluster_status(&session).await,
         Command::Cluster(ClusterCommand::Set(command)) => placement::set_policy(&session, command).await,

@@ -122,10 +122,15 @@ impl Credentials {
     /// Whether to renew: two thirds of the validity have passed, or the certificate was not issued by the CA with the key id
     /// `authority`.
     pub fn is_due(&self, authority: &[u8]) -> bool {
+        self.current().authority != authority || self.is_old()
+    }
+
+    /// Whether two thirds of the validity have passed.
+    pub fn is_old(&self) -> bool {
         let current = self.current();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let now_s = now.map_or(0, |now| now.as_secs());
-        current.authority != authority || is_old(current.valid_from_s, current.valid_until.own_s, now_s)
+        is_old(current.valid_from_s, current.valid_until.own_s, now_s)
     }
 
     /// Stores the certificate that the cluster issued for `request`, and uses it from now on.

@@ -1,16 +1,20 @@
-//! The certificate authority, if the controllers have it: the leader issues certificates for hosts, and each controller
-//! renews its own (`crate::certificate`).
+//! The certificate authority, if the controllers have it: the leader issues certificates for hosts and for root on
+//! controllers' machines, and each controller renews its own (`crate::certificate`).
 
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Authority, Cluster, RenewCertificateRequest, RenewCertificateResponse, SetAuthorityRequest,
+    AdminCertificate, Authority, Cluster, IssueAdminCertificateRequest, RenewCertificateRequest,
+    RenewCertificateResponse, SetAuthorityRequest,
 };
 use drover_proto::{ApiError, Code};
 
 use super::identity::{is_known_as, known_host};
 use super::on_leader::Call;
 use super::shown::cluster;
+
+/// The user in the certificate with which root uses `ctl` on a controller's machine.
+pub(super) const ADMIN: &str = "admin";
 
 /// The authority in the state, if this controller trusts it: a restored backup may contain another one.
 pub(crate) fn believed(authority: &Authority, credentials: &Credentials) -> Result<ClusterCa, ApiError> {
@@ -34,6 +38,28 @@ pub(super) async fn set(call: Call, asked: SetAuthorityRequest) -> Result<Cluste
     call.propose(&asked.request_id, Kind::SetAuthority(command))
         .await?;
     Ok(cluster(&call.api, false))
+}
+
+/// The caller has a controller's certificate ([`super::access`]).
+pub(super) async fn issue_admin(
+    call: Call,
+    asked: IssueAdminCertificateRequest,
+) -> Result<AdminCertificate, ApiError> {
+    call.linearize().await?;
+    let name = &call.caller.identity.name;
+    if !call.api.consensus.peers().iter().any(|peer| peer.name == *name) {
+        let message = format!("{name} is not a controller of this cluster any more; use ctl on one that is");
+        return Err(ApiError::new(Code::Denied, message));
+    }
+    let ca = call.api.issuer()?;
+    let certificate = ca
+        .sign(IdentityKind::User, ADMIN, &asked.signing_request)
+        .map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()).field("signing_request"))?;
+    tracing::info!(controller = name, "root has a new certificate");
+    Ok(AdminCertificate {
+        certificate,
+        authorities: ca.cert_pem().to_owned(),
+    })
 }
 
 pub(super) async fn renew(

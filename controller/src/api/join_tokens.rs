@@ -10,12 +10,9 @@ use drover_proto::{ApiError, Code};
 use drover_state::access::{check_join_token, check_secret, hash_secret};
 use prost::Message;
 
-use super::authority::believed;
+use super::authority::{ADMIN, believed};
 use super::on_leader::Call;
 use super::{Shared, controllers, now_ms};
-
-/// The user in the certificate with which root uses `ctl` on a controller's machine.
-const ADMIN: &str = "admin";
 
 impl Shared {
     /// Machines join at the controller that was asked for the token, or else at the leader.
@@ -25,7 +22,7 @@ impl Shared {
         }
     }
 
-    fn issuer(&self) -> Result<ClusterCa, ApiError> {
+    pub(super) fn issuer(&self) -> Result<ClusterCa, ApiError> {
         let authority = self.consensus.read(|state| state.authority().cloned());
         let authority = authority.ok_or_else(|| {
             let message = "the controllers cannot issue certificates: give them the cluster's CA first, by `ctl ca entrust`";

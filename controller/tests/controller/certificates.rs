@@ -124,6 +124,51 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_member_gets_a_certificate_of_admin() {
+    let cluster = Cluster::start(1, &usual()).await;
+    cluster.leader().await;
+    until("all is in use", || {
+        (cluster.node(0).read(drover_state::State::feature_level) > 0).then_some(())
+    })
+    .await;
+    let mut admin = user(&cluster, 0);
+    admin.set_authority(entrusted(&cluster.files.ca)).await.unwrap();
+    let request = SigningRequest::new().unwrap();
+    let asked = v1::IssueAdminCertificateRequest {
+        signing_request: request.der().to_vec(),
+    };
+    let ask = async |credentials: Credentials| {
+        let channel = crate::support::callers::channel(&cluster, 0, &credentials);
+        ControllerClient::new(channel)
+            .issue_admin_certificate(asked.clone())
+            .await
+    };
+    for (kind, name, why) in [
+        (IdentityKind::User, "admin", "is for controllers"),
+        (IdentityKind::Host, "host1", "may not use"),
+        (
+            IdentityKind::Controller,
+            "removed",
+            "not a controller of this cluster",
+        ),
+    ] {
+        let refused = fault(ask(credentials(&cluster, kind, name)).await);
+        assert!(
+            refused.code == Code::Denied && refused.message.contains(why),
+            "{refused}"
+        );
+    }
+
+    let given = ask(own(&cluster, 0)).await.unwrap().into_inner();
+    let folder = tempfile::tempdir().unwrap();
+    let configured = credentials(&cluster, IdentityKind::User, "admin").files();
+    let root = Credentials::load_newest(&configured, folder.path(), CLUSTER).unwrap();
+    // This refuses a certificate for another key or identity.
+    root.renew(&request, &given.certificate, &given.authorities)
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_authority_that_nobody_believes_is_refused_and_a_host_cannot_entrust_any() {
     let cluster = Cluster::start(1, &usual()).await;
     cluster.leader().await;

@@ -1,10 +1,11 @@
 //! The calls by which machines join.
 
+use drover_pki::SigningRequest;
 use drover_proto::v1;
 use drover_proto::v1::fleet_client::FleetClient;
 
 use super::channels::channels;
-use super::{CALL_TIMEOUT, Client, request_id};
+use super::{CALL_TIMEOUT, Client, RetryPolicy, request_id};
 use crate::args::JoinTokenArgs;
 use crate::context::Context;
 use crate::failure::Result;
@@ -27,6 +28,21 @@ impl Client {
     pub async fn join_cluster(&self, request: &v1::JoinClusterRequest) -> Result<v1::JoinClusterResponse> {
         self.plain(async |mut grpc| grpc.join_cluster(request.clone()).await)
             .await
+    }
+
+    /// Gets root's next certificate. This client has a controller's.
+    pub async fn issue_admin_certificate(
+        &self,
+        key: &SigningRequest,
+        policy: RetryPolicy,
+    ) -> Result<v1::AdminCertificate> {
+        let request = v1::IssueAdminCertificateRequest {
+            signing_request: key.der().to_vec(),
+        };
+        self.call(policy, CALL_TIMEOUT, async |mut grpc| {
+            grpc.issue_admin_certificate(request.clone()).await
+        })
+        .await
     }
 }
 

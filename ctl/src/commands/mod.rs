@@ -40,6 +40,7 @@ use crate::client::Client;
 use crate::context::{self, Context};
 use crate::failure::Result;
 use crate::output::Output;
+use crate::setup::root_context;
 
 /// How often a state that is waited for is asked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,19 +55,21 @@ pub struct Session {
 
 impl Session {
     /// Finds the context and makes the client.
-    pub fn open(global: &Global) -> Result<Self> {
+    pub async fn open(global: &Global) -> Result<Self> {
         let path = context::find(global.context.as_deref())?;
         let token = std::env::var(context::TOKEN_VAR)
             .ok()
             .filter(|token| !token.is_empty());
-        let client = Client::new(&Context::load(&path, token)?)?;
-        Ok(Self {
-            client,
-            out: Output {
-                format: global.output,
-                quiet: global.quiet,
-            },
-        })
+        let out = Output {
+            format: global.output,
+            quiet: global.quiet,
+        };
+        let mut context = Context::load(&path, token)?;
+        if path.as_os_str() == context::MACHINE_CONTEXT {
+            root_context::refresh(&mut context, out).await?;
+        }
+        let client = Client::new(&context)?;
+        Ok(Self { client, out })
     }
 }
 

@@ -5,8 +5,10 @@ use drover_views::{CreatedJoinTokenView, CreatedTokenView, TokenView};
 
 use super::Session;
 use crate::args::{CreateTokenArgs, JoinTokenArgs, TokenCommand};
+use crate::client::RetryPolicy;
 use crate::failure::Result;
 use crate::output::print;
+use crate::setup::options::HostOptions;
 use crate::units::instant;
 
 /// `ctl token …`
@@ -60,12 +62,14 @@ async fn create(session: &Session, args: &CreateTokenArgs) -> Result<()> {
 
 /// Standard output has only the command to type, with `--quiet` only the token.
 pub async fn create_join_token(session: &Session, args: &JoinTokenArgs) -> Result<()> {
+    let hosts = session.client.hosts(RetryPolicy::default()).await?;
     let view = CreatedJoinTokenView::from(session.client.create_join_token(args).await?);
     if session.out.quiet && !session.out.json() {
         return print(&view.text);
     }
     session.out.note(&join_hint(args, &view));
-    session.out.done(&view, &format!("ctl join {}", view.text))
+    let command = HostOptions::of_this_machine(&view.text).join_command(&view.text, &hosts);
+    session.out.done(&view, &command)
 }
 
 /// What to do with a new join token.

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, lchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use drover_pki::{ClusterCa, SigningRequest, TlsFiles, write_file};
+use drover_pki::{ClusterCa, Credentials, SigningRequest, TlsFiles, write_file};
 use drover_proto::ApiError;
-use drover_proto::v1::JoinClusterResponse;
+use drover_proto::v1::{AdminCertificate, JoinClusterResponse};
+use nix::unistd::User;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::machine::{AGENT_PORT, API_PORT, CONTROLLER_PORT, Machine, is_unused, unfit};
+use super::options::HostOptions;
 use crate::client::Client;
 use crate::context::{Context, Identity, MACHINE_CONTEXT};
 use crate::failure::{CliError, Result};
@@ -29,6 +31,8 @@ const KEYS_FILE: &str = "setup-keys.json";
 const WRITING_FILE: &str = "setup-unfinished";
 const CONTROLLER_FILE: &str = "controller.json";
 const AGENT_FILE: &str = "agent.json";
+/// Where a controller keeps its renewed certificates, in its `data_dir`.
+const RENEWED_FOLDER: &str = "identity";
 
 /// What an agent needs to make network devices (INSTALL.md).
 const NETWORK_RIGHTS: &str = "\
@@ -57,7 +61,7 @@ pub fn lock() -> Result<fs::File> {
 /// What may fail on this machine, done before a token is used.
 pub fn prepare(machine: &Machine) -> Result<Keys> {
     for folder in machine.pools.values().filter(|folder| is_unused(folder)) {
-        give_to_daemons(machine, folder)?;
+        give_to(&machine.user, folder)?;
     }
     Keys::find_or_create(machine)
 }
@@ -110,6 +114,10 @@ pub struct Member {
     tls: TlsFiles,
     #[serde(default, skip_serializing)]
     controllers: Vec<String>,
+    #[serde(default, skip_serializing)]
+    pools: Value,
+    #[serde(default, skip_serializing)]
+    networks: Value,
     #[serde(skip_deserializing)]
     pub controller: bool,
     #[serde(skip_deserializing)]
@@ -135,6 +143,23 @@ impl Member {
     /// The CAs that it trusts, PEM.
     pub fn authorities(&self) -> Result<String> {
         fs::read_to_string(&self.tls.ca).map_err(failed(self.tls.ca.display()))
+    }
+
+    /// The pools and bridges of its agent.
+    pub fn host_options(&self) -> HostOptions {
+        // `pointer` leads from each entry to its text.
+        let texts = |entries: &Value, pointer: &str| {
+            let entries = entries.as_object().into_iter().flatten();
+            entries
+                .filter_map(|(name, entry)| {
+                    Some((name.clone(), entry.pointer(pointer)?.as_str()?.to_owned()))
+                })
+                .collect::<BTreeMap<_, _>>()
+        };
+        HostOptions {
+            pools: texts(&self.pools, ""),
+            bridges: texts(&self.networks["bridges"], "/bridge"),
+        }
     }
 
     /// The cluster as its agent sees it.
@@ -171,6 +196,37 @@ pub fn admin_client() -> Result<Client> {
     Client::new(&Context::load(Path::new(MACHINE_CONTEXT), None)?)
 }
 
+/// The files that the set-up writes for root.
+pub fn admin_files() -> TlsFiles {
+    let [ca, cert, key] = ["ca.pem", "admin.pem", "admin.key"].map(|file| Path::new(DIR).join(file));
+    TlsFiles { ca, cert, key }
+}
+
+/// Replaces root's files. After an interruption they do not go together, so the next `ctl` replaces them again.
+pub fn replace_admin(issued: &AdminCertificate, key: &SigningRequest) -> Result<()> {
+    put("ca.pem", 0o644, &issued.authorities)?;
+    identity("admin", &issued.certificate, key)?;
+    sync()
+}
+
+/// The files that this machine's controller uses now.
+pub fn controller_files(cluster_id: &str) -> Result<TlsFiles> {
+    #[derive(Deserialize)]
+    struct Config {
+        data_dir: PathBuf,
+        tls: TlsFiles,
+    }
+    let config: Config = read(CONTROLLER_FILE)?.ok_or_else(|| {
+        unfit(format!(
+            "{DIR}/{CONTROLLER_FILE} is missing; use ctl on a controller"
+        ))
+    })?;
+    let dir = Path::new(DIR);
+    let renewed = dir.join(config.data_dir).join(RENEWED_FOLDER);
+    let newest = Credentials::load_newest(&config.tls.resolve(dir), &renewed, cluster_id);
+    Ok(newest.map_err(ApiError::from)?.files())
+}
+
 /// Whether a cluster was founded here.
 pub fn has_ca() -> bool {
     Path::new(CA_DIR).join("ca.pem").exists()
@@ -192,8 +248,10 @@ pub fn write(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> R
     put(WRITING_FILE, 0o644, "")?;
     sync()?;
     put("ca.pem", 0o644, &cluster.authorities)?;
-    if !cluster.controller_certificate.is_empty() {
-        write_controller(machine, keys, cluster)?;
+    if let Some(user) = &machine.controller_user
+        && !cluster.controller_certificate.is_empty()
+    {
+        write_controller(machine, user, keys, cluster)?;
     }
     if !cluster.host_certificate.is_empty() {
         write_agent(machine, keys, cluster)?;
@@ -209,9 +267,14 @@ fn addresses(cluster: &JoinClusterResponse) -> Vec<&str> {
     cluster.controllers.iter().map(|member| &*member.addr).collect()
 }
 
-fn write_controller(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> Result<()> {
+fn write_controller(
+    machine: &Machine,
+    user: &User,
+    keys: &Keys,
+    cluster: &JoinClusterResponse,
+) -> Result<()> {
     let tls = identity("controller", &cluster.controller_certificate, &keys.controller)?;
-    give_to_daemons(machine, &format!("{DIR}/controller.key"))?;
+    give_to(user, &format!("{DIR}/controller.key"))?;
     let members = cluster.controllers.iter();
     let config = json!({
         "cluster_id": cluster.cluster_id,
@@ -235,12 +298,12 @@ fn write_controller(machine: &Machine, keys: &Keys, cluster: &JoinClusterRespons
 
 fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) -> Result<()> {
     let tls = identity("host", &cluster.host_certificate, &keys.host)?;
-    give_to_daemons(machine, &format!("{DIR}/host.key"))?;
+    give_to(&machine.user, &format!("{DIR}/host.key"))?;
     for folder in [DATA_DIR, IMAGES_DIR, DROP_IN_DIR] {
         make_dir(folder, 0o755)?;
     }
-    give_to_daemons(machine, IMAGES_DIR)?;
-    let mut unit = format!("[Service]\nInaccessiblePaths=-{DIR}/controller.key -{DATA_DIR}/controller\n");
+    give_to(&machine.user, IMAGES_DIR)?;
+    let mut unit = "[Service]\n".to_owned();
     for folder in machine.pools.values() {
         // With `-` the agent also starts while the storage is away.
         unit += &format!("ReadWritePaths=\"-{}\"\n", folder.replace('%', "%%"));
@@ -278,8 +341,7 @@ fn identity(stem: &str, certificate: &str, request: &SigningRequest) -> Result<V
     Ok(json!({"ca": "ca.pem", "cert": cert, "key": key}))
 }
 
-fn give_to_daemons(machine: &Machine, path: &str) -> Result<()> {
-    let user = &machine.user;
+fn give_to(user: &User, path: &str) -> Result<()> {
     lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(failed(format!(
         "cannot give {path} to the user {} (id {})",
         user.name, user.uid

@@ -15,8 +15,10 @@ use crate::failure::{CliError, Exit, Result};
 pub const CONTROLLER_PORT: u16 = 7001;
 pub const AGENT_PORT: u16 = 7101;
 pub const API_PORT: u16 = 7443;
-/// The user of the daemons.
+/// The user of the agent and its VMMs. Its group may read the configuration.
 const USER: &str = "drover";
+/// The controller's user: what a guest may break into must not reach the CA's key.
+const CONTROLLER_USER: &str = "drover-controller";
 /// What `ProtectHome=yes` hides from the agent.
 const HIDDEN: [&str; 3] = ["/home", "/root", "/run/user"];
 
@@ -28,7 +30,8 @@ pub struct Machine {
     pub pools: BTreeMap<String, String>,
     /// Bridges by network.
     pub bridges: BTreeMap<String, String>,
-    pub has_controller: bool,
+    /// `None`: no controller is installed.
+    pub controller_user: Option<User>,
     /// `None`: no agent is installed.
     pub vmm: Option<PathBuf>,
     pub user: User,
@@ -69,6 +72,11 @@ impl Machine {
             .filter(|_| has_controller || vmm.is_some());
         let user =
             user.ok_or_else(|| unfit("install the package drover-agent, drover-controller, or both first"))?;
+        let controller_user = has_controller.then(|| {
+            User::from_name(CONTROLLER_USER).ok().flatten().ok_or_else(|| {
+                unfit(format!("the user {CONTROLLER_USER} is missing; install the package drover-controller of this version"))
+            })
+        });
         if vmm.is_some() && !Path::new("/dev/kvm").exists() {
             return Err(unfit(
                 "/dev/kvm is missing: enable virtualization in the firmware and load kvm_intel or kvm_amd, or remove drover-agent if this machine is only a controller",
@@ -87,7 +95,7 @@ impl Machine {
             address: args.address.map_or_else(|| find_address(peer), Ok)?,
             pools: args.pools.iter().map(pool).collect::<Result<_>>()?,
             bridges: args.bridges.iter().cloned().collect(),
-            has_controller,
+            controller_user: controller_user.transpose()?,
             vmm,
             user,
         };
@@ -120,8 +128,8 @@ impl Machine {
             )));
         }
         let ports = [
-            (CONTROLLER_PORT, self.has_controller),
-            (API_PORT, self.has_controller),
+            (CONTROLLER_PORT, self.controller_user.is_some()),
+            (API_PORT, self.controller_user.is_some()),
             (AGENT_PORT, self.vmm.is_some()),
         ];
         for (port, _) in ports.into_iter().filter(|(_, is_needed)| *is_needed) {

@@ -10,6 +10,8 @@
 mod daemons;
 mod files;
 mod machine;
+pub mod options;
+pub mod root_context;
 
 use std::path::Path;
 
@@ -20,14 +22,13 @@ use serde_json::json;
 
 use self::files::{Keys, Member};
 use self::machine::{API_PORT, CONTROLLER_PORT, Machine};
-use crate::args::{InitArgs, JoinArgs, JoinTokenArgs};
+use crate::args::{InitArgs, JoinArgs, JoinTokenArgs, MachineArgs};
 use crate::client::{Client, RetryPolicy, request_id};
 use crate::commands::token::join_hint;
 use crate::commands::{password, pool};
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
-use crate::text::quoted;
 
 /// The first user.
 const ADMIN: &str = "admin";
@@ -41,7 +42,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
         Some(member)
             if files::has_ca() && args.cluster.as_ref().is_none_or(|id| *id == member.cluster_id) =>
         {
-            unchanged(member, out)
+            unchanged(member, &args.machine, out)?
         }
         Some(member) => return Err(already_member(&member)),
         None => found(args)?,
@@ -60,6 +61,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
         uses: missing.max(1),
         valid: None,
     };
+    let hosts = client.hosts(RetryPolicy::default()).await?;
     let token = CreatedJoinTokenView::from(client.create_join_token(&wanted).await?);
     // Last, since nothing may fail between a random password and its output.
     let password = first_user(&client, password).await?;
@@ -71,22 +73,16 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
     let login = password
         .as_ref()
         .map(|password| format!(", user {ADMIN}, password {password}"));
-    let pools = args
-        .machine
-        .pools
-        .iter()
-        .map(|(name, folder)| format!(" --pool {}", quoted(&format!("{name}={folder}"))));
-    let bridges = args
-        .machine
-        .bridges
-        .iter()
-        .map(|(name, bridge)| format!(" --bridge {}", quoted(&format!("{name}={bridge}"))));
+    let mut options = member.host_options();
+    if !member.host {
+        options.pools.extend(args.machine.pools.iter().cloned());
+        options.bridges.extend(args.machine.bridges.iter().cloned());
+    }
     let text = format!(
-        "{member}\nWeb console: {url}{}\n{}\n  ctl join {}{}",
+        "{member}\nWeb console: {url}{}\n{}\n  {}",
         login.unwrap_or_default(),
         join_hint(&wanted, &token),
-        token.text,
-        pools.chain(bridges).collect::<String>()
+        options.join_command(&token.text, &hosts)
     );
     let result = json!({"machine": member, "url": url, "password": password, "join_token": token});
     Output { quiet: false, ..out }.done(&result, &text)
@@ -95,7 +91,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
 /// Creates the CA and configures this machine as the only controller.
 fn found(args: &InitArgs) -> Result<Member> {
     let machine = Machine::check(&args.machine, None)?;
-    if !machine.has_controller {
+    if machine.controller_user.is_none() {
         return Err(machine::unfit(
             "drover-controller is not installed; the first machine needs it",
         ));
@@ -162,10 +158,11 @@ pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
         text => text.to_owned(),
     };
     let token: JoinText = text.parse().map_err(CliError::usage)?;
+    options::check_filled_in(&args.machine)?;
     machine::check_root()?;
     let _alone = files::lock()?;
     let member = match Member::find()? {
-        Some(member) if token.is_of(&member.authorities()?) => unchanged(member, out),
+        Some(member) if token.is_of(&member.authorities()?) => unchanged(member, &args.machine, out)?,
         Some(member) => return Err(already_member(&member)),
         None => {
             let machine = Machine::check(&args.machine, Some(token.addr))?;
@@ -202,8 +199,8 @@ async fn ask(token: &JoinText, machine: &Machine, keys: &Keys) -> Result<v1::Joi
         secret: token.secret.clone(),
         name: machine.name.clone(),
         host_request: request_if(machine.vmm.is_some(), &keys.host),
-        controller_request: request_if(machine.has_controller, &keys.controller),
-        admin_request: request_if(machine.has_controller, &keys.admin),
+        controller_request: request_if(machine.controller_user.is_some(), &keys.controller),
+        admin_request: request_if(machine.controller_user.is_some(), &keys.admin),
         controller_addr: machine.at(CONTROLLER_PORT).to_string(),
     };
     let context = Context {
@@ -213,12 +210,13 @@ async fn ask(token: &JoinText, machine: &Machine, keys: &Keys) -> Result<v1::Joi
     Client::new(&context)?.join_cluster(&request).await
 }
 
-fn unchanged(member: Member, out: Output) -> Member {
+fn unchanged(member: Member, args: &MachineArgs, out: Output) -> Result<Member> {
+    options::check_same(args, &member)?;
     out.note(&format!(
         "This machine is configured already; the files in {} stay as they are",
         files::DIR
     ));
-    member
+    Ok(member)
 }
 
 fn already_member(member: &Member) -> CliError {

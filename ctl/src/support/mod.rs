@@ -37,7 +37,7 @@ pub async fn bundle(global: &Global, file: &Path, out: Output) -> Result<()> {
         let message = format!("{} already exists; choose another file", file.display());
         return Err(CliError::new(Exit::Refused, "file_exists", message));
     }
-    let mut parts = match Session::open(global) {
+    let mut parts = match Session::open(global).await {
         Ok(session) => cluster(&session.client).await,
         Err(failure) => vec![("cluster".to_owned(), Err(failure))],
     };

@@ -60,9 +60,14 @@ fn install(lab: &Lab, page: &str) {
     let certificates = block(page, "2. Certificates", "ctl ca create");
     lab.on("c1", &format!("cd /mnt/shared; {certificates}"));
     for (machine, _) in MACHINES {
+        let user = if machine.starts_with('c') {
+            "drover-controller"
+        } else {
+            "drover"
+        };
         lab.on(
             machine,
-            &format!("cp /mnt/shared/out/{machine}/* /etc/drover/; chown drover /etc/drover/*"),
+            &format!("cp /mnt/shared/out/{machine}/* /etc/drover/; chown {user} /etc/drover/*.key"),
         );
     }
     let controller = json_of(&block(page, "3. Controllers", "cluster_id"));

@@ -164,14 +164,14 @@ impl Lab {
     pub fn write(&self, machine: &str, file: &str, text: &str) {
         let staged = self.folder.path().join("shared/staged");
         fs::write(&staged, text).expect("a file");
-        let owner = if file.starts_with("/etc/drover") {
+        let group = if file.starts_with("/etc/drover") {
             "drover"
         } else {
             "root"
         };
         self.on(
             machine,
-            &format!("install -D -m 640 -o {owner} /mnt/shared/staged {file}"),
+            &format!("install -D -m 640 -g {group} /mnt/shared/staged {file}"),
         );
     }
 }

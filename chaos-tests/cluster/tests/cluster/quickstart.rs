@@ -20,6 +20,15 @@ const MACHINES: [(&str, &str); 4] = [
 const COMMANDS_MAX: usize = 15;
 const CONSOLE: &str = "ctl vm console web --no-follow";
 
+/// Replaces root's certificate by one that was issued 800 days ago and ends at `$until`.
+const AGE_ADMIN: &str = r#"cd $(mktemp -d); touch index; echo 01 > serial; d=/etc/drover
+printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\nserial=serial\nnew_certs_dir=.\ncopy_extensions=copy\n[p]\ncommonName=supplied\n' > config
+uri=$(openssl x509 -in $d/admin.pem -noout -ext subjectAltName | grep -o 'URI:.*')
+openssl req -new -key $d/admin.key -subj /CN=admin -addext "subjectAltName=$uri" -out request
+at() { date -u -d "$1" +%y%m%d%H%M%SZ; }
+openssl ca -batch -notext -config config -policy p -md sha256 -cert $d/ca/ca.pem -keyfile $d/ca/ca.key \
+  -startdate $(at '800 days ago') -enddate $(at "$until") -in request -out $d/admin.pem"#;
+
 fn page() -> String {
     fs::read_to_string(repository().join("docs/quickstart.md")).expect("the page")
 }
@@ -149,9 +158,69 @@ fn form_cluster(lab: &Lab) -> String {
     token
 }
 
+/// Once the controller listens, the agent's user can read its own key, but nothing of the controller or of root.
+fn assert_users_apart(lab: &Lab, machine: &str) {
+    lab.await_on(machine, "ss -Hltn 'sport = 7001'", |said| !said.is_empty());
+    let as_agent = "setpriv --reuid drover --regid drover --init-groups";
+    lab.on(machine, &format!("{as_agent} wc /etc/drover/host.key"));
+    for command in [
+        "wc /etc/drover/controller.key",
+        "wc /etc/drover/admin.key",
+        "ls /var/lib/drover/controller",
+        "ls /proc/$(systemctl show -p MainPID --value drover-controller)/root/",
+    ] {
+        assert_refused(
+            lab,
+            machine,
+            &format!("{as_agent} {command}"),
+            "Permission denied",
+        );
+    }
+}
+
+/// node1's context names only node1. Its controller is stopped afterwards.
+fn use_ctl_without_own_controller(lab: &Lab) {
+    lab.await_on("node1", "cat /var/lib/drover/agent/controllers.json", |said| {
+        said.contains("10.0.0.2") && said.contains("10.0.0.3")
+    });
+    lab.await_on("node1", "ctl cluster status", |said| {
+        said.matches("follower").count() == 2
+    });
+    lab.on("node1", "systemctl stop drover-controller");
+    let key = || lab.on("node1", "sha256sum /etc/drover/admin.key");
+    let first = key();
+    lab.await_on("node1", "ctl host list", |said| said.matches(" up ").count() == 3);
+    assert_eq!(key(), first, "a young certificate stays");
+    for until in ["25 days", "yesterday"] {
+        let old = key();
+        lab.on("node1", &format!("until='{until}'; {AGE_ADMIN}"));
+        assert_has(&lab.on("node1", "ctl host list"), "node3");
+        lab.on(
+            "node1",
+            "openssl x509 -in /etc/drover/admin.pem -noout -checkend $((800 * 86400))",
+        );
+        assert_ne!(key(), old, "it has a new key");
+    }
+}
+
+/// Starts node1's controller as earlier packages did, for the upgrade to mend.
+fn start_controller_as_drover(lab: &Lab) {
+    let folder = "/run/systemd/system/drover-controller.service.d";
+    lab.write(
+        "node1",
+        &format!("{folder}/user.conf"),
+        "[Service]\nUser=drover\nGroup=drover\n",
+    );
+    lab.on("node1", "chown drover: /etc/drover/controller.key; systemctl daemon-reload; systemctl start drover-controller");
+    lab.await_on("node1", "ss -Hltn 'sport = 7001'", |said| !said.is_empty());
+    lab.on("node1", &format!("rm -r {folder}"));
+}
+
 fn add_host_after_refusals(lab: &Lab, used: &str) {
     lab.on("node4", "apt install -y ./drover-ctl_*.deb ./drover-agent_*.deb");
-    let token = token_in(&lab.on("node3", "ctl cluster join-token"));
+    let line = lab.on("node3", "ctl cluster join-token");
+    let token = token_in(&line);
+    assert_has(&line, &format!("ctl join {token} --pool default=/mnt/shared\n"));
     let (before_hash, rest) = token.rsplit_once('_').expect("a hash");
     let (hash, address) = rest.split_once('@').expect("an address");
     let foreign = format!("{before_hash}_{}@{address}", "0".repeat(hash.len()));
@@ -161,6 +230,8 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
         (&token[..token.len() / 2], "cut short"),
         (&format!("{token} --name node2"), "the name node2 is taken"),
         (&format!("{token} --bridge lan=br0"), "there is no bridge"),
+        (&format!("{token} --bridge lan=BRIDGE"), "replace BRIDGE by"),
+        (&format!("{token} --pool default=FOLDER"), "replace FOLDER by"),
         (&format!("{token} --pool default=/home"), "is in a home folder"),
     ] {
         assert_refused(lab, "node4", &format!("ctl join {arguments}"), why);
@@ -176,6 +247,16 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
         "is a host of",
     );
 
+    for (option, remedy) in [
+        ("--pool default=/mnt/shared", "add ReadWritePaths=/mnt/shared"),
+        ("--bridge lan=br1", r#"put "lan": {"bridge": "br1"}"#),
+        ("--name node5", "it is node4"),
+        ("--address 10.0.0.5", "it has 10.0.0.4"),
+    ] {
+        assert_refused(lab, "node4", &format!("ctl join {token} {option}"), remedy);
+    }
+    lab.on("node4", &format!("ctl join {token} --bridge lan=br0"));
+
     // The unit lets this agent make a NIC.
     lab.on(
         "node1",
@@ -184,6 +265,11 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     lab.on("node1", "ctl vm create wired --image probe --memory 32MiB --cmdline 'own=4M rate=200' --nic lan --start --wait");
     assert_has(&lab.on("node4", "ip link show master br0"), "master br0");
     lab.on("node1", "ctl vm delete wired");
+    // Only node4 knows its bridge.
+    assert_has(
+        &lab.on("node3", "ctl cluster join-token"),
+        " --pool default=/mnt/shared --bridge lan=BRIDGE\n",
+    );
 }
 
 fn upgrade(lab: &Lab) {
@@ -207,6 +293,7 @@ fn upgrade(lab: &Lab) {
             [true, true, false],
             "only the daemons restart"
         );
+        assert_users_apart(lab, machine);
         await_reports(lab);
     }
     assert_eq!(await_running(lab, 1), before, "the VM has run on");
@@ -267,6 +354,7 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
     let tools = [
         &xtask,
         Path::new("/usr/bin/apt"),
+        Path::new("/usr/bin/openssl"),
         Path::new("/usr/bin/dpkg-shlibdeps"),
     ];
     if let Some(tool) = tools.iter().find(|tool| !tool.exists()) {
@@ -282,6 +370,9 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
     });
     install(&lab);
     let token = form_cluster(&lab);
+    assert_users_apart(&lab, "node1");
+    use_ctl_without_own_controller(&lab);
+    start_controller_as_drover(&lab);
     type_section(&lab, "Start a VM", "");
     add_host_after_refusals(&lab, &token);
     upgrade(&lab);

@@ -1,0 +1,125 @@
+//! The options of `ctl join`: those that the next machine needs, and those that a configured machine cannot take any more.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use drover_pki::JoinText;
+use drover_proto::v1::Host;
+
+use super::files::{DIR, Member};
+use crate::args::MachineArgs;
+use crate::failure::{CliError, Exit, Result};
+use crate::text::quoted;
+
+/// Placeholders: the cluster knows the names of pools and networks, but not where a host has them.
+const FOLDER: &str = "FOLDER";
+const BRIDGE: &str = "BRIDGE";
+
+/// What a host is given: folders by pool, and bridges by network.
+#[derive(Default)]
+pub struct HostOptions {
+    pub pools: BTreeMap<String, String>,
+    pub bridges: BTreeMap<String, String>,
+}
+
+impl HostOptions {
+    /// Those of this machine, if it is a host of the token's cluster and this user may see them.
+    pub fn of_this_machine(token: &str) -> Self {
+        let found = || {
+            let (member, token) = (Member::find().ok()??, token.parse::<JoinText>().ok()?);
+            token
+                .is_of(&member.authorities().ok()?)
+                .then(|| member.host_options())
+        };
+        found().unwrap_or_default()
+    }
+
+    /// The command that gives a machine these, and the other pools and bridges of `hosts`.
+    pub fn join_command(mut self, token: &str, hosts: &[Host]) -> String {
+        for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
+            for pool in &spec.pools {
+                self.pools
+                    .entry(pool.clone())
+                    .or_insert_with(|| FOLDER.to_owned());
+            }
+            for network in &spec.networks {
+                self.bridges
+                    .entry(network.clone())
+                    .or_insert_with(|| BRIDGE.to_owned());
+            }
+        }
+        let mut command = format!("ctl join {token}");
+        for (option, pairs) in [("--pool", self.pools), ("--bridge", self.bridges)] {
+            for (name, value) in pairs {
+                command += &format!(" {option} {}", quoted(&format!("{name}={value}")));
+            }
+        }
+        command
+    }
+}
+
+/// Refuses a printed command that was pasted with its placeholders.
+pub fn check_filled_in(args: &MachineArgs) -> Result<()> {
+    for (option, pairs, placeholder, what) in [
+        (
+            "--pool",
+            &args.pools,
+            FOLDER,
+            "the folder in which this machine mounts the pool",
+        ),
+        (
+            "--bridge",
+            &args.bridges,
+            BRIDGE,
+            "this machine's bridge to the network",
+        ),
+    ] {
+        if let Some((name, _)) = pairs.iter().find(|(_, value)| value == placeholder) {
+            return Err(CliError::usage(format!(
+                "{option} {name}={placeholder}: replace {placeholder} by {what} {name}, or leave the option out if it has none"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses options that differ from the machine's configuration, which is never changed.
+pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
+    let mut differences = Vec::new();
+    let anew = "to change that, remove the machine from the cluster and set it up again";
+    if let Some(name) = args.name.as_ref().filter(|name| **name != member.name) {
+        differences.push(format!("--name {name}: it is {}; {anew}", member.name));
+    }
+    let own = member.advertise.ip();
+    if let Some(address) = args.address.filter(|address| *address != own) {
+        differences.push(format!("--address {address}: it has {own}; {anew}"));
+    }
+    let HostOptions { pools, bridges } = member.host_options();
+    let (file, restart) = (format!("{DIR}/agent.json"), "`systemctl restart drover-agent`");
+    let resolved = |folder: &String| fs::canonicalize(folder).unwrap_or_else(|_| folder.into());
+    // A machine that is only a controller has ignored these options the first time, too.
+    for (name, folder) in args.pools.iter().filter(|_| member.host) {
+        if pools.get(name).map(resolved) != Some(resolved(folder)) {
+            differences.push(format!(
+                "--pool {name}={folder}: put {name:?}: {folder:?} under \"pools\" in {file}, add ReadWritePaths={folder} under \
+                 [Service] by `systemctl edit drover-agent`, then {restart}"
+            ));
+        }
+    }
+    for (name, bridge) in args.bridges.iter().filter(|_| member.host) {
+        if bridges.get(name) != Some(bridge) {
+            differences.push(format!(
+                "--bridge {name}={bridge}: put {name:?}: {{\"bridge\": {bridge:?}}} under \"networks\".\"bridges\" in {file}, let \
+                 the agent make devices (INSTALL.md, \"Hosts\"), then {restart}"
+            ));
+        }
+    }
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "this machine is configured already, with other options; nothing was changed. {}",
+        differences.join(". ")
+    );
+    Err(CliError::new(Exit::Refused, "already_member", message))
+}

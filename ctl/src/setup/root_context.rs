@@ -1,0 +1,126 @@
+//! Keeps the context of root on a controller's machine usable while controllers change and its certificate ages.
+//!
+//! A user's certificate cannot renew itself, or a stolen one would last for ever. Root can read the identity of this
+//! machine's controller, and asks with that.
+
+use std::fs::File;
+use std::io::Read;
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use drover_pki::{Credentials, SigningRequest};
+use drover_proto::ApiError;
+use nix::fcntl::OFlag;
+use nix::unistd::geteuid;
+
+use super::files;
+use crate::client::{Client, RetryPolicy};
+use crate::context::{Context, Identity};
+use crate::failure::Result;
+use crate::output::Output;
+
+/// Where the agent stores the controllers' addresses, in [`files::DATA_DIR`].
+const LEARNED_FILE: &str = "agent/controllers.json";
+/// Most addresses that are taken from it; the agent stores no more.
+const LEARNED_MAX: usize = 16;
+/// Most bytes that are read from it.
+const LEARNED_BYTES_MAX: u64 = 4 << 10;
+
+/// Adds the controllers that this machine's agent knows, and replaces a certificate that is old or unusable.
+pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
+    for addr in learned(&Path::new(files::DATA_DIR).join(LEARNED_FILE)).unwrap_or_default() {
+        if !context.controllers.contains(&addr) {
+            context.controllers.push(addr);
+        }
+    }
+    let Identity::Certificate { cluster_id, tls } = &context.identity else {
+        return Ok(());
+    };
+    let is_fresh = || Credentials::load(tls, cluster_id).is_ok_and(|own| !own.is_old());
+    // Other files than those of the set-up are the administrator's.
+    if *tls != files::admin_files() || !geteuid().is_root() || is_fresh() {
+        return Ok(());
+    }
+    let _alone = files::lock()?;
+    // Another ctl may have renewed it meanwhile.
+    if is_fresh() {
+        return Ok(());
+    }
+    let unusable = Credentials::load(tls, cluster_id).err();
+    let policy = match unusable {
+        Some(_) => RetryPolicy::default(),
+        None => RetryPolicy::ONE_ROUND,
+    };
+    let Err(mut failure) = renew(&context.controllers, cluster_id, policy).await else {
+        return Ok(());
+    };
+    let Some(why) = unusable else {
+        let (file, cause) = (tls.cert.display(), failure.message);
+        out.note(&format!("{file} is old and was not renewed: {cause}"));
+        return Ok(());
+    };
+    failure.message = format!("{why}; it was not renewed: {}", failure.message);
+    Err(failure)
+}
+
+async fn renew(controllers: &[String], cluster_id: &str, policy: RetryPolicy) -> Result<()> {
+    let as_controller = Context {
+        controllers: controllers.to_vec(),
+        identity: Identity::Certificate {
+            cluster_id: cluster_id.to_owned(),
+            tls: files::controller_files(cluster_id)?,
+        },
+    };
+    let key = SigningRequest::new().map_err(ApiError::from)?;
+    let issued = Client::new(&as_controller)?
+        .issue_admin_certificate(&key, policy)
+        .await?;
+    files::replace_admin(&issued, &key)
+}
+
+/// The addresses in a file of the agent, which may be compromised: the file may be a link, a pipe or endless. A false address
+/// learns nothing, because only controllers pass the TLS handshake.
+fn learned(path: &Path) -> Option<Vec<String>> {
+    let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+    let file = File::options()
+        .read(true)
+        .custom_flags(flags.bits())
+        .open(path)
+        .ok()?;
+    let mut text = String::new();
+    file.take(LEARNED_BYTES_MAX).read_to_string(&mut text).ok()?;
+    let addrs: Vec<SocketAddr> = serde_json::from_str(&text).ok()?;
+    // Without an IPv6 scope, which could make the whole context invalid.
+    let plain = |addr: &SocketAddr| SocketAddr::new(addr.ip(), addr.port()).to_string();
+    Some(addrs.iter().take(LEARNED_MAX).map(plain).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::stat::Mode;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_few_addresses_in_a_small_plain_file_are_learned() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link, pipe] = ["file", "link", "pipe"].map(|name| dir.path().join(name));
+        let with = |addrs: &[&str]| {
+            std::fs::write(&file, json!(addrs).to_string()).unwrap();
+            learned(&file)
+        };
+        assert_eq!(with(&["example.org:7001"]), None);
+        assert_eq!(with(&["10.0.0.2:7001"; 1000]), None);
+        assert_eq!(with(&["10.0.0.2:7001"; 100]).unwrap().len(), LEARNED_MAX);
+        assert_eq!(
+            with(&["10.0.0.2:7001", "[fd00::3%2]:7001"]).unwrap(),
+            ["10.0.0.2:7001", "[fd00::3]:7001"]
+        );
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert_eq!(learned(&link), None);
+        nix::unistd::mkfifo(&pipe, Mode::S_IRWXU).unwrap();
+        assert_eq!(learned(&pipe), None);
+    }
+}
