@@ -5,12 +5,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::{HostState, Migration, MigrationPhase, Progress, StreamProgress, VmState};
-use drover_state::State;
+use drover_proto::v1::{
+    HostCapacity, HostState, Migration, MigrationPhase, Progress, StreamProgress, VmState,
+};
+use drover_state::{State, Usage};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet};
 use prometheus_client::metrics::MetricType;
 
+use super::hosts;
 use super::pools::{self, PoolSpace};
 use crate::api::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
@@ -101,7 +104,8 @@ impl fmt::Debug for LiveGauges {
 
 impl Collector for LiveGauges {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let leads = self.consensus.leadership().borrow().is_some();
+        let term = *self.consensus.leadership().borrow();
+        let leads = term.is_some();
         let status = self.consensus.status();
         let of_itself = [
             (
@@ -134,7 +138,9 @@ impl Collector for LiveGauges {
             vec![("role", "ca".to_owned()), ("name", "ca".to_owned())],
             authority,
         );
-        let view = self.consensus.read(|state| LeaderView::of(state, &self.memory));
+        let view = self
+            .consensus
+            .read(|state| LeaderView::of(state, &self.memory, term));
         let certificates = members
             .chain([authority])
             .chain(view.certificates.iter().cloned());
@@ -154,6 +160,9 @@ impl Collector for LiveGauges {
 struct LeaderView {
     vms: BTreeMap<VmState, u64>,
     hosts: BTreeMap<HostState, u64>,
+    /// State and versions of each host.
+    host_infos: Vec<Labels>,
+    loads: Vec<(String, HostCapacity, Usage)>,
     pools: BTreeMap<String, PoolSpace>,
     troubled_disks: u64,
     /// When the agents' certificates expire, Unix seconds.
@@ -163,20 +172,31 @@ struct LeaderView {
 }
 
 impl LeaderView {
-    fn of(state: &State, memory: &LeaderMemory) -> Self {
+    fn of(state: &State, memory: &LeaderMemory, term: Option<u64>) -> Self {
         let mut view = Self::default();
         for vm in state.vms() {
-            *view.vms.entry(vm.state()).or_default() += 1;
+            *view.vms.entry(memory.freezes.state_of(term, vm)).or_default() += 1;
             let devices = vm.devices.iter().flat_map(|devices| &devices.devices);
             view.troubled_disks += devices
                 .filter(|device| drover_state::has_disk_problem(device))
                 .count() as u64;
         }
+        let usages = state.usages();
         for host in state.hosts() {
             *view.hosts.entry(host.state()).or_default() += 1;
             if let Some(spec) = &host.spec {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
+                let vmm_version = spec.vmm.as_ref().map(|vmm| label_value(&vmm.version));
+                view.host_infos.push(vec![
+                    ("host", spec.name.clone()),
+                    ("state", word(host.state().as_str_name())),
+                    ("version", label_value(&spec.version)),
+                    ("vmm_version", vmm_version.unwrap_or_default()),
+                ]);
+                let used = usages.get(spec.name.as_str()).copied().unwrap_or_default();
+                view.loads
+                    .push((spec.name.clone(), spec.capacity.unwrap_or_default(), used));
                 for pool in memory.leases.pools(&spec.name) {
                     let space = view.pools.entry(pool.name.clone()).or_default();
                     space.add(&pool);
@@ -201,6 +221,7 @@ impl LeaderView {
         gauges(encoder, "vms", "VMs by state", vms)?;
         let hosts = counted("state", &self.hosts, HostState::as_str_name);
         gauges(encoder, "hosts", "Hosts by state", hosts)?;
+        self.encode_hosts(encoder)?;
         gauges(
             encoder,
             "troubled_disks",
@@ -248,6 +269,29 @@ impl LeaderView {
         }
         Ok(())
     }
+
+    fn encode_hosts(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let infos = self.host_infos.iter().map(|labels| (labels.clone(), 1.0));
+        gauges(
+            encoder,
+            "host_info",
+            "A host with its state and versions; always 1",
+            infos,
+        )?;
+        for (name, help, read) in hosts::FIGURES {
+            let values = self
+                .loads
+                .iter()
+                .map(|(host, capacity, used)| (vec![("host", host.clone())], read(capacity, used) as f64));
+            gauges(encoder, name, help, values)?;
+        }
+        Ok(())
+    }
+}
+
+/// An agent's text without what would end a label: the encoder escapes nothing.
+fn label_value(text: &str) -> String {
+    text.replace(['"', '\\', '\n'], "_")
 }
 
 fn labels(migration: &Migration) -> Labels {

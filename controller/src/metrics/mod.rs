@@ -4,6 +4,7 @@
 //! | file | what | reported by |
 //! | --- | --- | --- |
 //! | `live` | gauges of the current state, computed at each scrape | the leader; each controller for itself |
+//! | `hosts` | capacity and load of each host | the leader |
 //! | `pools` | the space of a pool, from the reports of all hosts | the leader |
 //! | `http` | requests at the port for browsers and programs | every controller: sum them |
 //! | `finished` | counters and histograms of migrations that ended while this controller was the leader | every controller: sum them |
@@ -11,6 +12,7 @@
 //! The format is OpenMetrics 1.0. The port supports only HTTP/2, which Prometheus and curl select automatically (ALPN).
 
 pub mod finished;
+mod hosts;
 mod http;
 mod live;
 mod pools;

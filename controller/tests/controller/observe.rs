@@ -123,6 +123,33 @@ fn progress() -> v1::ReportMigrationRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_leader_measures_hosts_and_counts_a_frozen_vm_as_paused() {
+    let cluster = Cluster::start(1, &usual()).await;
+    let leader = cluster.leader().await;
+    let mut host1 = agent(&cluster, leader, "host1");
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    user(&cluster, leader).create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    beat(&mut host1, "host1").await;
+    for state in [VmState::Running, VmState::Paused] {
+        assert!(report(&mut host1, "host1", "vm1", 1, state).await);
+    }
+    let text = metrics(&cluster, leader).await;
+    for line in [
+        r#"drover_vms{state="paused"} 1.0"#,
+        r#"drover_host_info{host="host1",state="up",version="",vmm_version=""} 1.0"#,
+        r#"drover_host_vms{host="host1"} 1.0"#,
+        r#"drover_host_vcpus{host="host1"} 2.0"#,
+        r#"drover_host_used_vcpus{host="host1"} 1.0"#,
+        r#"drover_host_memory_bytes{host="host1"} 1073741824.0"#,
+        r#"drover_host_used_memory_bytes{host="host1"} 67108864.0"#,
+    ] {
+        assert!(has(&text, line), "{line} in {text}");
+    }
+    assert!(!text.contains(r#"drover_vms{state="running"}"#), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_migration_is_watched_and_measured_through_a_change_of_leader_to_its_end() {
     let mut cluster = Cluster::start(3, &usual()).await;
     let leader = cluster.leader().await;
