@@ -11,6 +11,11 @@ fn main() -> io::Result<()> {
     let mut files = Vec::new();
     if dist.join("index.html").exists() {
         collect(&dist.canonicalize()?, "", &mut files)?;
+    } else {
+        println!(
+            "cargo:warning=web/dist is empty, so this controller has no web console; \
+             to include it, run `npm ci && npm run build` in web/ and build again"
+        );
     }
     files.sort();
     let mut code = "static FILES: &[(&str, &[u8])] = &[\n".to_owned();
