@@ -14,8 +14,9 @@ pub(super) async fn list(call: Call, request: ListEventsRequest) -> Result<ListE
 }
 
 impl Api {
-    /// The same from this controller's state, for a stream that the leader has admitted. So streams cost the leader nothing,
-    /// and a client that reads here after an event finds its change.
+    /// The same from this controller's state, for a stream that the leader has admitted. So events cost the leader nothing,
+    /// and a client that reads here after an event finds its change. A stream asks the leader only after a wait without
+    /// events, to learn whether this controller is cut off.
     pub(crate) async fn own_events(
         &self,
         caller: &Caller,

@@ -7,7 +7,6 @@ use drover_pki::{Identity, IdentityKind};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ChangeUserRequest, CreateToken, CreatedToken, LogInRequest, SingleSignOn, Token};
 use drover_proto::{ApiError, Code};
-use drover_state::access::list_users;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::attempts::Attempts;
@@ -66,8 +65,10 @@ pub(super) async fn log_in(call: Call, request: LogInRequest) -> Result<CreatedT
 /// The name of a user whom an identity provider has confirmed. It keeps its first one, so that a disabled user does not
 /// return under another.
 async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<String, ApiError> {
-    let mut users = call.api.consensus.read(list_users).into_iter();
-    let known = users.find(|user| !sso.subject.is_empty() && user.sso_subject == sso.subject);
+    let known = call
+        .api
+        .consensus
+        .read(|state| state.user_of_sso_subject(&sso.subject).cloned());
     if !sso.roles.is_empty() {
         return Ok(known.map_or(name, |user| user.name));
     }

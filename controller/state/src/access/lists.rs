@@ -11,6 +11,12 @@ impl State {
         self.users.get(name)
     }
 
+    /// The user whom an identity provider knows by this subject.
+    pub fn user_of_sso_subject(&self, subject: &str) -> Option<&User> {
+        let mut users = self.users.values();
+        users.find(|user| !subject.is_empty() && user.sso_subject == subject)
+    }
+
     /// One token by its id, valid or not, with the hash of its secret.
     pub fn token(&self, id: &str) -> Option<&Token> {
         self.tokens.get(id)
