@@ -1,17 +1,21 @@
-//! The id of the request that a task works on, which all controllers that the request passes write into their logs.
+//! The id of the request that a task works on, which all controllers and agents that the request passes write into their
+//! logs.
 
 use std::sync::Arc;
 
-use axum::extract::Request;
-use axum::http::HeaderMap;
+use axum::extract::{Request, State};
+use axum::http::HeaderValue;
 use axum::middleware::Next;
 use axum::response::Response;
+pub(crate) use drover_proto::request_id::HEADER;
+use drover_proto::request_id::named;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tracing::Instrument;
 
-/// The header, also as metadata of forwarded calls.
-pub(crate) const HEADER: &str = "x-request-id";
-/// Longest id that is taken over from another controller.
-const BYTES_MAX: usize = 128;
+use crate::api::Api;
+
+/// What the paths of users' calls begin with.
+const USERS_CALLS: &str = "/drover.v1.Controller/";
 
 tokio::task_local! {
     static CURRENT: Arc<str>;
@@ -28,22 +32,40 @@ pub(crate) fn current() -> Option<Arc<str>> {
     CURRENT.try_with(Clone::clone).ok()
 }
 
-/// Middleware: goes on under the id that a forwarding controller names.
-pub(crate) async fn take_over(request: Request, next: Next) -> Response {
-    let Some(id) = named(request.headers()).map(str::to_owned) else {
-        return next.run(request).await;
-    };
-    scope(&id, async {
-        tracing::debug!(path = request.uri().path(), "forwarded to this controller");
-        next.run(request).await
-    })
-    .await
+/// Work for another task, under the id of this one.
+pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let id = current();
+    async move {
+        match id {
+            Some(id) => scope(&id, work).await,
+            None => work.await,
+        }
+    }
 }
 
-fn named(headers: &HeaderMap) -> Option<&str> {
-    let id = headers.get(HEADER)?.to_str().ok()?;
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    (id.len() <= BYTES_MAX && id.bytes().all(is_plain)).then_some(id)
+/// Names the current request in the metadata of a call.
+pub(crate) fn pass_on(metadata: &mut MetadataMap) {
+    if let Some(id) = current().and_then(|id| MetadataValue::try_from(&*id).ok()) {
+        metadata.insert(HEADER, id);
+    }
+}
+
+/// Middleware: a user's call continues under the id that a forwarding controller names, or gets a new one. Heartbeats and
+/// Raft get none.
+pub(crate) async fn identify(State(api): State<Api>, request: Request, next: Next) -> Response {
+    if !request.uri().path().starts_with(USERS_CALLS) {
+        return next.run(request).await;
+    }
+    let id = named(request.headers()).map_or_else(|| api.new_request_id(), str::to_owned);
+    let mut response = scope(&id, async {
+        tracing::debug!(path = request.uri().path(), "called");
+        next.run(request).await
+    })
+    .await;
+    if let Ok(id) = HeaderValue::from_str(&id) {
+        response.headers_mut().insert(HEADER, id);
+    }
+    response
 }
 
 #[cfg(test)]
@@ -51,18 +73,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_id_lasts_as_long_as_its_request() {
+    async fn an_id_lasts_as_long_as_its_request_and_reaches_its_tasks() {
         assert_eq!(current(), None);
-        let seen = scope("c1-7", async { current() }).await;
-        assert_eq!(seen.as_deref(), Some("c1-7"));
+        let in_task = async { tokio::spawn(inherit(async { current() })).await.unwrap() };
+        assert_eq!(scope("c1-7", in_task).await.as_deref(), Some("c1-7"));
         assert_eq!(current(), None);
-    }
-
-    #[test]
-    fn no_line_of_the_log_can_be_forged_by_an_id() {
-        let headers = |id: &str| HeaderMap::from_iter([(HEADER.parse().unwrap(), id.parse().unwrap())]);
-        assert_eq!(named(&headers("c1-7")), Some("c1-7"));
-        assert_eq!(named(&headers("c1 ERROR")), None);
-        assert_eq!(named(&headers(&"x".repeat(129))), None);
     }
 }

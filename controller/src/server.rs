@@ -12,7 +12,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use drover_pki::{Credentials, Identity, IdentityKind, Incoming};
 use drover_proto::ApiError;
 use drover_storage::{LogStore, RocksStore, StorageError};
@@ -120,7 +120,9 @@ impl Controller {
         let metrics = metrics::route(&config.cluster_id, &consensus, &memory, &http);
         let admit = from_fn_with_state(limits, request_limits::admit);
         let routes = services.into_axum_router().merge(metrics);
-        let routes = routes.layer(admit).layer(from_fn(request_id::take_over));
+        let routes = routes
+            .layer(admit)
+            .layer(from_fn_with_state(api.clone(), request_id::identify));
         let router = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

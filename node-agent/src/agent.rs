@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_pki::{IdentityKind, Incoming, PkiError, Room};
+use drover_proto::request_id;
 use drover_proto::v1::HostSpec;
 use drover_proto::v1::agent_server::AgentServer;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tonic::codegen::http::Request;
 use tonic::transport::Server;
-use tracing::error;
+use tracing::{Span, error};
 
 use crate::certificate;
 use crate::config::Config;
@@ -141,6 +143,7 @@ impl Agent {
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
+            .trace_fn(request_span)
             .add_service(AgentServer::new(Console::new(context.clone())))
             .serve_with_incoming(Incoming::new(listener, CONNECTIONS).secured(credentials));
         let supervisor = Supervisor::new(context.clone(), found, events.clone(), inbox);
@@ -242,4 +245,14 @@ fn host_spec(config: &Config, addr: SocketAddr) -> Result<HostSpec, AgentError> 
         installation: String::new(),
         certificate_until_s: 0,
     })
+}
+
+/// Logs a controller's call under the id of the user's request that has caused it.
+fn request_span(call: &Request<()>) -> Span {
+    let Some(id) = request_id::named(call.headers()) else {
+        return Span::none();
+    };
+    let span = tracing::info_span!("request", id);
+    tracing::debug!(parent: &span, path = call.uri().path(), "called");
+    span
 }

@@ -8,6 +8,7 @@ pub mod dedicated_connection;
 pub mod fd_passing;
 pub mod nbd;
 pub mod pool_mark;
+pub mod request_id;
 mod secrets;
 pub mod slots;
 

@@ -31,7 +31,7 @@ enum Rule {
     Anybody,
     /// Users with at least this role.
     Least(Role),
-    /// Controllers, for somebody who has yet to show who it is.
+    /// Controllers, for somebody who has yet to show who it is, or for root on their machine.
     Controllers,
 }
 
@@ -53,6 +53,7 @@ const RULES: &[(&str, Rule)] = &[
     ("RestoreCluster", ADMIN),
     ("EndRecovery", ADMIN),
     ("SetAuthority", ADMIN),
+    ("IssueAdminCertificate", Rule::Controllers),
     ("CreateJoinToken", ADMIN),
     ("JoinCluster", Rule::Controllers),
     // Hosts.
@@ -113,6 +114,7 @@ const RULES: &[(&str, Rule)] = &[
     ("SetNetwork", OPERATOR),
     ("DeleteNetwork", OPERATOR),
     ("ImportImage", OPERATOR),
+    ("NoteImport", Rule::Controllers),
     ("DeleteImage", OPERATOR),
     // Users, tokens and the audit log.
     ("WhoAmI", Rule::Anybody),

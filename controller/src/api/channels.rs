@@ -6,9 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_pki::{Credentials, dial};
+use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::HOSTS_MAX;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use crate::request_id;
 
 /// A peer on the same site accepts connections within milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -16,6 +22,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the response to a ping may take.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A client of an agent.
+pub(super) type Agent = AgentClient<InterceptedService<Channel, WithRequestId>>;
+
+/// Calls an agent through `channel`.
+pub(super) fn agent_at(channel: Channel) -> Agent {
+    AgentClient::with_interceptor(channel, WithRequestId)
+}
+
+/// Names the current request in each call.
+#[derive(Clone, Copy)]
+pub(super) struct WithRequestId;
+
+impl Interceptor for WithRequestId {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request_id::pass_on(request.metadata_mut());
+        Ok(request)
+    }
+}
 
 /// Connections by the peer's DNS name.
 pub(crate) struct Channels {

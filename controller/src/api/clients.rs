@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    AbortDrainRequest, AddControllerRequest, AttachDisk, AttachDiskToVmRequest, AttachNic,
+    AbortDrainRequest, AddControllerRequest, AdminCertificate, AttachDisk, AttachDiskToVmRequest, AttachNic,
     AttachNicToVmRequest, Backup, BalancePlan, CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest,
     Cluster, ConfirmHostOffRequest, ConnectPortRequest, CordonHostRequest, CreateJoinTokenRequest,
     CreateNetwork, CreateNetworkRequest, CreateSnapshot, CreateSnapshotRequest, CreateTokenRequest,
@@ -16,12 +16,13 @@ use drover_proto::v1::{
     DetachDisk, DetachDiskFromVmRequest, DetachNic, DetachNicFromVmRequest, DrainHostRequest, DrainPlan,
     EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest,
     GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host, ImportImageRequest, ImportImageResponse,
-    JoinClusterRequest, JoinClusterResponse, ListAuditRequest, ListAuditResponse, ListEventsRequest,
-    ListEventsResponse, ListHostsRequest, ListHostsResponse, ListMigrationsRequest, ListMigrationsResponse,
-    ListNetworksRequest, ListNetworksResponse, ListSnapshotsRequest, ListSnapshotsResponse,
-    ListTokensRequest, ListTokensResponse, ListUsersRequest, ListUsersResponse, ListVmsRequest,
-    ListVmsResponse, ListVolumesRequest, ListVolumesResponse, LogInRequest, MigrateVmRequest, Migration,
-    MigrationForecast, MoveControllerRequest, Network, PlacementExplanation, PlanBalanceRequest,
+    IssueAdminCertificateRequest, JoinClusterRequest, JoinClusterResponse, ListAuditRequest,
+    ListAuditResponse, ListEventsRequest, ListEventsResponse, ListHostsRequest, ListHostsResponse,
+    ListMigrationsRequest, ListMigrationsResponse, ListNetworksRequest, ListNetworksResponse,
+    ListSnapshotsRequest, ListSnapshotsResponse, ListTokensRequest, ListTokensResponse, ListUsersRequest,
+    ListUsersResponse, ListVmsRequest, ListVmsResponse, ListVolumesRequest, ListVolumesResponse,
+    LogInRequest, MigrateVmRequest, Migration, MigrationForecast, MoveControllerRequest, Network,
+    NoteImportRequest, NoteImportResponse, PlacementExplanation, PlanBalanceRequest,
     PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
     RemoveControllerRequest, RemoveHostRequest, RequestPostCopy, ResizeVolume, ResizeVolumeRequest,
     RestoreClusterRequest, RestoreHostRequest, RestoreVm, RestoreVmRequest, RevokeTokenRequest,
@@ -71,13 +72,13 @@ impl Controller for Api {
 
     async fn move_controller(&self, request: Request<MoveControllerRequest>) -> Answer<Cluster> {
         let path = "/drover.v1.Controller/MoveController";
-        self.call(path, request, Duration::ZERO, controllers::relocate)
+        self.change_by(path, request, Duration::ZERO, controllers::relocate)
             .await
     }
 
     async fn step_down(&self, request: Request<StepDownRequest>) -> Answer<Cluster> {
         let path = "/drover.v1.Controller/StepDown";
-        self.call(path, request, Duration::ZERO, controllers::step_down)
+        self.change_by(path, request, Duration::ZERO, controllers::step_down)
             .await
     }
 
@@ -102,6 +103,15 @@ impl Controller for Api {
     async fn set_authority(&self, request: Request<SetAuthorityRequest>) -> Answer<Cluster> {
         let path = "/drover.v1.Controller/SetAuthority";
         self.change_by(path, request, Duration::ZERO, authority::set)
+            .await
+    }
+
+    async fn issue_admin_certificate(
+        &self,
+        request: Request<IssueAdminCertificateRequest>,
+    ) -> Answer<AdminCertificate> {
+        let path = "/drover.v1.Controller/IssueAdminCertificate";
+        self.call(path, request, Duration::ZERO, authority::issue_admin)
             .await
     }
 
@@ -246,7 +256,8 @@ impl Controller for Api {
 
     async fn change_vm(&self, request: Request<ChangeVmRequest>) -> Answer<Vm> {
         let path = "/drover.v1.Controller/ChangeVm";
-        self.change(path, request, Kind::ChangeVm).await
+        self.change_if(path, request, Some(admission::resize), Kind::ChangeVm)
+            .await
     }
 
     async fn set_vm_memory(&self, request: Request<SetVmMemoryRequest>) -> Answer<Vm> {
@@ -521,9 +532,13 @@ impl Controller for Api {
         images::import(self, request).await
     }
 
+    async fn note_import(&self, request: Request<NoteImportRequest>) -> Answer<NoteImportResponse> {
+        images::note_import(self, request).await
+    }
+
     async fn delete_image(&self, request: Request<DeleteImageRequest>) -> Answer<DeleteImageResponse> {
         let path = "/drover.v1.Controller/DeleteImage";
-        self.call(path, request, images::DELETE_TIMEOUT, images::delete)
+        self.change_by(path, request, images::DELETE_TIMEOUT, images::delete)
             .await
     }
 

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use drover_pki::host_dns;
 use drover_proto::dedicated_connection::DedicatedConnection;
-use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, GetVmRequest};
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
@@ -23,6 +22,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::caller::{Caller, Service};
+use super::channels::agent_at;
 use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use super::on_leader::is_transport_error;
 use super::{Api, Shared};
@@ -79,7 +79,7 @@ pub(super) async fn connect(
     let endpoint = channels
         .endpoint(&dns_name, &location.agent_addr)?
         .executor(line.tasks());
-    let mut agent = AgentClient::new(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
     let answer = timeout(PORT_TAKEN_IN + AGENT_TIMEOUT, agent.connect_port(passed_on)).await;
     let answers = agent_answer(&location, answer)?.into_inner();
     let answers = answers.map(move |answer| {

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use drover_pki::host_dns;
-use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::v1::{
     Host, HostState, ReadConsoleRequest, ReadConsoleResponse, Vm, WriteConsoleRequest, WriteConsoleResponse,
 };
@@ -14,8 +13,8 @@ use drover_proto::{ApiError, Code};
 use drover_state::State;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use super::channels::{Agent, agent_at};
 use super::on_leader::{Call, is_transport_error};
 use super::wait_of;
 
@@ -123,8 +122,8 @@ pub(super) fn agent_answer<T>(
     }
 }
 
-pub(super) fn agent(call: &Call, location: &VmLocation) -> Result<AgentClient<Channel>, ApiError> {
-    Ok(AgentClient::new(
+pub(super) fn agent(call: &Call, location: &VmLocation) -> Result<Agent, ApiError> {
+    Ok(agent_at(
         call.api
             .channels
             .to(&host_dns(&location.host), &location.agent_addr)?,

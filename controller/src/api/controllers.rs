@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
     AddControllerRequest, Cluster, MoveControllerRequest, RemoveControllerRequest, StepDownRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, sleep};
 
+use super::actions::{Asked, Outcome, to_the_end};
 use super::on_leader::Call;
 use super::shown::cluster;
 use crate::consensus::HAND_OVER_TIMEOUT;
@@ -89,8 +91,14 @@ pub(super) async fn remove(call: Call, asked: RemoveControllerRequest) -> Result
 }
 
 /// Changes the address of a controller.
-pub(super) async fn relocate(call: Call, asked: MoveControllerRequest) -> Result<Cluster, ApiError> {
-    call.linearize().await?;
+pub(super) async fn relocate(call: Call, mut asked: MoveControllerRequest) -> Result<Cluster, ApiError> {
+    let request_id = std::mem::take(&mut asked.request_id);
+    let moving = Asked::new(&call, request_id, Action::MoveController(asked.clone()));
+    moving.once(change_address(call.clone(), asked)).await?;
+    Ok(cluster(&call.api, false))
+}
+
+async fn change_address(call: Call, asked: MoveControllerRequest) -> Outcome {
     let addr = asked
         .addr
         .parse::<SocketAddr>()
@@ -106,11 +114,32 @@ pub(super) async fn relocate(call: Call, asked: MoveControllerRequest) -> Result
         .consensus
         .relocate_member(&asked.name, &addr.to_string())
         .await?;
-    Ok(cluster(&call.api, false))
+    Ok(Vec::new())
 }
 
 /// Hands the leadership over to another controller.
-pub(super) async fn step_down(call: Call, _asked: StepDownRequest) -> Result<Cluster, ApiError> {
-    call.api.consensus.hand_over(HAND_OVER_TIMEOUT).await?;
-    Ok(cluster(&call.api, false))
+///
+/// The request is recorded first: afterwards this controller cannot write, and the next leader must know a repetition. A
+/// failure is a second record.
+pub(super) async fn step_down(call: Call, asked: StepDownRequest) -> Result<Cluster, ApiError> {
+    call.linearize().await?;
+    let step = |id| Asked::new(&call, id, Action::StepDown(StepDownRequest::default()));
+    let failed = step(format!("{}+", asked.request_id));
+    let begun = step(asked.request_id);
+    if begun.recorded()?.is_some() {
+        failed.recorded()?.transpose()?;
+        return Ok(cluster(&call.api, false));
+    }
+    to_the_end(async move {
+        begun.record(&Ok(Vec::new())).await?;
+        if let Err(error) = call.api.consensus.hand_over(HAND_OVER_TIMEOUT).await {
+            // `no_leader`: another request is handing it over.
+            if error.code != Code::NoLeader {
+                failed.record(&Err(error.clone())).await?;
+            }
+            return Err(error);
+        }
+        Ok(cluster(&call.api, false))
+    })
+    .await
 }

@@ -6,8 +6,8 @@
 //!            └─ queue ─► agent of host3 ─► file      one that stalls or fails is left behind
 //! ```
 //!
-//! Each agent gets its own connection, as for connections to guests. Nothing is written to the log: hosts report their
-//! images, and repeating a request completes it.
+//! Each agent gets its own connection, as for connections to guests. The log gets only a record for the audit: hosts
+//! report their images, and a new request completes one that has failed on some.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +15,15 @@ use std::time::Duration;
 use drover_pki::host_dns;
 use drover_proto::codes::CODE_KEY;
 use drover_proto::dedicated_connection::DedicatedConnection;
-use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
     DeleteImageRequest, DeleteImageResponse, Host, HostState, Image, ImageOnHost, ImportImageRequest,
-    ImportImageResponse, ListHostsRequest, RemoveImageRequest, VmSpec, Volume,
+    ImportImageResponse, ListHostsRequest, NoteImportRequest, NoteImportResponse, Reason, RemoveImageRequest,
+    VmSpec, Volume,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::levels::ACCESS;
 use drover_state::{State, image_problem, is_compressed};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc};
@@ -30,14 +32,17 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code as GrpcCode, Request, Response, Status, Streaming};
 
+use super::actions::{Asked, Outcome, to_the_end};
 use super::caller::{Caller, Service};
-use super::channels::Channels;
+use super::channels::{Channels, agent_at};
 use super::console::{VmLocation, agent, agent_answer};
 use super::on_leader::Call;
 use super::requests::Answer;
 use super::{Api, Shared};
+use crate::request_id;
 
 const IMPORT_PATH: &str = "/drover.v1.Controller/ImportImage";
+const NOTE_PATH: &str = "/drover.v1.Controller/NoteImport";
 /// Imports that one controller passes on at the same time; others wait.
 const IMPORTS_MAX: usize = 4;
 static IMPORTS: Semaphore = Semaphore::const_new(IMPORTS_MAX);
@@ -78,7 +83,7 @@ pub(super) async fn import(
     let first = next_piece(&mut requests).await?;
     api.shared.admit(&caller, IMPORT_PATH, &first)?;
     let permit = IMPORTS.acquire().await;
-    let _permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     // The leader refuses a revoked token, which this controller may not know of yet.
     let asked = Request::from_parts(metadata, extensions, ListHostsRequest::default());
     let hosts = api.list_hosts(asked).await?.into_inner().hosts;
@@ -87,10 +92,74 @@ pub(super) async fn import(
         image = first.name,
         "importing an image"
     );
+    let api = api.clone();
+    let imported = to_the_end(async move {
+        let _permit = permit;
+        let name = first.name.clone();
+        let imported = pass_on(&api, &hosts, first, requests).await;
+        let mut note = Request::new(NoteImportRequest {
+            // Not the id in the logs, which a caller can repeat.
+            request_id: api.new_request_id(),
+            name,
+            error: imported.as_ref().err().cloned().map(Into::into),
+            hosts: imported
+                .as_ref()
+                .map(|done| done.hosts.clone())
+                .unwrap_or_default(),
+        });
+        note.extensions_mut().insert(caller);
+        record_import(&api, note)
+            .await
+            .map_err(|status| ApiError::from(&status))?;
+        imported
+    });
+    Ok(Response::new(imported.await?))
+}
 
+/// Records an import that another controller has passed on.
+pub(super) async fn note_import(
+    api: &Api,
+    request: Request<NoteImportRequest>,
+) -> Answer<NoteImportResponse> {
+    let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
+    // The forwarding controller has admitted the import. It is recorded even if the token was revoked since.
+    if !caller.forwarded {
+        api.shared.admit(&caller, NOTE_PATH, request.get_ref())?;
+    }
+    record_import(api, request).await
+}
+
+async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer<NoteImportResponse> {
+    // An older leader would not know the call.
+    if api.shared.consensus.read(State::feature_level) < ACCESS {
+        return Ok(Response::new(NoteImportResponse {}));
+    }
+    let record = |call: Call, note: NoteImportRequest| async move {
+        let outcome = match note.error {
+            Some(Reason { code, message }) => Err(ApiError::new(
+                Code::parse(&code).unwrap_or(Code::Internal),
+                message,
+            )),
+            None => Ok(note.hosts),
+        };
+        let import = Asked::new(&call, note.request_id, Action::ImportImage(note.name));
+        import.record(&outcome).await?;
+        Ok(NoteImportResponse {})
+    };
+    api.shared
+        .on_leader(Service::Controller, NOTE_PATH, request, Duration::ZERO, record)
+        .await
+}
+
+async fn pass_on(
+    api: &Api,
+    hosts: &[Host],
+    first: ImportImageRequest,
+    mut requests: Streaming<ImportImageRequest>,
+) -> Result<ImportImageResponse, ApiError> {
     let (up, down): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.state() == HostState::Up);
     if up.is_empty() {
-        return Err(ApiError::new(Code::HostUnreachable, "no host is up").into());
+        return Err(ApiError::new(Code::HostUnreachable, "no host is up"));
     }
     let replaced = up.iter().any(|host| is_replaced(host, &first));
     if replaced {
@@ -132,26 +201,27 @@ pub(super) async fn import(
             Err(ApiError::new(Code::HostUnreachable, message))
         });
     }
-    Ok(Response::new(ImportImageResponse {
+    Ok(ImportImageResponse {
         hosts: shown(outcomes),
         down: down.iter().map(|host| VmLocation::of_host(host).host).collect(),
-    }))
+    })
 }
 
 /// The client's next message.
-async fn next_piece(requests: &mut Streaming<ImportImageRequest>) -> Result<ImportImageRequest, Status> {
+async fn next_piece(requests: &mut Streaming<ImportImageRequest>) -> Result<ImportImageRequest, ApiError> {
     let cancelled = |why: &str| ApiError::new(Code::Cancelled, format!("the import ended: {why}"));
     let Ok(piece) = timeout(STALL_TIMEOUT, requests.message()).await else {
         let why = format!("the client sent nothing for {} s", STALL_TIMEOUT.as_secs());
-        return Err(cancelled(&why).into());
+        return Err(cancelled(&why));
     };
-    let piece = piece?.ok_or_else(|| cancelled("the client sent only a part of the image"))?;
+    let piece = piece.map_err(|status| cancelled(status.message()))?;
+    let piece = piece.ok_or_else(|| cancelled("the client sent only a part of the image"))?;
     if piece.data.len() > PIECE_BYTES_MAX {
         let message = format!(
             "data has {} bytes, at most {PIECE_BYTES_MAX} are allowed at once",
             piece.data.len()
         );
-        return Err(ApiError::new(Code::InvalidArgument, message).field("data").into());
+        return Err(ApiError::new(Code::InvalidArgument, message).field("data"));
     }
     Ok(piece)
 }
@@ -190,10 +260,10 @@ fn start(
     // The queue is empty, so it takes the first message.
     let _ = queue.try_send(first.clone());
     let (shared, target) = (api.shared.clone(), location.clone());
-    let task = tasks.spawn(async move {
+    let task = tasks.spawn(request_id::inherit(async move {
         let outcome = store(&shared.channels, &target, pieces).await;
         (target.host, outcome)
-    });
+    }));
     Receiver {
         location,
         queue: Some(queue),
@@ -211,7 +281,7 @@ async fn store(
     let endpoint = channels
         .endpoint(&dns_name, &location.agent_addr)?
         .executor(connection.tasks());
-    let mut agent = AgentClient::new(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
     let answer = agent.store_image(ReceiverStream::new(pieces)).await;
     let answer = answer.map_err(|status| too_old(&status).unwrap_or(status));
     Ok(agent_answer(location, Ok(answer))?.into_inner().unchanged)
@@ -254,8 +324,16 @@ fn shown(outcomes: Outcomes) -> Vec<ImageOnHost> {
 
 /// Removes an image from all hosts.
 pub(super) async fn delete(call: Call, request: DeleteImageRequest) -> Result<DeleteImageResponse, ApiError> {
-    call.linearize().await?;
-    let name = request.name;
+    let deletion = Asked::new(
+        &call,
+        request.request_id,
+        Action::DeleteImage(request.name.clone()),
+    );
+    let hosts = deletion.once(remove_everywhere(call, request.name)).await?;
+    Ok(DeleteImageResponse { hosts })
+}
+
+async fn remove_everywhere(call: Call, name: String) -> Outcome {
     let hosts = call.api.consensus.read(|state| {
         check_unused(state, &name)?;
         Ok::<Vec<Host>, ApiError>(state.hosts().cloned().collect())
@@ -266,10 +344,10 @@ pub(super) async fn delete(call: Call, request: DeleteImageRequest) -> Result<De
         let location = VmLocation::of_host(host);
         if host.state() == HostState::Up {
             let (call, name) = (call.clone(), name.clone());
-            tasks.spawn(async move {
+            tasks.spawn(request_id::inherit(async move {
                 let outcome = remove(&call, &location, name).await;
                 (location.host, outcome)
-            });
+            }));
         } else if image_on(host, &name).is_some() {
             let message = "the host is down; delete the image again when it is up";
             outcomes.insert(location.host, Err(ApiError::new(Code::HostDown, message)));
@@ -297,9 +375,7 @@ pub(super) async fn delete(call: Call, request: DeleteImageRequest) -> Result<De
         "deleted an image"
     );
     await_reports(&call, &name, &reporting).await;
-    Ok(DeleteImageResponse {
-        hosts: shown(outcomes),
-    })
+    Ok(shown(outcomes))
 }
 
 /// Waits until these hosts report that they do not have the image. Several may share a folder, so one that found none may

@@ -25,6 +25,7 @@
 //! | `identity` | checks which agent may act for a host |
 //! | `sanitize` | removes control characters from reports |
 //! | `authority` | issues certificates for hosts |
+//! | `actions` | audits changes that are made outside the replicated state |
 //! | `forecast` | dry runs of migrations |
 //! | `snapshots` | snapshots, restores and image imports |
 //! | `leader_memory` | what only the leader holds, shared with reconcilers and metrics; its parts are `leases`, `freezes`, `progress`, `snapshot_progress`, `forecasts` |
@@ -33,6 +34,7 @@
 //! the request to the leader, and waits if requested.
 
 mod access;
+mod actions;
 mod admission;
 pub mod attempts;
 mod authority;

@@ -24,7 +24,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataMap;
 use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
@@ -56,8 +56,21 @@ pub(crate) struct Call {
 impl Call {
     /// Proposes a command in the caller's name.
     pub(crate) async fn propose(&self, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
+        // Only users' calls have an id in the log.
+        let about = request_id::current().map(|_| drover_state::action_and_subject(&kind));
         let command = self.command(request_id, Some(kind))?;
-        drover_state::into_result(self.api.consensus.propose(command).await?)
+        let response = drover_state::into_result(self.api.consensus.propose(command).await?)?;
+        // Leads from the request to the names under which agents and VMMs log what follows from it.
+        if let Some((action, subject)) = about {
+            tracing::info!(
+                subject,
+                epoch = response.vm.as_ref().map(drover_state::epoch_of),
+                migration = response.migration.as_ref().map(|migration| migration.id.as_str()),
+                request_id,
+                "accepted {action}"
+            );
+        }
+        Ok(response)
     }
 
     /// A command in the caller's name.
@@ -218,10 +231,7 @@ fn no_leader(known: Option<&Peer>) -> ApiError {
 
 fn metadata(caller: &Caller) -> Result<MetadataMap, ApiError> {
     let mut metadata = caller.metadata()?;
-    let id = request_id::current().and_then(|id| MetadataValue::try_from(&*id).ok());
-    if let Some(id) = id {
-        metadata.insert(request_id::HEADER, id);
-    }
+    request_id::pass_on(&mut metadata);
     Ok(metadata)
 }
 

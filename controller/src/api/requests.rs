@@ -12,13 +12,14 @@ use drover_proto::v1::{
     CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest, Cluster, CommandResponse,
     ConfirmHostOffRequest, CordonHostRequest, CreateJoinTokenRequest, CreateNetworkRequest,
     CreateSnapshotRequest, CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest,
-    DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest, DeleteVolumeRequest,
-    DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, EndRecoveryRequest, Host,
-    LogInRequest, MigrateVmRequest, Migration, Network, PostcopyMigrationRequest, ReleaseHostRequest,
-    RemoveHostRequest, ResizeVolumeRequest, RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest,
-    RevokeTokenRequest, SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest, SetNetworkRequest,
-    SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, Snapshot,
-    StartVmRequest, StopVmRequest, Token, UncordonHostRequest, User, Vm, Volume,
+    DeleteImageRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest,
+    DeleteVolumeRequest, DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest,
+    EndRecoveryRequest, Host, LogInRequest, MigrateVmRequest, Migration, MoveControllerRequest, Network,
+    PostcopyMigrationRequest, ReleaseHostRequest, RemoveHostRequest, ResizeVolumeRequest,
+    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, SetAuthorityRequest,
+    SetHostBmcRequest, SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest,
+    SetVmMemoryRequest, ShutdownVmRequest, Snapshot, StartVmRequest, StepDownRequest, StopVmRequest, Token,
+    UncordonHostRequest, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -61,7 +62,7 @@ change_requests! {
     ResizeVolumeRequest RestoreClusterRequest RestoreHostRequest RestoreVmRequest RevokeTokenRequest
     SetAuthorityRequest SetHostBmcRequest SetHostLabelsRequest SetNetworkRequest SetPolicyRequest
     SetVmAvailabilityRequest SetVmMemoryRequest ShutdownVmRequest StartVmRequest StopVmRequest
-    UncordonHostRequest
+    UncordonHostRequest DeleteImageRequest MoveControllerRequest StepDownRequest
 }
 
 /// The object that a change returns.

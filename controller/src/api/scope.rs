@@ -10,16 +10,16 @@ use drover_proto::v1::{
     DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest, DeleteVolumeRequest,
     DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, EndRecoveryRequest,
     ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest, GetMigrationRequest,
-    GetSnapshotRequest, GetVmRequest, ImportImageRequest, JoinClusterRequest, ListAuditRequest,
-    ListEventsRequest, ListHostsRequest, ListMigrationsRequest, ListNetworksRequest, ListSnapshotsRequest,
-    ListTokensRequest, ListUsersRequest, ListVmsRequest, ListVolumesRequest, LogInRequest, MigrateVmRequest,
-    MoveControllerRequest, PlanBalanceRequest, PostcopyMigrationRequest, ReadConsoleRequest,
-    ReleaseHostRequest, RemoveControllerRequest, RemoveHostRequest, ResizeVolumeRequest,
-    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, Role,
-    SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest,
-    SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, StartVmRequest, StepDownRequest,
-    StopVmRequest, UncordonHostRequest, Vm, VmSpec, WatchMigrationRequest, WhoAmIRequest,
-    WriteConsoleRequest,
+    GetSnapshotRequest, GetVmRequest, ImportImageRequest, IssueAdminCertificateRequest, JoinClusterRequest,
+    ListAuditRequest, ListEventsRequest, ListHostsRequest, ListMigrationsRequest, ListNetworksRequest,
+    ListSnapshotsRequest, ListTokensRequest, ListUsersRequest, ListVmsRequest, ListVolumesRequest,
+    LogInRequest, MigrateVmRequest, MoveControllerRequest, NoteImportRequest, PlanBalanceRequest,
+    PostcopyMigrationRequest, ReadConsoleRequest, ReleaseHostRequest, RemoveControllerRequest,
+    RemoveHostRequest, ResizeVolumeRequest, RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest,
+    RevokeTokenRequest, Role, SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest,
+    SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest,
+    StartVmRequest, StepDownRequest, StopVmRequest, UncordonHostRequest, Vm, VmSpec, WatchMigrationRequest,
+    WhoAmIRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::limits::{DISKS_MAX, NICS_MAX};
@@ -71,11 +71,11 @@ scoped! { Cluster:
     CreateJoinTokenRequest CreateNetworkRequest CreateUserRequest CreateVolumeRequest DeleteImageRequest
     DeleteNetworkRequest DeleteUserRequest DeleteVolumeRequest DrainHostRequest EndRecoveryRequest
     GetBackupRequest GetClusterRequest GetHostRequest ImportImageRequest JoinClusterRequest
-    ListAuditRequest ListHostsRequest
+    ListAuditRequest ListHostsRequest NoteImportRequest
     ListNetworksRequest ListUsersRequest MoveControllerRequest PlanBalanceRequest ReleaseHostRequest
     RemoveControllerRequest RemoveHostRequest RestoreClusterRequest RestoreHostRequest SetAuthorityRequest
     SetHostBmcRequest SetHostLabelsRequest SetNetworkRequest SetPolicyRequest StepDownRequest
-    UncordonHostRequest
+    UncordonHostRequest IssueAdminCertificateRequest
 }
 
 scoped! { Visible:

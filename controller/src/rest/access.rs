@@ -13,6 +13,7 @@ use drover_proto::v1::{
     RevokeTokenRequest, RoleBinding, Token, User, WhoAmIRequest,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::Revised;
 use drover_views::{AuditView, CreatedJoinTokenView, CreatedTokenView, TokenView, UserView, WhoAmIView};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -23,7 +24,7 @@ use utoipa_axum::routes;
 use super::auth::{SESSION_COOKIE, TOKEN_PREFIX};
 use super::error::RestError;
 use super::list::{ListQuery, Page, Part, descending, list_query};
-use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, number};
+use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, number, tagged};
 use super::{Peer, Rest};
 use crate::request_id;
 use crate::roles::NewRole;
@@ -36,7 +37,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(log_in, get_session, log_out))
         .routes(routes!(list_users, create_user))
-        .routes(routes!(change_user, delete_user))
+        .routes(routes!(get_user, change_user, delete_user))
         .routes(routes!(list_tokens, create_token))
         .routes(routes!(revoke_token))
         .routes(routes!(create_join_token))
@@ -186,6 +187,17 @@ async fn create_user(call: Call, Input(new): Input<NewUser>) -> Answer<UserView>
         password: new.password.unwrap_or_default(),
     };
     answer(call.api.create_user(call.with(request))).await
+}
+
+/// Show a user
+#[utoipa::path(get, path = "/users/{user}", responses((status = 200, body = UserView, headers(("ETag" = String)))))]
+async fn get_user(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
+    let request = ListUsersRequest { allow_stale: false };
+    let users = message(call.api.list_users(call.with(request))).await?.users;
+    let found = users.into_iter().find(|user| user.name == name);
+    let user = found
+        .ok_or_else(|| ApiError::new(Code::UserNotFound, format!("user {name:?} not found")).field("user"))?;
+    Ok(tagged(&user.revision(), UserView::from(user)))
 }
 
 /// What to change of a user; the rest stays.

@@ -1,21 +1,24 @@
 //! The cluster and its policy.
 
+use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{self, GetClusterRequest, SetPolicyRequest, StepDownRequest};
-use drover_views::ClusterView;
+use drover_state::Revised;
+use drover_views::{ClusterView, PolicyView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Rest;
-use super::request::{Answer, Call, Input, Nothing, Params, answer};
+use super::error::RestError;
+use super::request::{Answer, Call, Input, Nothing, Params, answer, message, tagged};
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(get_cluster))
         .routes(routes!(step_down))
-        .routes(routes!(change_policy))
+        .routes(routes!(get_policy, change_policy))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -41,7 +44,16 @@ async fn get_cluster(call: Call, Params(query): Params<ClusterQuery>) -> Answer<
 /// Hand the leadership over to another controller
 #[utoipa::path(post, path = "/cluster/step-down", responses((status = 200, body = ClusterView)))]
 async fn step_down(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
-    answer(call.api.step_down(call.with(StepDownRequest {}))).await
+    let request_id = call.id();
+    answer(call.api.step_down(call.with(StepDownRequest { request_id }))).await
+}
+
+/// Show how the cluster places VMs
+#[utoipa::path(get, path = "/cluster/policy", responses((status = 200, body = PolicyView, headers(("ETag" = String)))))]
+async fn get_policy(call: Call) -> Result<impl IntoResponse, RestError> {
+    let cluster = message(call.api.get_cluster(call.with(GetClusterRequest::default()))).await?;
+    let revision = cluster.policy.unwrap_or_default().revision();
+    Ok(tagged(&revision, ClusterView::from(cluster).policy))
 }
 
 /// What to change of the policy; the rest stays.

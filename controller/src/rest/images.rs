@@ -38,7 +38,10 @@ async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Pa
 /// Delete an image from all hosts
 #[utoipa::path(delete, path = "/images/{image}", responses((status = 200, body = ImageChangeView)))]
 async fn delete_image(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<ImageChangeView> {
-    let request = DeleteImageRequest { name: name.clone() };
+    let request = DeleteImageRequest {
+        name: name.clone(),
+        request_id: call.id(),
+    };
     let hosts = message(call.api.delete_image(call.with(request))).await?.hosts;
     Ok(Json(ImageChangeView {
         name,

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
+use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, Host, ListHostsRequest, ListNetworksRequest, Network,
     NetworkKind, SetNetworkRequest, TextList,
 };
+use drover_proto::{ApiError, Code};
+use drover_state::Revised;
 use drover_views::NetworkView;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -15,13 +18,14 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Rest;
+use super::error::RestError;
 use super::list::{ListQuery, Page, list_query};
-use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, present};
+use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, present, tagged};
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
-        .routes(routes!(change_network, delete_network))
+        .routes(routes!(get_network, change_network, delete_network))
 }
 
 list_query! { NetworkQuery of "networks" {} }
@@ -29,7 +33,29 @@ list_query! { NetworkQuery of "networks" {} }
 /// List the networks
 #[utoipa::path(get, path = "/networks", params(NetworkQuery), responses((status = 200, body = Page<NetworkView>)))]
 async fn list_networks(call: Call, Params(query): Params<NetworkQuery>) -> Answer<Page<NetworkView>> {
-    let allow_stale = query.allow_stale();
+    let (networks, view) = networks(&call, query.allow_stale()).await?;
+    let page = query
+        .part()
+        .of(networks, |network: &Network| network.name.clone(), view)?;
+    Ok(Json(page))
+}
+
+/// Show a network
+#[utoipa::path(get, path = "/networks/{network}", responses((status = 200, body = NetworkView, headers(("ETag" = String)))))]
+async fn get_network(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
+    let (networks, view) = networks(&call, false).await?;
+    let found = networks.into_iter().find(|network| network.name == name);
+    let network = found.ok_or_else(|| {
+        ApiError::new(Code::NetworkNotFound, format!("network {name:?} not found")).field("network")
+    })?;
+    Ok(tagged(&network.revision(), view(network)))
+}
+
+/// All networks, and how users see one of them.
+async fn networks(
+    call: &Call,
+    allow_stale: bool,
+) -> Result<(Vec<Network>, impl Fn(Network) -> NetworkView + use<>), RestError> {
     let request = ListNetworksRequest { allow_stale };
     let networks = message(call.api.list_networks(call.with(request)))
         .await?
@@ -41,11 +67,8 @@ async fn list_networks(call: Call, Params(query): Params<NetworkQuery>) -> Answe
         .iter()
         .flat_map(|network| [&network.name, &network.trunk]);
     let known: BTreeSet<String> = names.cloned().chain(["vxlan".to_owned()]).collect();
-    let view = |network| with_problems(NetworkView::from(network), &hosts, &known);
-    let page = query
-        .part()
-        .of(networks, |network: &Network| network.name.clone(), view)?;
-    Ok(Json(page))
+    let view = move |network: Network| with_problems(NetworkView::from(network), &hosts, &known);
+    Ok((networks, view))
 }
 
 /// Adds what hosts say is wrong with the network there.

@@ -87,7 +87,8 @@ pub fn level_of(kind: &Kind) -> u32 {
         | Kind::CreateToken(_)
         | Kind::RevokeToken(_)
         | Kind::CreateJoinToken(_)
-        | Kind::UseJoinToken(_) => ACCESS,
+        | Kind::UseJoinToken(_)
+        | Kind::NoteAction(_) => ACCESS,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| !spec.labels.is_empty()) => {
             ACCESS.max(FAILOVER).max(PLACEMENT_RULES)
         }

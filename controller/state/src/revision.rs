@@ -1,6 +1,6 @@
 //! Revisions of objects: digests of what users specify, to detect that an object was changed since it was read.
 
-use drover_proto::v1::{Cordon, Host, Network, User, VmSpec, Volume};
+use drover_proto::v1::{Cordon, Host, Network, Policy, User, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 use prost::Message;
 
@@ -90,6 +90,12 @@ impl Revised for User {
     }
 }
 
+impl Revised for Policy {
+    fn specification(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
 /// The revision of `vm/NAME`, `volume/NAME`, `network/NAME`, `host/NAME`, `user/NAME` or `policy`. `None` if there is no such
 /// object.
 pub fn revision(state: &State, subject: &str) -> Option<String> {
@@ -100,7 +106,7 @@ pub fn revision(state: &State, subject: &str) -> Option<String> {
         "network" => state.network(name).map(Revised::revision),
         "host" => state.host(name).map(Revised::revision),
         "user" => state.user(name).map(Revised::revision),
-        POLICY => Some(format!("{:016x}", digest(&state.policy().encode_to_vec()))),
+        POLICY => Some(state.policy().revision()),
         _ => None,
     }
 }

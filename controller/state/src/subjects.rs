@@ -1,15 +1,17 @@
 //! What each command is about: for the audit log, and for `if_match`.
 
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::note_action::Action;
 
 /// The command's name, and its subject as in events: `("StartVm", "vm/web")`. Without a subject it is about the whole
 /// cluster.
-pub(crate) fn action_and_subject(kind: &Kind) -> (&'static str, String) {
+pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
     let vm = |name: &str| format!("vm/{name}");
     let host = |name: &str| format!("host/{name}");
     let controller = |name: &str| format!("controller/{name}");
     let volume = |name: &str| format!("volume/{name}");
     let network = |name: &str| format!("network/{name}");
+    let image = |name: &str| format!("image/{name}");
     let migration = |id: &str| format!("migration/{id}");
     let user = |name: &str| format!("user/{name}");
     let token = |id: &str| format!("token/{id}");
@@ -113,6 +115,14 @@ pub(crate) fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::RevokeToken(of) => ("RevokeToken", token(&of.id)),
         Kind::CreateJoinToken(_) => ("CreateJoinToken", cluster()),
         Kind::UseJoinToken(of) => ("UseJoinToken", token(&of.id)),
+
+        Kind::NoteAction(of) => match &of.action {
+            Some(Action::ImportImage(name)) => ("ImportImage", image(name)),
+            Some(Action::DeleteImage(name)) => ("DeleteImage", image(name)),
+            Some(Action::MoveController(of)) => ("MoveController", controller(&of.name)),
+            Some(Action::StepDown(_)) => ("StepDown", cluster()),
+            None => ("NoteAction", cluster()),
+        },
     }
 }
 

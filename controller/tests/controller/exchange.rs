@@ -191,7 +191,7 @@ async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
     let mut cluster = Cluster::start(3, &usual()).await;
     let leader = cluster.leader().await;
     let shown = user(&cluster, (leader + 1) % 3)
-        .step_down(StepDownRequest {})
+        .step_down(StepDownRequest::default())
         .await;
     let shown = shown.unwrap().into_inner();
     assert!(
@@ -211,6 +211,7 @@ async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
     std::fs::write(cluster.files.config_file(moved), config).unwrap();
     cluster.start_again(moved).await;
     let request = MoveControllerRequest {
+        request_id: "move".into(),
         name: name(moved),
         addr: new.to_string(),
     };

@@ -1,5 +1,7 @@
 //! Images go to the agents of all hosts that are up, through any controller. The agents are those of `api`.
 
+use std::time::Duration;
+
 use drover_proto::{Code, v1};
 use tokio_stream::iter;
 
@@ -7,7 +9,7 @@ use crate::api::serve_console;
 use crate::support::callers::{agent, create, fault, host_spec, register, user};
 use crate::support::{Cluster, usual};
 
-fn pieces(name: &str, finished: bool) -> Vec<v1::ImportImageRequest> {
+pub fn pieces(name: &str, finished: bool) -> Vec<v1::ImportImageRequest> {
     let first = v1::ImportImageRequest {
         name: name.into(),
         ..Default::default()
@@ -56,7 +58,10 @@ async fn an_image_reaches_every_host_that_answers_and_the_others_are_named() {
     let incomplete = client.import_image(iter(pieces("a.raw", false))).await;
     assert_eq!(fault(incomplete).code, Code::Cancelled);
 
-    let delete = |name: &str| v1::DeleteImageRequest { name: name.into() };
+    let delete = |name: &str| v1::DeleteImageRequest {
+        name: name.into(),
+        ..Default::default()
+    };
     let deleted = client.delete_image(delete("a.raw")).await.unwrap().into_inner();
     assert_eq!(outcomes(&deleted.hosts)[0], ("host1", ""));
     client.create_vm(create("vm1")).await.unwrap();
@@ -113,4 +118,52 @@ async fn a_host_that_has_the_file_gets_nothing_and_another_file_is_not_replaced_
     let refused = fault(client.create_vm(request).await);
     assert_eq!(refused.code, Code::ImageInvalid);
     assert!(refused.message.contains("qemu-img convert"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_volume_waits_for_the_digest_of_its_image_but_not_for_ever() {
+    let cluster = Cluster::start(1, &usual()).await;
+    let leader = cluster.leader().await;
+    let registration = |digest_of_small: &str| {
+        let disk = |name: &str, blake3: &str| v1::Image {
+            name: name.into(),
+            kind: "disk".into(),
+            blake3: blake3.into(),
+            disk_bytes: if blake3.is_empty() { 0 } else { 1 << 20 },
+            ..Default::default()
+        };
+        let spec = v1::HostSpec {
+            pools: vec!["default".into()],
+            images: vec![disk("large", ""), disk("small", digest_of_small)],
+            ..host_spec("host1", "127.0.0.1:1")
+        };
+        v1::RegisterHostRequest {
+            spec: Some(spec),
+            ..Default::default()
+        }
+    };
+    let volume_of = |image: &str| v1::CreateVolumeRequest {
+        request_id: format!("create-{image}"),
+        volume: Some(v1::Volume {
+            name: image.into(),
+            image: image.into(),
+            ..Default::default()
+        }),
+    };
+    let mut host = agent(&cluster, leader, "host1");
+    host.register_host(registration("")).await.unwrap();
+    let mut client = user(&cluster, leader);
+    let mut creating = Box::pin(client.create_volume(volume_of("small")));
+    // Nothing shows that the controller waits, except that it does not answer.
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut creating).await;
+    assert!(early.is_err(), "{early:?}");
+    host.register_host(registration("aa")).await.unwrap();
+    assert_eq!(creating.await.unwrap().into_inner().image_blake3, "aa");
+
+    let refused = fault(client.create_volume(volume_of("large")).await);
+    assert_eq!(refused.code, Code::ImageUnusable);
+    assert!(
+        refused.message.contains("still computing the digest"),
+        "{refused}"
+    );
 }

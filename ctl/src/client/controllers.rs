@@ -54,6 +54,7 @@ impl Client {
     /// Gives a controller another address.
     pub async fn move_controller(&self, name: &str, addr: &str) -> Result<v1::Cluster> {
         let request = v1::MoveControllerRequest {
+            request_id: request_id()?,
             name: name.to_owned(),
             addr: addr.to_owned(),
         };
@@ -94,7 +95,10 @@ impl Client {
 
     /// Has another controller lead.
     pub async fn step_down(&self) -> Result<v1::Cluster> {
-        self.plain(async |mut grpc| grpc.step_down(v1::StepDownRequest {}).await)
+        let request = v1::StepDownRequest {
+            request_id: request_id()?,
+        };
+        self.plain(async |mut grpc| grpc.step_down(request.clone()).await)
             .await
     }
 }

@@ -28,6 +28,7 @@ impl Client {
     /// Deletes an image from all hosts.
     pub async fn delete_image(&self, name: &str) -> Result<v1::DeleteImageResponse> {
         let request = v1::DeleteImageRequest {
+            request_id: super::request_id()?,
             name: name.to_owned(),
         };
         self.call(

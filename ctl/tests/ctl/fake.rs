@@ -57,6 +57,12 @@ pub struct State {
     pub cancelled: Option<v1::Migration>,
     /// What a dry run finds.
     pub forecast: Option<v1::MigrationForecast>,
+    /// What a drain would do.
+    pub drain_plan: v1::DrainPlan,
+    /// What would balance the hosts.
+    pub balance_plan: v1::BalancePlan,
+    /// How each host fits any VM.
+    pub fits: Vec<v1::HostFit>,
     /// All migrations, for lists.
     pub migrations: Vec<v1::Migration>,
     /// Events.
@@ -610,7 +616,8 @@ impl Controller for Service {
 
     async fn plan_drain(&self, _: Request<v1::DrainHostRequest>) -> Answer<v1::DrainPlan> {
         let state = self.enter("plan_drain", "")?;
-        answer(state, v1::DrainPlan::default())
+        let plan = state.drain_plan.clone();
+        answer(state, plan)
     }
 
     async fn set_host_labels(&self, request: Request<v1::SetHostLabelsRequest>) -> Answer<v1::Host> {
@@ -731,6 +738,7 @@ impl Controller for Service {
         let state = self.enter("explain_placement", "")?;
         let explanation = v1::PlacementExplanation {
             vm: request.into_inner().vm,
+            hosts: state.fits.clone(),
             ..v1::PlacementExplanation::default()
         };
         answer(state, explanation)
@@ -738,7 +746,8 @@ impl Controller for Service {
 
     async fn plan_balance(&self, _: Request<v1::PlanBalanceRequest>) -> Answer<v1::BalancePlan> {
         let state = self.enter("plan_balance", "")?;
-        answer(state, v1::BalancePlan::default())
+        let plan = state.balance_plan.clone();
+        answer(state, plan)
     }
 
     async fn change_vm(&self, request: Request<v1::ChangeVmRequest>) -> Answer<v1::Vm> {
@@ -1008,6 +1017,10 @@ impl Controller for Service {
         Ok(Response::new(answer))
     }
 
+    async fn note_import(&self, _: Request<v1::NoteImportRequest>) -> Answer<v1::NoteImportResponse> {
+        Err(ApiError::new(Code::Denied, "NoteImport is for controllers").into())
+    }
+
     async fn delete_image(
         &self,
         request: Request<v1::DeleteImageRequest>,
@@ -1212,6 +1225,13 @@ impl Controller for Service {
         &self,
         _: Request<v1::CreateJoinTokenRequest>,
     ) -> Answer<v1::CreatedJoinToken> {
+        Err(ApiError::new(Code::Denied, "no authority").into())
+    }
+
+    async fn issue_admin_certificate(
+        &self,
+        _: Request<v1::IssueAdminCertificateRequest>,
+    ) -> Answer<v1::AdminCertificate> {
         Err(ApiError::new(Code::Denied, "no authority").into())
     }
 

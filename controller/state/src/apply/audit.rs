@@ -1,12 +1,12 @@
 //! The audit log: who asked for which change, and the result.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{AuditRecord, Command, CommandResponse, Reason};
+use drover_proto::v1::{AuditRecord, Command, CommandResponse, ImageOnHost, NoteAction, Reason};
 
-use super::{Effect, Tx};
+use super::{Effect, Tx, bounded};
 use crate::fields::truncate;
 use crate::levels::ACCESS;
-use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX};
+use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
 use crate::subjects::action_and_subject;
 
 /// What the names of people and their programs begin with. Reconcilers, hosts and controllers have other ones.
@@ -45,8 +45,8 @@ impl Tx<'_> {
             action: action.to_owned(),
             subject: short(&subject),
             request_id: short(&command.request_id),
-            error: response.error.as_ref().map(|error| Reason {
-                code: error.code.clone(),
+            error: failure_of(response).map(|error| Reason {
+                code: error.code,
                 message: short(&error.message),
             }),
         };
@@ -55,5 +55,31 @@ impl Tx<'_> {
             self.state.audit.pop_front();
         }
         self.effects.push(Effect::Audit(record));
+    }
+}
+
+/// The refusal, or the first host on which the change of an image has failed.
+fn failure_of(response: &CommandResponse) -> Option<Reason> {
+    let of_host = |on: &ImageOnHost| {
+        on.failure.as_ref().map(|failure| Reason {
+            code: failure.code.clone(),
+            message: format!("{}: {}", on.host, failure.message),
+        })
+    };
+    let refusal = response.error.clone();
+    refusal.or_else(|| response.image_hosts.iter().find_map(of_host))
+}
+
+/// The result of an action outside the state, as the response that is audited and stored for a repeated request.
+pub(super) fn noted_result(note: &NoteAction) -> CommandResponse {
+    let on_host = |on: &ImageOnHost| ImageOnHost {
+        failure: on.failure.as_ref().map(bounded),
+        ..on.clone()
+    };
+    CommandResponse {
+        error: note.error.as_ref().map(bounded),
+        field: note.field.clone(),
+        image_hosts: note.hosts.iter().take(HOSTS_MAX).map(on_host).collect(),
+        ..CommandResponse::default()
     }
 }

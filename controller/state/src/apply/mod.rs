@@ -147,7 +147,7 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
 }
 
 /// Identifies a request by caller and content. Leaves out the time, the request id and what the leader adds: the phase
-/// of a cancelled migration, the forecast, the host of an upgrade, and ids of controllers.
+/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, and the result of a noted action.
 fn digest_of(command: &Command) -> u64 {
     let mut body = Command {
         caller: command.caller.clone(),
@@ -166,6 +166,11 @@ fn digest_of(command: &Command) -> u64 {
     }
     if let Some(Kind::AddController(add)) = body.kind.as_mut() {
         (add.members_to, add.replaces_id) = (0, 0);
+    }
+    if let Some(Kind::NoteAction(note)) = body.kind.as_mut() {
+        note.error = None;
+        note.field.clear();
+        note.hosts.clear();
     }
     digest(&body.encode_to_vec())
 }
@@ -287,6 +292,7 @@ impl Tx<'_> {
             Some(Kind::RevokeToken(revoke)) => self.revoke_token(revoke),
             Some(Kind::CreateJoinToken(create)) => self.create_join_token(create),
             Some(Kind::UseJoinToken(used)) => self.use_join_token(used),
+            Some(Kind::NoteAction(note)) => Ok(audit::noted_result(note)),
             // An entry of a newer version: all controllers of this version refuse it in the same way.
             None => Err(ApiError::new(
                 Code::Internal,

@@ -65,6 +65,7 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
             | Kind::RestoreCluster(_)
             | Kind::AdoptHost(_)
             | Kind::EndRecovery(_)
+            | Kind::NoteAction(_)
             | Kind::CreateUser(_)
             | Kind::ChangeUser(_)
             | Kind::DeleteUser(_)

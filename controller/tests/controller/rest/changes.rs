@@ -6,15 +6,19 @@ use std::sync::{Arc, Mutex};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use drover_pki::IdentityKind;
+use drover_proto::Code;
 use drover_proto::v1::{self, ListVmsRequest, Role, VmState};
 use serde_json::{Value, json};
+use tokio_stream::iter;
 use tonic::codegen::Service;
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::host;
-use crate::support::callers::{agent, channel, credentials, desired, report, user};
+use crate::api::serve_console;
+use crate::images::pieces;
+use crate::support::callers::{agent, channel, create, credentials, desired, fault, report, user};
 use crate::support::http::Http;
-use crate::support::{Cluster, usual};
+use crate::support::{Cluster, name, usual};
 
 async fn with_vms(cluster: &Cluster, at: usize, names: &[&str]) -> Http {
     host(cluster, at, "host1", "127.0.0.1:1").await;
@@ -64,6 +68,136 @@ async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
         .patch("/vms/web", json!({"vcpus": 5}))
         .await
         .done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_networks_and_the_policy_are_changed_only_as_they_were_read() {
+    let cluster = Cluster::start(1, &usual()).await;
+    let admin = with_vms(&cluster, 0, &[]).await;
+    let ada = json!({"name": "ada", "roles": [{"role": "viewer"}]});
+    admin.post("/users", ada).await.done();
+    let lan = json!({"name": "lan", "subnet": "10.1.0.0/24"});
+    admin.post("/networks", lan).await.done();
+    for (path, change) in [
+        ("/users/ada", json!({"roles": [{"role": "operator"}]})),
+        ("/networks/lan", json!({"dns": ["10.1.0.2"]})),
+        ("/cluster/policy", json!({"balance": true})),
+    ] {
+        let shown = admin.get(path).await;
+        let decided = admin.and("if-match", shown.headers["etag"].to_str().unwrap());
+        decided.patch(path, change.clone()).await.done();
+        assert_eq!(
+            decided.patch(path, change).await.refusal(412).0,
+            "changed",
+            "{path}"
+        );
+    }
+    assert_eq!(admin.get("/users/bob").await.refusal(404).0, "user_not_found");
+    assert_eq!(
+        admin.get("/networks/wan").await.refusal(404).0,
+        "network_not_found"
+    );
+}
+
+/// Caller, subject and error code of each record of `action` in the audit log, oldest first.
+async fn audited(cluster: &Cluster, action: &str) -> Vec<(String, String, String)> {
+    let request = v1::ListAuditRequest {
+        after_seq: Some(0),
+        limit: 100,
+        ..Default::default()
+    };
+    let records = user(cluster, 0)
+        .list_audit(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .records;
+    let asked_for = records.into_iter().filter(|record| record.action == action);
+    asked_for
+        .map(|record| {
+            (
+                record.caller,
+                record.subject,
+                record.error.unwrap_or_default().code,
+            )
+        })
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_outside_the_replicated_state_are_audited_and_made_once() {
+    let cluster = Cluster::start(3, &usual()).await;
+    let leader = cluster.leader().await;
+    let near = (leader + 1) % 3;
+    host(&cluster, near, "host1", &serve_console(&cluster, "host1").await).await;
+    let admin = Http::with_role(&cluster, near, Role::Admin).await;
+    let by =
+        |caller: &str, subject: &str, code: &str| (caller.to_owned(), subject.to_owned(), code.to_owned());
+    let program = format!("user/role-admin-{}", name(near));
+
+    let mut client = user(&cluster, near);
+    client.import_image(iter(pieces("a.raw", true))).await.unwrap();
+    client.import_image(iter(pieces("full", true))).await.unwrap();
+    client
+        .import_image(iter(pieces("a.raw", false)))
+        .await
+        .unwrap_err();
+    let forged = client.note_import(v1::NoteImportRequest::default()).await;
+    assert_eq!(fault(forged).code, Code::Denied);
+    let imports = [
+        by("user/admin", "image/a.raw", ""),
+        by("user/admin", "image/full", "internal"),
+        by("user/admin", "image/a.raw", "cancelled"),
+    ];
+    assert_eq!(audited(&cluster, "ImportImage").await, imports);
+
+    let keyed = admin.and("idempotency-key", "delete");
+    let first = keyed.delete("/images/a.raw").await.done();
+    assert_eq!(keyed.delete("/images/a.raw").await.done(), first);
+    assert_eq!(
+        keyed.delete("/images/b.raw").await.refusal(400).0,
+        "request_id_reused"
+    );
+    assert_eq!(
+        admin.delete("/images/b.raw").await.refusal(404).0,
+        "image_not_found"
+    );
+    let deletions = [
+        by(&program, "image/a.raw", ""),
+        by(&program, "image/b.raw", "image_not_found"),
+    ];
+    assert_eq!(audited(&cluster, "DeleteImage").await, deletions);
+
+    let nowhere = v1::MoveControllerRequest {
+        name: name(near),
+        addr: "nowhere".into(),
+        ..Default::default()
+    };
+    assert_eq!(fault(client.move_controller(nowhere).await).field, "addr");
+    let subject = format!("controller/{}", name(near));
+    let moves = [by("user/admin", &subject, "invalid_argument")];
+    assert_eq!(audited(&cluster, "MoveController").await, moves);
+
+    let keyed = admin.and("idempotency-key", "step-down");
+    let first = keyed.post("/cluster/step-down", Value::Null).await.done();
+    assert_ne!(first["leader"], name(leader));
+    let again = keyed.post("/cluster/step-down", Value::Null).await.done();
+    assert_eq!(again["leader"], first["leader"]);
+    assert_eq!(audited(&cluster, "StepDown").await, [by(&program, "", "")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_step_down_that_has_failed_is_audited_so_and_refused_again() {
+    let cluster = Cluster::start(1, &usual()).await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let keyed = admin.and("idempotency-key", "alone");
+    for _ in 0..2 {
+        let reply = keyed.post("/cluster/step-down", Value::Null).await;
+        assert_eq!(reply.json()["error"]["code"], "controller_needed");
+    }
+    let records = audited(&cluster, "StepDown").await;
+    let codes: Vec<_> = records.into_iter().map(|(_, _, code)| code).collect();
+    assert_eq!(codes, ["", "controller_needed"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,6 +358,16 @@ async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came()
     let has = |text: &str| of_request.iter().any(|line| line.contains(text));
     assert!(has("/drover.v1.Controller/GetVm"), "the leader: {of_request:#?}");
     assert!(has("/api/v1/vms/{vm}") && has("404"), "{of_request:#?}");
+
+    // A call by gRPC gets an id too, and the leader says what has come of it.
+    let created = user(&cluster, near).create_vm(create("web")).await.unwrap();
+    let id = created.metadata().get("x-request-id").unwrap().to_str().unwrap();
+    let written = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let parts = [id, "accepted CreateVm", "vm/web", "epoch=", "create-web"];
+    let has_all = |line: &str| parts.iter().all(|part| line.contains(part));
+    assert!(written.lines().any(has_all), "{written}");
+    let of_agents = |line: &str| line.contains("request{") && line.contains("drover.v1.Fleet");
+    assert!(!written.lines().any(of_agents), "{written}");
 
     let monitor = credentials(&cluster, IdentityKind::Monitor, "prometheus");
     let mut channel = channel(&cluster, near, &monitor);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use drover_pki::IdentityKind;
 use drover_proto::v1::agent_server::{Agent, AgentServer};
 use drover_proto::v1::{self, Role, VmState};
+use drover_proto::{ApiError, Code};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -121,9 +122,11 @@ impl Agent for Guest {
 
     async fn remove_image(
         &self,
-        _: Request<v1::RemoveImageRequest>,
+        request: Request<v1::RemoveImageRequest>,
     ) -> Result<Response<v1::RemoveImageResponse>, Status> {
-        Err(Status::unimplemented("no image"))
+        // Shows which request the controller has named.
+        let id = request.metadata().get("x-request-id");
+        Err(ApiError::new(Code::Internal, format!("asked for {id:?}")).into())
     }
 
     async fn forecast(&self, _: Request<v1::ForecastRequest>) -> Result<Response<v1::Forecast>, Status> {
@@ -171,27 +174,65 @@ async fn closed(socket: &mut Socket) -> String {
     .await
 }
 
+/// The VM web on host1, and an operator at the controller `at`.
+async fn running_vm(cluster: &Cluster, at: usize) -> (Guest, Http) {
+    let guest = Guest::default();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let agent_addr = listener.local_addr().unwrap().to_string();
+    let serving = Server::builder()
+        .tls_config(credentials(cluster, IdentityKind::Host, "host1").tonic_server())
+        .unwrap()
+        .add_service(AgentServer::new(guest.clone()))
+        .serve_with_incoming(TcpIncoming::from(listener));
+    tokio::spawn(serving);
+    host(cluster, at, "host1", &agent_addr).await;
+    let program = Http::with_role(cluster, at, Role::Operator).await;
+    let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64, "start": true});
+    program.post("/vms", new).await.done();
+    let mut host1 = agent(cluster, at, "host1");
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    assert!(report(&mut host1, "host1", "web", 1, VmState::Running).await);
+    (guest, program)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_console_is_resumed_at_another_controller_after_the_serving_one_has_ended() {
+    let mut cluster = Cluster::start(3, &usual()).await;
+    let leader = cluster.leader().await;
+    let (serving, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (guest, elsewhere) = running_vm(&cluster, other).await;
+    let program = Http::with_role(&cluster, serving, Role::Operator).await;
+    guest.write(1, b"login: ");
+    let mut socket = open(&program, "/vms/web/console").await.unwrap();
+    assert_eq!(until(&mut socket, "login: ").await, "{\"offset\": 0}login: ");
+
+    let ended = async { while let Some(Ok(_)) = socket.next().await {} };
+    tokio::join!(cluster.stop(serving), soon("the socket's end", ended));
+    guest.write(1, b"missed ");
+    let mut resumed = open(&elsewhere, "/vms/web/console?offset=7").await.unwrap();
+    resumed.send(Message::Text("root\n".into())).await.unwrap();
+    assert_eq!(
+        until(&mut resumed, "root\n").await,
+        "{\"offset\": 7}missed root\n"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_is_called_under_the_id_of_the_request() {
+    let cluster = Cluster::start(1, &usual()).await;
+    let (_, program) = running_vm(&cluster, 0).await;
+    let reply = program.delete("/images/a.raw").await;
+    let id = reply.headers["x-request-id"].to_str().unwrap();
+    assert!(reply.done()["hosts"].to_string().contains(id), "{reply:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_console_outlives_the_leader_and_ends_with_the_vm_or_the_token() {
     let mut cluster = Cluster::start(3, &usual()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
-    let guest = Guest::default();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let agent_addr = listener.local_addr().unwrap().to_string();
-    let serving = Server::builder()
-        .tls_config(credentials(&cluster, IdentityKind::Host, "host1").tonic_server())
-        .unwrap()
-        .add_service(AgentServer::new(guest.clone()))
-        .serve_with_incoming(TcpIncoming::from(listener));
-    tokio::spawn(serving);
-    host(&cluster, near, "host1", &agent_addr).await;
-    let program = Http::with_role(&cluster, near, Role::Operator).await;
-    let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64, "start": true});
-    program.post("/vms", new).await.done();
+    let (guest, program) = running_vm(&cluster, near).await;
     let mut host1 = agent(&cluster, near, "host1");
-    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
-    assert!(report(&mut host1, "host1", "web", 1, VmState::Running).await);
 
     guest.write(1, &vec![b'.'; 70_000]);
     guest.write(1, b"login: ");

@@ -111,6 +111,8 @@ async fn storage_and_networks(program: &mut Program) {
         (&network["range"], &network["dns"]),
         (&Value::Null, &json!(["10.1.0.2"]))
     );
+    let network = program.read("GET /networks/{network}", &["lan"]).await;
+    assert_eq!(network["subnet"], "10.1.0.0/24");
     let listed = program.read("GET /networks?consistent=true", &[]).await;
     assert_eq!(listed["items"][0]["hosts"], json!(["host1", "host2"]));
 
@@ -252,6 +254,7 @@ async fn access(program: &mut Program) {
         (&user["has_password"], &user["roles"][0]["role"]),
         (&json!(false), &json!("viewer"))
     );
+    assert_eq!(program.read("GET /users/{user}", &["ada"]).await, user);
     let listed = program.read("GET /users?consistent=true&limit=1", &[]).await;
     assert_eq!(listed["items"][0]["name"], "ada");
     let created = program
@@ -300,6 +303,7 @@ async fn the_cluster(program: &mut Program) {
         .done("PATCH /cluster/policy", &[], json!({"failures_to_tolerate": 1}))
         .await;
     assert_eq!(cluster["policy"]["balance"], true, "the rest stays");
+    assert_eq!(program.read("GET /cluster/policy", &[]).await, cluster["policy"]);
     let cluster = program.read("GET /cluster?spare=true", &[]).await;
     assert_eq!(cluster["spare_known"], true);
     program.read("POST /cluster/step-down", &[]).await;

@@ -1,0 +1,29 @@
+//! The metadata that names the request for which a controller calls another controller or an agent, for their logs.
+
+use tonic::codegen::http::HeaderMap;
+
+/// The key of the metadata, and the header of answers.
+pub const HEADER: &str = "x-request-id";
+/// Longest id that is taken over.
+const BYTES_MAX: usize = 128;
+
+/// The id in these headers, if it is safe to log.
+pub fn named(headers: &HeaderMap) -> Option<&str> {
+    let id = headers.get(HEADER)?.to_str().ok()?;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    ((1..=BYTES_MAX).contains(&id.len()) && id.bytes().all(is_plain)).then_some(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_line_of_the_log_can_be_forged_by_an_id() {
+        let headers = |id: &str| HeaderMap::from_iter([(HEADER.parse().unwrap(), id.parse().unwrap())]);
+        assert_eq!(named(&headers("c1-7")), Some("c1-7"));
+        assert_eq!(named(&headers("c1 ERROR")), None);
+        assert_eq!(named(&headers("")), None);
+        assert_eq!(named(&headers(&"x".repeat(129))), None);
+    }
+}
