@@ -126,10 +126,7 @@ impl Disk {
         if !head.starts_with(&QCOW2_MAGIC) {
             let (needed, has) = (raw_disk::needed_bytes(&file)?, file.metadata()?.len());
             if needed > has {
-                let message = format!(
-                    "the file is truncated: its partitions or file system end at byte {needed}, but it has {has}; copy it again"
-                );
-                return Err(io::Error::other(message));
+                return Err(shorter_than_content(needed, has));
             }
             return Ok(Self::Raw(file));
         }
@@ -169,6 +166,20 @@ impl Disk {
             Self::Qcow2 { image, beyond } => copy_mapped(image, *beyond, to, may_continue),
         }
     }
+}
+
+/// The sizes are rounded away from each other, so that they differ even if one byte is missing.
+fn shorter_than_content(needed: u64, has: u64) -> io::Error {
+    let (unit, name) = if has < 1 << 20 {
+        (1 << 10, "KiB")
+    } else {
+        (1 << 20, "MiB")
+    };
+    io::Error::other(format!(
+        "the file is truncated: its partition table or file system needs {} {name}, but it has {} {name}; copy it again",
+        needed.div_ceil(unit),
+        has / unit
+    ))
 }
 
 fn cut_short() -> io::Error {
@@ -410,6 +421,21 @@ mod tests {
         let whole = fs::read(&image).unwrap();
         assert!(!is_refused(&whole));
         assert!(is_refused(&whole[..whole.len() - MIB]));
+    }
+
+    #[test]
+    fn a_raw_image_that_is_cut_short_is_refused_with_both_sizes() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&raw_disk::tests::with_mbr(512, 64 << 20), 0)
+            .unwrap();
+        for (bytes, has) in [(29 << 20, 29), ((64 << 20) - 1, 63)] {
+            file.set_len(bytes).unwrap();
+            let refused = Disk::open(file.try_clone().unwrap()).err().unwrap().to_string();
+            assert!(
+                refused.contains(&format!("needs 64 MiB, but it has {has} MiB")),
+                "{refused}"
+            );
+        }
     }
 
     proptest::proptest! {

@@ -19,19 +19,35 @@ const PROTECTIVE: u8 = 0xee;
 /// The superblock of ext2, ext3 and ext4 (Linux, Documentation/filesystems/ext4/super.rst).
 const EXT_AT: u64 = 1024;
 const EXT_MAGIC: [u8; 2] = [0x53, 0xef];
+/// The superblock of Btrfs, and in it the magic and the size of this device (`btrfs_super_block.dev_item.total_bytes`).
+const BTRFS_AT: u64 = 64 << 10;
+const BTRFS_MAGIC_AT: usize = 0x40;
+const BTRFS_DEVICE_BYTES_AT: usize = 0xd1;
+/// The primary volume descriptor of ISO 9660, and in it the number of blocks and their size.
+const ISO_AT: u64 = 32 << 10;
+const ISO_BLOCKS_AT: usize = 80;
+const ISO_BLOCK_BYTES_AT: usize = 128;
 
-/// The end of the last partition in `file`, or of the ext file system that fills it; 0 if there is neither.
+/// The end of the last partition in `file`, or of the file system that fills it; 0 if there is neither.
 ///
 /// # Errors
 /// The file cannot be read.
 pub fn needed_bytes(file: &File) -> io::Result<u64> {
+    // A bootable ISO image also has a partition table, which may cover only a part of it.
+    let iso = iso_end(&read_at(file, ISO_AT, SECTOR)?).unwrap_or(0);
     for sector in GPT_SECTORS {
         if let Some(end) = gpt_end(file, sector)? {
-            return Ok(end);
+            return Ok(end.max(iso));
         }
     }
     let first = read_at(file, 0, SECTOR)?;
-    Ok(mbr_end(&first).max(ext_end(&read_at(file, EXT_AT, 64)?)))
+    let ends = [
+        mbr_end(&first),
+        ext_end(&read_at(file, EXT_AT, 64)?),
+        xfs_end(&first).unwrap_or(0),
+        btrfs_end(&read_at(file, BTRFS_AT, SECTOR)?).unwrap_or(0),
+    ];
+    Ok(ends.into_iter().fold(iso, u64::max))
 }
 
 fn gpt_end(file: &File, sector: u64) -> io::Result<Option<u64>> {
@@ -55,7 +71,11 @@ fn gpt_end(file: &File, sector: u64) -> io::Result<Option<u64>> {
     let used = |entry: &&[u8]| entry.iter().take(16).any(|byte| *byte != 0);
     let end = |entry: &[u8]| Some(u64_at(entry, 40)?.saturating_add(1).saturating_mul(sector));
     let ends = entries.chunks(size as usize).filter(used).filter_map(end);
-    Ok(Some(ends.max().unwrap_or(0)))
+    // The backup header is in the disk's last sector. It counts only without partitions, because people shrink images by
+    // cutting them behind the last one.
+    let backup = u64_at(&header, 32).filter(|backup| *backup > 1);
+    let disk_end = backup.map(|backup| backup.saturating_add(1).saturating_mul(sector));
+    Ok(Some(ends.max().or(disk_end).unwrap_or(0)))
 }
 
 fn mbr_end(first: &[u8]) -> u64 {
@@ -82,6 +102,30 @@ fn ext_end(superblock: &[u8]) -> u64 {
     let (blocks, log_size) = (u32_at(superblock, 4), u32_at(superblock, 24));
     let block_bytes = log_size.filter(|log| *log <= 6).map_or(0, |log| 1024 << log);
     u64::from(blocks.unwrap_or(0)) * block_bytes
+}
+
+/// XFS begins with its magic, the size of a block and the number of blocks, big-endian (`xfs_dsb`).
+fn xfs_end(superblock: &[u8]) -> Option<u64> {
+    let (block_bytes, rest) = superblock.strip_prefix(b"XFSB")?.split_first_chunk()?;
+    let block_bytes = u64::from(u32::from_be_bytes(*block_bytes));
+    let blocks = u64::from_be_bytes(*rest.first_chunk()?);
+    is_block_size(block_bytes).then(|| blocks.saturating_mul(block_bytes))
+}
+
+fn btrfs_end(superblock: &[u8]) -> Option<u64> {
+    let is_btrfs = superblock.get(BTRFS_MAGIC_AT..)?.starts_with(b"_BHRfS_M");
+    u64_at(superblock, BTRFS_DEVICE_BYTES_AT).filter(|_| is_btrfs)
+}
+
+fn iso_end(descriptor: &[u8]) -> Option<u64> {
+    let block_bytes = descriptor.get(ISO_BLOCK_BYTES_AT..)?.first_chunk()?;
+    let block_bytes = u64::from(u16::from_le_bytes(*block_bytes));
+    let blocks = u64::from(u32_at(descriptor, ISO_BLOCKS_AT)?);
+    (descriptor.starts_with(b"\x01CD001") && is_block_size(block_bytes)).then_some(blocks * block_bytes)
+}
+
+fn is_block_size(bytes: u64) -> bool {
+    bytes.is_power_of_two() && (SECTOR..=64 << 10).contains(&bytes)
 }
 
 /// Up to `length` bytes from `offset`, fewer at the file's end.
@@ -148,6 +192,77 @@ pub(crate) mod tests {
         ext[1024 + 24] = 2;
         ext[1024 + 56..1024 + 58].copy_from_slice(&EXT_MAGIC);
         assert_eq!(needed(&ext), 400 << 10);
+    }
+
+    /// The first 68 KiB of disks of `end` bytes without partitions: an empty GPT, XFS, Btrfs and ISO 9660.
+    fn without_partitions(end: u64) -> [Vec<u8>; 4] {
+        let with = |fields: &[(usize, &[u8])]| {
+            let mut disk = vec![0; 68 << 10];
+            for (at, bytes) in fields {
+                disk[*at..at + bytes.len()].copy_from_slice(bytes);
+            }
+            disk
+        };
+        let iso_blocks = u32::try_from(end / 2048).unwrap();
+        [
+            with(&[
+                (512, b"EFI PART"),
+                (512 + 32, &(end / 512 - 1).to_le_bytes()),
+                (512 + 72, &2u64.to_le_bytes()),
+                (512 + 80, &[128, 0, 0, 0, 128, 0, 0, 0]),
+            ]),
+            with(&[
+                (0, b"XFSB"),
+                (4, &4096u32.to_be_bytes()),
+                (8, &(end / 4096).to_be_bytes()),
+            ]),
+            // The file system has a second device.
+            with(&[
+                (0x10040, b"_BHRfS_M"),
+                (0x10070, &(2 * end).to_le_bytes()),
+                (0x100d1, &end.to_le_bytes()),
+            ]),
+            with(&[
+                (0x8000, b"\x01CD001"),
+                (0x8050, &iso_blocks.to_le_bytes()),
+                (0x8080, &2048u16.to_le_bytes()),
+            ]),
+        ]
+    }
+
+    #[test]
+    fn an_image_that_was_cut_behind_its_last_partition_is_whole() {
+        let mut shrunk = with_gpt(64 << 10, 64 << 10, 512);
+        shrunk[512 + 32..512 + 40].copy_from_slice(&(1u64 << 20).to_le_bytes());
+        assert_eq!(needed(&shrunk), 64 << 10);
+    }
+
+    #[test]
+    fn a_bootable_iso_image_needs_more_than_its_partitions() {
+        let [.., mut iso] = without_partitions(64 << 20);
+        iso[..4096].copy_from_slice(&with_gpt(4096, 1 << 20, 512));
+        assert_eq!(needed(&iso), 64 << 20);
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::prelude::ProptestConfig::with_cases(64))]
+        #[test]
+        fn a_disk_without_partitions_has_its_size_and_no_damage_makes_reading_it_fail(
+            pages in 32u64..1 << 30,
+            harm in proptest::collection::vec((0usize..256, proptest::num::u8::ANY), 1..64),
+            kept in 0usize..512,
+        ) {
+            let end = pages * 4096;
+            for (mut disk, header) in without_partitions(end).into_iter().zip([512, 0, 0x10000, 0x8000]) {
+                proptest::prop_assert_eq!(needed(&disk), end, "header at {}", header);
+                for (at, byte) in &harm {
+                    disk[header + at] = *byte;
+                }
+                // These panic on an error or an overflow.
+                needed(&disk);
+                needed(&disk[..header + kept]);
+            }
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Detects what an image file is, whether VMs can use it, and if not, the command that converts it.
 //!
 //! The first bytes decide: ELF, Linux bzImage, disk image, archive, or anything else, which may be an initial RAM disk. A
-//! compressed file is an initial RAM disk too, unless its name says that a disk image or an archive is in it. Files that are
-//! damaged, or named like a kernel but none, are `invalid`.
+//! compressed file is an initial RAM disk too, unless its name says that a disk image or an archive is in it. A raw disk needs
+//! no signature, so its name suffices. Files that are damaged, or named like a kernel but none, are `invalid`.
 
 use std::fs::File;
 use std::io;
@@ -26,13 +26,15 @@ const LOADED_HIGH: u8 = 1;
 /// Bytes from which the type is detected.
 const HEAD_BYTES: usize = 0x240;
 
-/// Signatures of raw disks: partition table (for GPT: its protective MBR), ext2 to ext4, ISO 9660, XFS, Btrfs.
-const RAW_DISKS: [(u64, &[u8]); 5] = [
+/// Signatures of raw disks: partition table (for GPT: its protective MBR), ext2 to ext4, ISO 9660, XFS, Btrfs, LVM, swap.
+const RAW_DISKS: [(u64, &[u8]); 7] = [
     (0x1fe, &[0x55, 0xaa]),
     (0x438, &[0x53, 0xef]),
     (0x8001, b"CD001"),
     (0, b"XFSB"),
     (0x10040, b"_BHRfS_M"),
+    (0x200, b"LABELONE"),
+    (0xff6, b"SWAPSPACE2"),
 ];
 /// The beginning of an uncompressed initial RAM disk.
 const CPIO: &[u8] = b"07070";
@@ -74,6 +76,8 @@ const COMPRESSED: [(&[u8], &str, &str, &str); 6] = [
 const DISK_ENDINGS: [&str; 11] = [
     ".raw", ".img", ".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi", ".iso", ".disk", ".dd",
 ];
+/// Those of them that promise a format with a signature.
+const FORMAT_ENDINGS: [&str; 6] = [".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi"];
 
 /// What a file is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -169,7 +173,22 @@ fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     if lower.contains(".bz") || lower.contains("bzimage") || lower.starts_with("vmlinuz") {
         return misnamed("a bzImage");
     }
-    Ok(ImageKind::usable("initrd"))
+    if head.starts_with(CPIO) || !is_named_like_disk(&lower) {
+        return Ok(ImageKind::usable("initrd"));
+    }
+    // For example the error page of a download. Raw disks of such names have been found by their signatures.
+    if let Some(ending) = FORMAT_ENDINGS.iter().find(|ending| lower.ends_with(**ending)) {
+        return Ok(ImageKind::invalid(format!(
+            "named like a {ending} image, but the content is something else; copy it again, or end its name in .raw if it is a raw disk"
+        )));
+    }
+    Ok(disk(file, "disk"))
+}
+
+/// Whether a name in lower case ends like a disk image's. Initial RAM disks end in `.img` too.
+fn is_named_like_disk(name: &str) -> bool {
+    let is_ram_disk = ["initr", "ramdisk"].iter().any(|word| name.contains(word));
+    !is_ram_disk && DISK_ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
 fn has_at(head: &[u8], at: usize, magic: &[u8]) -> bool {
@@ -259,11 +278,12 @@ fn decrypt(driver: &str, key: &str, name: &str, to: &str) -> String {
 fn compressed_file((_, kind, ending, command): &(&[u8], &'static str, &str, &str), name: &str) -> ImageKind {
     let lower = name.to_ascii_lowercase();
     let inner = lower.strip_suffix(ending).unwrap_or_default();
-    let ends_with = |name: &str, endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
-    let is_ram_disk = ["initr", "ramdisk"].iter().any(|word| lower.contains(word));
-    let command = if inner.ends_with(".tar") || ends_with(&lower, &[".tgz", ".txz", ".tbz2"]) {
+    let is_archive = [".tgz", ".txz", ".tbz2"]
+        .iter()
+        .any(|ending| lower.ends_with(ending));
+    let command = if inner.ends_with(".tar") || is_archive {
         "tar -xf"
-    } else if ends_with(inner, &DISK_ENDINGS) && !is_ram_disk {
+    } else if is_named_like_disk(inner) {
         command
     } else {
         return ImageKind::usable("initrd");
@@ -467,7 +487,7 @@ mod tests {
     fn every_kernel_ram_disk_and_disk_is_told_apart() {
         let xen = [note(b"GNU\0", 3), note(b"Xen\0", NOTE_PHYS32_ENTRY)].concat();
         let other = [note(b"GNU\0", NOTE_PHYS32_ENTRY), note(b"Xen\0", 1)].concat();
-        let cases: [(&str, Vec<u8>, &str, &str); 23] = [
+        let cases: [(&str, Vec<u8>, &str, &str); 30] = [
             ("pvh", elf(2, 62, Some((4, &xen))), "elf-pvh", ""),
             ("linux", elf(2, 62, Some((4, &other))), "elf-linux", ""),
             ("plain", elf(2, 62, None), "elf-linux", ""),
@@ -502,6 +522,13 @@ mod tests {
                 "",
             ),
             ("ext4", marked(b"", 0x438, &[0x53, 0xef]), "disk", ""),
+            ("lvm", marked(b"", 0x200, b"LABELONE"), "disk", ""),
+            ("swap", marked(b"", 0xff6, b"SWAPSPACE2"), "disk", ""),
+            ("Base.RAW", marked(b"", 4096, b"data"), "disk", ""),
+            ("ucode.img", marked(CPIO, 4096, b"data"), "initrd", ""),
+            ("initramfs.img", b"\x5d\0\0lzma".to_vec(), "initrd", ""),
+            ("notes", b"hello".to_vec(), "initrd", ""),
+            ("page.qcow2", b"<html>".to_vec(), "invalid", "copy it again"),
             ("cd", marked(b"", 0x8001, b"CD001"), "disk", ""),
             (
                 "by-chance",
@@ -509,7 +536,12 @@ mod tests {
                 "initrd",
                 "",
             ),
-            ("cut.raw", with_mbr(29 << 10, 64 << 10), "invalid", "truncated"),
+            (
+                "cut.raw",
+                with_mbr(29 << 10, 64 << 10),
+                "invalid",
+                "needs 64 KiB, but it has 29 KiB",
+            ),
             (
                 "cut.qcow2",
                 QCOW2_MAGIC.to_vec(),
