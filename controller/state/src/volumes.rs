@@ -12,6 +12,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name, snapshots_unsupported, supports_snapshots};
+use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
 use crate::state::{State, spec_of};
 
@@ -138,6 +139,17 @@ fn disk_image<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
     images.find(|image| image.name == name && image.disk_bytes > 0)
 }
 
+/// What to do about an image from which no volume can be created.
+fn instead_of_disk(image: &Image) -> &'static str {
+    match image.kind.as_str() {
+        "initrd" => {
+            "if it is a compressed disk, unpack it (xz -d, gzip -d, zstd -d); if it is a raw disk, end its name in .raw"
+        }
+        "elf-pvh" | "elf-linux" | "bzimage" => "it is a kernel, which `ctl vm create --image` boots",
+        _ => "see `ctl image list`",
+    }
+}
+
 /// The image of a new volume.
 pub(crate) struct ImageContent {
     /// The digest of the image.
@@ -159,16 +171,22 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
     };
     let mut found = reach().filter_map(|host| Some((host, disk_image(host, &volume.image)?)));
     let Some((first, image)) = found.next() else {
-        let knows = |host: &&Host| {
-            let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
-            let mut images = images.unwrap_or_default().iter();
-            images.any(|image| image.name == volume.image)
-        };
-        if let Some(host) = reach().find(knows) {
-            let message = format!(
-                "image {named} on {} is not a disk image; see `ctl image list`",
-                host_name(host)
-            );
+        let other = reach().find_map(|host| {
+            let mut images = host.spec.iter().flat_map(|spec| &spec.images);
+            Some((host, images.find(|image| image.name == volume.image)?))
+        });
+        if let Some((host, image)) = other {
+            let host = host_name(host);
+            // Refusals are remembered in the state, so older controllers must give the same words.
+            let message = match state.feature_level() >= IMAGE_PROBLEMS {
+                true => format!(
+                    "image {named} on {host} is not a disk image; {}",
+                    instead_of_disk(image)
+                ),
+                false => format!(
+                    "{FIELD} is {named}, which on {host} is no content of a disk; `ctl image list` says what it is"
+                ),
+            };
             return Err(ApiError::new(Code::ImageUnusable, message).field(FIELD));
         }
         let message = format!(

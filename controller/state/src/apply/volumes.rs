@@ -15,6 +15,9 @@ use crate::vm_checks::{check_no_restore, check_no_snapshot};
 use crate::volumes::check_ready;
 use crate::{fields, validate, volumes};
 
+/// The feature level from which on events give sizes in MiB. Events are replicated state.
+const EVENT_SIZES_IN_MIB: u32 = 1;
+
 /// The first writer generation of a volume. The fencing token beside the file outlives the volume, so a new volume of
 /// the same name, in this or another cluster on the same storage, must start with a higher one.
 pub(super) fn first_writer_generation(now_ms: u64) -> u64 {
@@ -193,7 +196,10 @@ impl Tx<'_> {
                 grown.initial_bytes = has;
             }
             self.state.volumes.insert(name.clone(), grown.clone());
-            let message = format!("{} resized {name} to {bytes} bytes", self.caller);
+            let message = match self.state.feature_level() >= EVENT_SIZES_IN_MIB {
+                true => format!("{} resized {name} to {} MiB", self.caller, bytes >> 20),
+                false => format!("{name} has {bytes} bytes now, asked for by {}", self.caller),
+            };
             self.event("volume.resized", format!("volume/{name}"), message);
         }
         Ok(answer(grown))

@@ -4,9 +4,10 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AttachDisk, DetachDisk, ReportVmRequest, ResizeVolume, ShutdownVm, VmDevice, VmDeviceState, VmDevices,
-    VmDisk, VmState,
+    AttachDisk, DetachDisk, RaiseFeatureLevel, ReportVmRequest, ResizeVolume, ShutdownVm, VmDevice,
+    VmDeviceState, VmDevices, VmDisk, VmState,
 };
+use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, desired};
 
 const MIB: u64 = 1 << 20;
@@ -221,4 +222,54 @@ fn a_volume_only_grows_and_remembers_what_its_file_may_still_be() {
     let volume = c.ok(resize("a", 32 * MIB)).volume.unwrap();
     assert_eq!((volume.size_bytes, volume.initial_bytes), (32 * MIB, 8 * MIB));
     assert_eq!(desired(&c.state, "host1").vms[0].volumes[0].size_bytes, 32 * MIB);
+}
+
+fn raise_level(c: &mut Cluster) {
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: FEATURE_LEVEL,
+    }));
+}
+
+#[test]
+fn the_event_of_a_resize_counts_in_mib_once_all_controllers_do() {
+    let mut c = cluster();
+    c.ok(resize("a", 16 * MIB));
+    raise_level(&mut c);
+    c.ok(resize("a", 32 * MIB));
+    let events = c.state.events_after(0, usize::MAX);
+    let resized = events.filter(|event| event.kind == "volume.resized");
+    let messages: Vec<_> = resized.map(|event| event.message.as_str()).collect();
+    assert_eq!(
+        messages,
+        [
+            "a has 16777216 bytes now, asked for by user/test",
+            "user/test resized a to 32 MiB"
+        ]
+    );
+}
+
+#[test]
+fn volumes_whose_names_begin_alike_get_distinct_serial_numbers_when_created_and_attached() {
+    let names = [
+        "database-of-the-shop-one",
+        "database-of-the-shop-two",
+        "database-of-the-shop-new",
+    ];
+    // An empty one stands for the first 20 characters.
+    let distinct = ["", "base-of-the-shop-two", "base-of-the-shop-new"];
+    for (is_raised, expected) in [(false, [""; 3]), (true, distinct)] {
+        let mut c = Cluster::new();
+        if is_raised {
+            raise_level(&mut c);
+        }
+        for name in names {
+            c.ok(create_volume(name, "", 8 * MIB));
+        }
+        c.ok(create_with_disks("vm1", &names[..2]));
+        c.run("vm1", "host1");
+        c.ok(attach("vm1", names[2]));
+        let spec = desired(&c.state, "host1").vms.remove(0).spec.unwrap();
+        let serials: Vec<_> = spec.disks.iter().map(|disk| disk.serial.as_str()).collect();
+        assert_eq!(serials, expected);
+    }
 }
