@@ -23,7 +23,7 @@ impl Tabular for HostView {
         vec![
             self.name.clone(),
             match self.cordon {
-                Some(_) => format!("{}, cordoned", self.state),
+                Some(_) => format!("{},cordoned", self.state),
                 None => self.state.to_owned(),
             },
             self.vms.to_string(),

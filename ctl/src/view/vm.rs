@@ -13,9 +13,9 @@ fn started(vm: &VmView) -> String {
     when + &because.unwrap_or_default()
 }
 
-/// What it boots: a kernel's image, or `disk root`.
+/// What it boots: a kernel's image, or `disk:root`.
 fn boots(vm: &VmView) -> String {
-    let disk = || vm.spec.disks.first().map(|disk| format!("disk {}", disk.volume));
+    let disk = || vm.spec.disks.first().map(|disk| format!("disk:{}", disk.volume));
     dash(vm.spec.kernel.clone().or_else(disk).as_deref())
 }
 
@@ -88,7 +88,7 @@ impl Tabular for VmView {
         vec![
             self.name.clone(),
             if self.deleting {
-                format!("{}, deleting", self.state)
+                format!("{},deleting", self.state)
             } else {
                 self.state.to_owned()
             },

@@ -19,7 +19,7 @@ impl Tabular for VolumeView {
             self.export.clone().unwrap_or_else(|| self.pool.clone()),
             self.size(),
             self.state.to_owned(),
-            joined(&self.vms, ", "),
+            joined(&self.vms, ","),
             instant(self.created_ms),
         ]
     }

@@ -91,7 +91,7 @@ fn a_quarantine_is_shown_with_what_ends_it() {
 }
 
 /// host1, whose drain is so.
-fn drained(phase: v1::DrainPhase, reason: Option<v1::Reason>) -> Fake {
+pub fn drained(phase: v1::DrainPhase, reason: Option<v1::Reason>) -> Fake {
     let fake = Fake::start();
     let mut drain = v1::Drain {
         reason,
@@ -138,7 +138,7 @@ fn a_cordoned_host_says_so_in_the_list_with_who_wants_it_and_what_ends_it() {
     let fake = Fake::start();
     fake.state().hosts = vec![host("host1")];
     assert_eq!(fake.run("host cordon host1 --reason fans").code, Some(0));
-    assert!(fake.run("host list").stdout.contains("up, cordoned"));
+    assert!(fake.run("host list").stdout.contains("up,cordoned"));
     let shown = fake.run("host show host1").stdout;
     assert!(
         shown.contains("fans") && shown.contains("ctl host uncordon host1"),

@@ -3,7 +3,7 @@
 use drover_proto::v1;
 use serde_json::json;
 
-use crate::fake::Fake;
+use crate::fake::{Fake, vm};
 
 fn volume(name: &str, vms: &[&str]) -> v1::Volume {
     v1::Volume {
@@ -65,13 +65,73 @@ fn volumes_are_listed_with_the_vms_that_have_them() {
     fake.state().volumes = vec![volume("base", &["vm1", "vm2"]), volume("data", &[])];
     let ended = fake.run("volume list");
     assert!(
-        ended.stdout.contains("vm1, vm2") && ended.stdout.contains("10.0GiB"),
+        ended.stdout.contains("vm1,vm2") && ended.stdout.contains("10.0GiB"),
         "{ended:?}"
     );
     assert_eq!(fake.run("volume list -q").stdout, "base\ndata\n");
     let json = fake.run("volume list -o json").json();
     assert_eq!(json[0]["vms"], json!(["vm1", "vm2"]));
     assert_eq!(json[1]["size_bytes"], json!(10_u64 << 30));
+}
+
+#[test]
+fn a_vm_that_boots_from_a_disk_and_is_being_deleted_has_one_word_in_each_column() {
+    let fake = Fake::start();
+    let mut web = vm("web", v1::VmState::Running);
+    web.deleting = true;
+    let spec = web.spec.as_mut().unwrap();
+    spec.kernel.clear();
+    spec.disks = vec![v1::VmDisk {
+        volume: "root".into(),
+        ..Default::default()
+    }];
+    fake.state().vms.insert("web".into(), (web, vec![]));
+    let listed = fake.run("vm list").stdout;
+    let row: Vec<_> = listed.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!(
+        row,
+        [
+            "web",
+            "running,deleting",
+            "host1",
+            "1",
+            "1",
+            "256MiB",
+            "disk:root",
+            "-"
+        ]
+    );
+}
+
+#[test]
+fn promising_more_than_a_pool_has_is_warned_of_and_the_list_shows_its_space() {
+    let fake = Fake::start();
+    let pool = v1::PoolStatus {
+        name: "default".into(),
+        size_bytes: 40 << 30,
+        free_bytes: 12 << 30,
+        ..Default::default()
+    };
+    fake.state().hosts = vec![v1::Host {
+        pools: vec![pool],
+        ..crate::cluster::host("host1")
+    }];
+    let fits = fake.run("volume create a --size 40G");
+    assert!(
+        fits.code == Some(0) && !fits.stderr.contains("warning"),
+        "{fits:?}"
+    );
+    let more = fake.run("volume create b --size 1G");
+    let warning =
+        "warning: the volumes in pool default may grow to 41.0 GiB, but it has 12.0 GiB of 40.0 GiB free";
+    assert!(more.code == Some(0) && more.stderr.contains(warning), "{more:?}");
+    let listed = fake.run("volume list");
+    assert_eq!(
+        listed.stderr,
+        "pool default: 12.0 GiB of 40.0 GiB free, its volumes may grow to 41.0 GiB\n"
+    );
+    let json = fake.run("volume list -o json").json();
+    assert_eq!(json[0]["pool_free_bytes"], json!(12_u64 << 30));
 }
 
 #[test]
