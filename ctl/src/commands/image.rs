@@ -80,8 +80,24 @@ async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
         let text = format!("{down} is down; run the same command again when it is up");
         session.out.note(&text);
     }
-    wait_until_reported(session, &view, &blake3).await?;
-    finish(session, &view, "imported to")
+    let reported = wait_until_reported(session, &view, &blake3).await?;
+    let finished = finish(session, &view, "imported to");
+    if let Some(image) = reported.iter().find(|image| !image.problem.is_empty()) {
+        session.out.note(&unusable_warning(image));
+    }
+    finished
+}
+
+/// Why an image that has arrived cannot be used, and the command that converts it.
+fn unusable_warning(image: &v1::Image) -> String {
+    let remedy = match image.remedy.as_str() {
+        "" => String::new(),
+        command => format!(": {command}"),
+    };
+    format!(
+        "warning: {} ({}) cannot be used: {}{remedy}",
+        image.name, image.kind, image.problem
+    )
 }
 
 /// What an import needs in all its steps.
@@ -414,28 +430,28 @@ fn change_view(name: &str, hosts: Vec<v1::ImageOnHost>, down: Vec<String>) -> Im
     }
 }
 
-/// Waits until the hosts that have the image have told the controllers, so that the next command can use it.
-async fn wait_until_reported(session: &Session, view: &ImageChangeView, blake3: &str) -> Result<()> {
+/// Waits until the hosts that have the image have told the controllers, so that the next command can use it. Returns what
+/// they say about it.
+async fn wait_until_reported(
+    session: &Session,
+    view: &ImageChangeView,
+    blake3: &str,
+) -> Result<Vec<v1::Image>> {
     let until = Instant::now() + REPORTED_TIMEOUT;
-    let has_it = |host: &v1::Host| {
-        let images = host.spec.iter().flat_map(|spec| &spec.images);
-        images
-            .filter(|image| image.name == view.name)
-            .any(|image| blake3.is_empty() || image.blake3 == blake3)
-    };
-    let is_expected = |host: &v1::Host| {
-        let name = host.spec.as_ref().map(|spec| spec.name.as_str());
+    let is_it = |image: &v1::Image| image.name == view.name && (blake3.is_empty() || image.blake3 == blake3);
+    let is_expected = |spec: &v1::HostSpec| {
         let mut hosts = view.hosts.iter().filter(|on_host| on_host.reason.is_none());
-        hosts.any(|on_host| Some(on_host.host.as_str()) == name)
+        hosts.any(|on_host| on_host.host == spec.name)
     };
-    while Instant::now() < until {
+    loop {
         let hosts = session.client.hosts(RetryPolicy::default()).await?;
-        if hosts.iter().filter(|host| is_expected(host)).all(has_it) {
-            break;
+        let expected = hosts.into_iter().filter_map(|host| host.spec).filter(is_expected);
+        let reports: Vec<_> = expected.map(|spec| spec.images.into_iter().find(is_it)).collect();
+        if reports.iter().all(Option::is_some) || Instant::now() >= until {
+            return Ok(reports.into_iter().flatten().collect());
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Prints the result; an error if a host has failed.

@@ -40,6 +40,31 @@ fn a_file_arrives_whole_under_its_name() {
 }
 
 #[test]
+fn an_image_that_cannot_be_used_is_imported_with_the_command_that_converts_it() {
+    let fake = Fake::start();
+    let path = fake.dir.path().join("a.vmdk");
+    std::fs::write(&path, "KDMV").unwrap();
+    let mut host = crate::cluster::host("host1");
+    host.spec.as_mut().unwrap().images.push(v1::Image {
+        name: "a.vmdk".into(),
+        kind: "vmdk".into(),
+        blake3: blake3::hash(b"KDMV").to_hex().to_string(),
+        problem: "another format".into(),
+        remedy: "qemu-img convert a.vmdk a.qcow2".into(),
+        ..Default::default()
+    });
+    fake.state().hosts = vec![host];
+    fake.state().on_hosts = vec![on_host("host1", false, None)];
+    let ended = fake.run(&format!("image import {}", path.display()));
+    assert_eq!(
+        (ended.code, ended.stdout.as_str()),
+        (Some(0), "a.vmdk imported to host1\n")
+    );
+    let warning = "warning: a.vmdk (vmdk) cannot be used: another format: qemu-img convert a.vmdk a.qcow2\n";
+    assert!(ended.stderr.ends_with(warning), "{ended:?}");
+}
+
+#[test]
 fn a_host_that_fails_is_named_and_one_that_has_the_image_gets_nothing() {
     let fake = Fake::start();
     let path = fake.dir.path().join("a.raw");
