@@ -99,11 +99,12 @@ fn text(path: &Path) -> Result<String> {
     match std::str::from_utf8(&content) {
         Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
         Err(error) => {
-            let line = content[..error.valid_up_to()]
-                .split(|byte| *byte == b'\n')
-                .count();
+            let valid = String::from_utf8_lossy(&content[..error.valid_up_to()]);
+            let lines = valid.trim_start_matches('\u{feff}').rsplit('\n');
+            let line = lines.clone().count();
+            let character = lines.take(1).flat_map(str::chars).count() + 1;
             Err(CliError::usage(format!(
-                "{file} is not UTF-8 text (line {line}), perhaps Latin-1; save it as UTF-8"
+                "{file} is not UTF-8 text (line {line}, character {character}), perhaps Latin-1; save it as UTF-8"
             )))
         }
     }
@@ -166,15 +167,16 @@ mod tests {
     #[test]
     fn a_file_that_cannot_be_meant_is_refused_with_its_name() {
         type Args = fn(&Path) -> CloudArgs;
-        let cases: [(&[u8], Args, &str); 7] = [
+        let cases: [(&[u8], Args, &str); 8] = [
             (b"", user_data, "file is empty"),
             (b" \r\n", network_config, "file is empty"),
             (b"# later\n", ssh_key, "file has no SSH key"),
             (
                 b"version: 2\n# K\xfcche",
                 network_config,
-                "(line 2), perhaps Latin-1",
+                "(line 2, character 4), perhaps Latin-1",
             ),
+            (b"\xef\xbb\xbf# \xc3\xa4\xfc", ssh_key, "(line 1, character 4)"),
             (b"\xff\xfes\0", ssh_key, "UTF-16"),
             (b"-----BEGIN OPENSSH PRIVATE KEY-----", ssh_key, "private key"),
             (b"PuTTY-User-Key-File-3: ssh-rsa", ssh_key, "private key"),
