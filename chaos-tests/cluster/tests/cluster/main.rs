@@ -13,6 +13,7 @@ mod dry_run;
 mod exports;
 mod failover;
 mod follow;
+mod full_pool;
 mod harness;
 mod hotplug;
 mod installed;
