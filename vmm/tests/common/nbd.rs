@@ -20,6 +20,8 @@ struct Content {
     /// What is left after a crash.
     medium: Vec<u8>,
     flags: u16,
+    /// The largest request that it announces and accepts, if it has one.
+    request_bytes_max: Option<u32>,
     /// Nothing is answered.
     hangs: bool,
     /// After so many more requests it crashes, having done the last without an answer.
@@ -110,6 +112,11 @@ impl Server {
         self.content().flags = flags;
     }
 
+    /// Announces a largest request to new connections, and refuses longer ones of every kind.
+    pub fn limit_requests(&self, bytes: u32) {
+        self.content().request_bytes_max = Some(bytes);
+    }
+
     /// Changes what is there behind everybody's back.
     pub fn overwrite(&self, at: usize, data: &[u8]) {
         let mut content = self.content();
@@ -166,7 +173,9 @@ impl Server {
                 return Ok(());
             }
             let mut answer = [&0x6744_6698_u32.to_be_bytes()[..], &[0; 4], &head[8..16]].concat();
+            let is_too_long = content.request_bytes_max.is_some_and(|most| number(24) > most);
             match kind {
+                _ if is_too_long => answer[4..8].copy_from_slice(&libc::EINVAL.to_be_bytes()),
                 0 => answer.extend(&content.seen[at..at + len]),
                 1 => content.seen[at..at + len].copy_from_slice(&data),
                 3 => content.medium = content.seen.clone(),
@@ -202,10 +211,18 @@ impl Server {
         if option[4..8] != *b"data" {
             return stream.write_all(&reply(1 << 31 | 6, b"ask for data"));
         }
-        let (bytes, flags) = {
+        let (bytes, flags, most) = {
             let content = self.content();
-            (content.seen.len() as u64, content.flags)
+            (
+                content.seen.len() as u64,
+                content.flags,
+                content.request_bytes_max,
+            )
         };
+        if let Some(most) = most {
+            let sizes = [1, 4096, most].map(u32::to_be_bytes).concat();
+            stream.write_all(&reply(3, &[&[0, 3][..], &sizes].concat()))?;
+        }
         let info = [&[0, 0][..], &bytes.to_be_bytes(), &flags.to_be_bytes()].concat();
         stream.write_all(&[reply(3, &info), reply(1, &[])].concat())
     }

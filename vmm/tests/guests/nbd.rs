@@ -68,6 +68,26 @@ fn what_is_written_is_read_back_whatever_the_server_can() {
 }
 
 #[test]
+fn zeroes_and_trims_keep_to_the_servers_largest_request_also_when_they_are_replayed() {
+    const LONG: usize = (300 << 10) + SECTOR;
+    let server = server();
+    server.limit_requests(64 << 10);
+    let disk = taken(&server, 1);
+    let mut wanted = vec![7; MIB];
+    disk.write_at(&wanted, 0).unwrap();
+    disk.discard(MIB as u64 / 2, LONG as u64).unwrap();
+    wanted[MIB / 2..][..LONG].fill(0xee);
+    disk.flush().unwrap();
+    disk.write_zeroes(SECTOR as u64, LONG as u64, true).unwrap();
+    wanted[SECTOR..][..LONG].fill(0);
+    assert!(server.seen()[..MIB] == wanted);
+    server.crash();
+    let mut read = vec![1; MIB];
+    disk.read_at(&mut read, 0).unwrap();
+    assert!(read == wanted);
+}
+
+#[test]
 fn an_export_that_is_no_disk_for_this_vm_is_refused_with_what_would_be() {
     let server = server();
     let refused = |uri: &str, part: DiskOnExport| {

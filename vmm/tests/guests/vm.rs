@@ -411,6 +411,38 @@ fn a_guests_time_does_not_jump_by_what_two_hosts_clocks_differ() {
 }
 
 #[test]
+fn a_restored_guests_time_advances_by_the_snapshots_age_unless_the_hosts_clock_is_behind() {
+    needs_kvm!();
+    const AGE_S: u64 = 3000;
+    let source = probe_vm(1, "own=16M");
+    source.resume(FOREVER);
+    await_console(source.console(), "first line", has_seconds(1));
+    source.pause();
+    let lines = seconds(&common::text(source.console()), "t");
+    let before = *lines.last().unwrap();
+    let saved_at = source.save().unwrap().clock.realtime_ns;
+    for (realtime_ns, advance_s) in [
+        (saved_at - AGE_S * NS_PER_S, AGE_S),
+        (saved_at + AGE_S * NS_PER_S, 0),
+    ] {
+        let mut saved = source.save().unwrap();
+        saved.clock.realtime_ns = realtime_ns;
+        let target = empty_vm(1);
+        copy_memory(&source, &target);
+        target.restore(&saved, Away::Stored).unwrap();
+        target.resume(FOREVER);
+        let text = await_console(
+            target.console(),
+            "lines after the restore",
+            has_seconds(lines.len() + 2),
+        );
+        let advanced = seconds(&text, "t").last().unwrap() - before;
+        assert!((advance_s..advance_s + 1000).contains(&advanced), "{text}");
+        assert_intact(&text);
+    }
+}
+
+#[test]
 fn a_state_of_another_shape_is_refused() {
     needs_kvm!();
     let source = probe_vm(1, "own=16M");

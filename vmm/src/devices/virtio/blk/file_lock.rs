@@ -44,3 +44,35 @@ pub(super) fn lock_within(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::{fs, thread};
+
+    use super::*;
+
+    const EXCLUSIVE: FlockOperation = FlockOperation::NonBlockingLockExclusive;
+
+    #[test]
+    fn a_lock_that_is_released_during_the_wait_is_got() {
+        let (holder, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
+        lock(&holder, EXCLUSIVE, &path).unwrap();
+        let next = File::open(&path).unwrap();
+        let refused = lock_within(&next, EXCLUSIVE, &path, Duration::ZERO).unwrap_err();
+        assert_eq!(refused.code, Code::DiskLocked);
+
+        let (sender, task) = mpsc::channel();
+        let waiter = thread::spawn(move || {
+            sender.send(fs::read_link("/proc/thread-self").unwrap()).unwrap();
+            lock(&next, EXCLUSIVE, &path)
+        });
+        // The thread sleeps only between two attempts.
+        let stat = Path::new("/proc").join(task.recv().unwrap()).join("stat");
+        while fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") S ")) {
+            thread::yield_now();
+        }
+        drop(holder);
+        waiter.join().unwrap().unwrap();
+    }
+}
