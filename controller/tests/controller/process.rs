@@ -213,7 +213,7 @@ async fn a_process_says_why_it_does_not_start() {
     let text = std::fs::read_to_string(files.config_file(0)).unwrap();
     std::fs::write(files.config_file(0), text.replace("\"listen\"", "\"lisen\"")).unwrap();
     let said = fails(&files.config_file(0));
-    assert!(said.contains("unknown field `lisen`"), "{said}");
+    assert_eq!(said.matches("unknown field `lisen`").count(), 1, "{said}");
 }
 
 #[test]

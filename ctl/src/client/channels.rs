@@ -72,3 +72,36 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
 pub(super) fn endpoint_port(addr: &str) -> Option<u16> {
     addr.parse::<Authority>().ok()?.port_u16()
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_pki::{ClusterCa, IdentityKind};
+
+    use super::*;
+    use crate::client::Client;
+
+    /// Nothing is called: the port would be another program's.
+    #[tokio::test]
+    async fn errors_name_an_address_without_a_port_with_the_port_that_is_used() {
+        drover_pki::install_provider();
+        let dir = tempfile::tempdir().unwrap();
+        let ca = ClusterCa::create("test").unwrap();
+        let tls = ca.issue_to(&dir.path().join("user"), IdentityKind::User, "admin");
+        let context = Context {
+            controllers: vec!["127.0.0.1".to_owned(), "127.0.0.1:7001".to_owned()],
+            identity: Identity::Certificate {
+                cluster_id: "test".to_owned(),
+                tls: tls.unwrap(),
+            },
+        };
+        let client = Client::new(&context).unwrap();
+        let named: Vec<_> = client.peers.iter().map(|peer| peer.addr.as_str()).collect();
+        assert_eq!(
+            named,
+            [
+                "127.0.0.1, port 443 because the context names none",
+                "127.0.0.1:7001"
+            ]
+        );
+    }
+}

@@ -27,6 +27,15 @@ fn not_built() -> Option<String> {
     Some(format!("{missing} is not built in {}", folder.display()))
 }
 
+fn probe() -> PathBuf {
+    let built = Path::new(env!("CARGO_BIN_EXE_ctl")).ancestors().nth(2).unwrap();
+    built.join("guest/probe")
+}
+
+fn probe_not_built() -> Option<String> {
+    (!probe().is_file()).then(|| format!("{} is not built", probe().display()))
+}
+
 /// What ends the cluster: when it reads a line, or when the test was killed and its end of the pipe is closed. A `ctl dev up` may go on for a while then.
 const GUARD: &str = r#"read -r _ && exec "$0" dev down --purge
 for _ in $(seq 60); do "$0" dev down --purge; sleep 2; done; rm -rf -- "$1""#;
@@ -166,6 +175,39 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
     assert_eq!(dev.running(), Vec::<String>::new());
 }
 
+/// The control groups below `folder` that agents have made for VMMs of `vm`.
+fn control_groups(folder: &Path, vm: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let groups = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let of_vm = |group: std::fs::DirEntry| match group.file_name().to_string_lossy().split('.').nth(1) {
+        Some(name) if name == vm => vec![group.path()],
+        _ => control_groups(&group.path(), vm),
+    };
+    groups.flat_map(of_vm).collect()
+}
+
+#[test]
+fn the_control_groups_of_running_vms_go_with_their_cluster() {
+    if let Some(why) = obstacle().or_else(probe_not_built) {
+        println!("SKIPPED: {why}");
+        return;
+    }
+    let dev = Dev::new();
+    dev.done("dev up");
+    // Other tests have VMs on this machine too.
+    let vm = format!("purged-{}", std::process::id());
+    dev.done(&format!(
+        "vm create {vm} --image probe --memory 64MiB --cmdline own=8M --start --wait"
+    ));
+    let groups = || control_groups(Path::new("/sys/fs/cgroup"), &vm);
+    if groups().is_empty() {
+        println!("SKIPPED: agents may not create control groups here");
+        return;
+    }
+    dev.done("dev down --purge");
+    assert_eq!(groups(), Vec::<PathBuf>::new());
+}
+
 #[test]
 fn a_cluster_whose_daemon_cannot_start_says_why() {
     if let Some(why) = obstacle() {
@@ -200,10 +242,8 @@ fn last_report(dev: &Dev) -> Option<drover_probe::report::Second> {
 
 #[test]
 fn emulated_hosts_take_images_run_a_vm_move_it_and_leave_nothing() {
-    let built = Path::new(env!("CARGO_BIN_EXE_ctl")).ancestors().nth(2).unwrap();
-    let probe = built.join("guest/probe");
-    let missing = (!probe.is_file()).then(|| format!("{} is not built", probe.display()));
-    if let Some(why) = not_built().or(missing) {
+    let probe = probe();
+    if let Some(why) = not_built().or_else(probe_not_built) {
         println!("SKIPPED: {why}");
         return;
     }

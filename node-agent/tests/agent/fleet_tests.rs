@@ -264,3 +264,17 @@ pub async fn an_agent_with_anothers_certificate_does_not_start() {
         "{error}"
     );
 }
+
+pub async fn an_error_in_the_configurations_json_is_printed_once() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "{").unwrap();
+    let ended = std::process::Command::new(env!("CARGO_BIN_EXE_drover-agent"))
+        .arg("--config")
+        .arg(config.path())
+        .env("DROVER_LOG", "info")
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!(ended.status.code(), Some(1), "{said}");
+    assert_eq!(said.matches("EOF while parsing").count(), 1, "{said}");
+}

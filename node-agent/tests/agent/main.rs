@@ -53,6 +53,7 @@ tests! {
     fleet_tests::consoles_are_for_controllers_only,
     fleet_tests::a_connection_to_a_guest_is_passed_on_and_ends_when_its_client_is_gone,
     fleet_tests::an_agent_with_anothers_certificate_does_not_start,
+    fleet_tests::an_error_in_the_configurations_json_is_printed_once,
     image_tests::an_image_is_stored_registered_with_its_digest_and_removed_for_controllers_only,
     vm_tests::a_vm_is_started_granted_and_reported_running,
     vm_tests::a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_starts_in_it,
