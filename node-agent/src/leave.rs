@@ -17,6 +17,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, a host that is declared down has no running VMs left to drain.
 const LOST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The part of the time that guests get to shut down, which they begin at the drain's deadline.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(180);
 
 /// Makes the cluster drain this host, and waits until it is empty.
 ///
@@ -25,10 +27,11 @@ const LOST_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
     let credentials = Arc::new(certificate::load(config)?);
     let controllers = Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?;
+    let deadline = within.saturating_sub(SHUTDOWN_TIME).max(within / 2);
     let mut request = DrainHostRequest {
         name: config.name.clone(),
         reason: "the host is shutting down".to_owned(),
-        within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
+        within_ms: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX),
         ..DrainHostRequest::default()
     };
     request.set_on_stuck(OnStuck::Stop);

@@ -117,10 +117,12 @@ pub struct DrainPlanView {
     pub host: String,
     /// Its VMs, in the order in which they would leave it.
     pub moves: Vec<PlannedMoveView>,
-    /// Of all moves; null: none was made yet from which it could be told.
+    /// Of all moves; null: no VM can move.
     pub expected_ms: Option<u64>,
     /// What the cluster could not bear after that.
     pub no_spare: Option<ReasonView>,
+    /// Whether the times are assumed, because no migration has been measured yet.
+    pub times_assumed: bool,
 }
 
 /// One VM of a plan.
@@ -157,6 +159,7 @@ impl From<v1::DrainPlan> for DrainPlanView {
             moves: plan.moves.into_iter().map(PlannedMoveView::from).collect(),
             expected_ms: some(plan.expected_ms),
             no_spare: ReasonView::from_proto(plan.no_spare),
+            times_assumed: plan.times_assumed,
         }
     }
 }

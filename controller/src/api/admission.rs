@@ -4,7 +4,9 @@
 //! are checked one after the other, so that two starts do not count on the same capacity.
 
 use drover_proto::ApiError;
-use drover_proto::v1::{CreateVmRequest, DrainHostRequest, DrainPhase, RestoreVmRequest, StartVmRequest};
+use drover_proto::v1::{
+    ChangeVmRequest, CreateVmRequest, DrainHostRequest, DrainPhase, RestoreVmRequest, StartVmRequest,
+};
 use drover_state::{State, admission, drain_phase};
 use tokio::sync::MutexGuard;
 
@@ -65,6 +67,10 @@ pub(super) fn restore(state: &State, request: &RestoreVmRequest) -> Result<(), A
         return Ok(());
     }
     admission::admit_start(state, &spec)
+}
+
+pub(super) fn resize(state: &State, request: &ChangeVmRequest) -> Result<(), ApiError> {
+    admission::admit_resize(state, request)
 }
 
 pub(super) fn drain(state: &State, request: &DrainHostRequest) -> Result<(), ApiError> {

@@ -1,7 +1,7 @@
 //! Drains hosts, and brings the VMs back after maintenance.
 //!
 //! A few VMs migrate at a time: a single one would leave the network idle during its preparation, and too many would
-//! slow each other down.
+//! slow each other down: see [`migrations_at_once`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,14 +12,15 @@ use drover_proto::v1::{
     PlanMigration, Reason, RestoreHostRequest, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::drain::{leave_order, migrations_at_once};
 use drover_state::limits::SHUTDOWN_MS;
 use drover_state::preflight::preflight;
 use drover_state::{State, drain_phase, host_of, id_changed};
 
 use super::{Clock, Reconciler};
 
-/// VMs that migrate from or to a host at a time.
-const AT_ONCE_MAX: usize = 2;
+/// After a guest's time to shut down, for the force-off and the agent's report of it.
+const FORCE_OFF_MS: u64 = 30_000;
 /// After this many aborted migrations a VM is stuck.
 const ATTEMPTS_MAX: usize = 3;
 /// Backoff after an aborted migration, times their number.
@@ -75,6 +76,8 @@ enum Next {
     Stuck(Reason),
     /// Try again later.
     Later,
+    /// Its target receives enough migrations already. The VMs behind it wait too, so that the order is kept.
+    TargetBusy,
 }
 
 impl HostDrain<'_> {
@@ -83,7 +86,7 @@ impl HostDrain<'_> {
         if !self.is_up {
             return self.end(Some((Code::HostDown, "the host was lost".to_owned())));
         }
-        let vms = drover_state::drain::leave_order(self.state, self.host);
+        let vms = leave_order(self.state, self.host);
         // A VM may be migrating to this host, or still need its pages.
         let touches = |migration: &&Migration| migration.from == self.host || migration.to == self.host;
         let under_way = self.state.active_migrations().find(touches);
@@ -91,6 +94,12 @@ impl HostDrain<'_> {
             return self.end(None);
         }
         if self.now_ms >= self.drain.deadline_ms {
+            if let Some(vm) = self.late_vm(&vms) {
+                return self.note(vm, None, true);
+            }
+            if self.awaits_shutdowns() {
+                return None;
+            }
             let names: Vec<&str> = vms.iter().map(|vm| name_of(vm)).collect();
             let what = match under_way {
                 Some(migration) if names.is_empty() => {
@@ -106,11 +115,8 @@ impl HostDrain<'_> {
         if vms.is_empty() {
             return None;
         }
-        if let Some(vm) = self.late_vm(&vms) {
-            return self.note(vm, None, true);
-        }
         let leaving = vms.iter().filter(|vm| !vm.migration.is_empty()).count();
-        if leaving >= AT_ONCE_MAX {
+        if leaving >= migrations_at_once(self.state, self.host) {
             return None;
         }
         let failed = self.failed();
@@ -119,6 +125,7 @@ impl HostDrain<'_> {
             let why = match self.plan_move(vm, "", &failed) {
                 Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
                 Next::Later => continue,
+                Next::TargetBusy => return None,
                 Next::Stuck(why) => why,
             };
             let entry = self.entry(name_of(vm));
@@ -140,23 +147,41 @@ impl HostDrain<'_> {
         None
     }
 
-    /// A VM that will not have left by the deadline, if such VMs are shut down: they need time for that.
+    /// A VM to shut down because the deadline has passed. Each only once, so that the drain ends even if a user starts
+    /// the VM again.
     fn late_vm<'a>(&self, vms: &[&'a Vm]) -> Option<&'a Vm> {
-        let all_ms = self.drain.deadline_ms.saturating_sub(self.drain.started_ms);
-        let left_ms = self.drain.deadline_ms.saturating_sub(self.now_ms);
-        let is_late = self.drain.on_stuck() == OnStuck::Stop && left_ms <= SHUTDOWN_MS.min(all_ms / 2);
-        let mut staying = vms
-            .iter()
-            .filter(|vm| vm.desired_running && vm.migration.is_empty());
-        staying.find(|_| is_late).copied()
+        if self.drain.on_stuck() != OnStuck::Stop {
+            return None;
+        }
+        let was_stopped = |vm: &Vm| {
+            self.entry(name_of(vm))
+                .is_some_and(|entry| entry.stopped && entry.since_ms >= self.drain.deadline_ms)
+        };
+        vms.iter()
+            .copied()
+            .find(|vm| vm.desired_running && !was_stopped(vm))
+    }
+
+    /// Whether guests still have time to shut down. The end of the drain would start them again and cancel the force-off.
+    fn awaits_shutdowns(&self) -> bool {
+        let stopped = self.drain.vms.iter().filter(|entry| entry.stopped);
+        let last_ms = stopped
+            .map(|entry| entry.since_ms)
+            .fold(self.drain.deadline_ms, u64::max);
+        self.drain.on_stuck() == OnStuck::Stop
+            && self.now_ms < last_ms.saturating_add(SHUTDOWN_MS + FORCE_OFF_MS)
+    }
+
+    /// Whether the host receives as many migrations as it may.
+    fn is_busy(&self, target: &str) -> bool {
+        let arrives = |migration: &&Migration| migration.to == target && !migration.is_upgrade();
+        self.state.active_migrations().filter(arrives).count() >= migrations_at_once(self.state, target)
     }
 
     /// The next VM that returns.
     fn plan_return(&self) -> Option<Kind> {
         let is_late = self.now_ms >= self.drain.deadline_ms;
-        let reaching = self.state.active_migrations();
-        let is_full = reaching.filter(|migration| migration.to == self.host).count() >= AT_ONCE_MAX;
-        if !is_late && (!self.is_up || is_full) {
+        if !is_late && (!self.is_up || self.is_busy(self.host)) {
             return None;
         }
         let failed = self.failed();
@@ -184,7 +209,7 @@ impl HostDrain<'_> {
             }
             match self.plan_move(vm, self.host, &failed) {
                 Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
-                Next::Later => {}
+                Next::Later | Next::TargetBusy => {}
                 Next::Stuck(why) if is_new_reason(Some(entry), &why) => {
                     return self.note(vm, Some(why), false);
                 }
@@ -235,10 +260,14 @@ impl HostDrain<'_> {
             Code::VmState,
             Code::HostDown,
         ];
-        match preflight(self.state, &plan).map(|found| found.refusal().cloned()) {
-            Ok(None) => Next::Move(plan),
-            Ok(Some(fault)) if !passing.contains(&fault.code) => Next::Stuck(fault.into()),
-            _ => Next::Later,
+        let Ok(found) = preflight(self.state, &plan) else {
+            return Next::Later;
+        };
+        match found.refusal() {
+            None if self.is_busy(&found.to) => Next::TargetBusy,
+            None => Next::Move(plan),
+            Some(fault) if !passing.contains(&fault.code) => Next::Stuck(fault.clone().into()),
+            Some(_) => Next::Later,
         }
     }
 
@@ -443,10 +472,55 @@ mod tests {
                 &state,
                 at(state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms),
             );
-            assert!(
-                matches!(&late[..], [Kind::EndDrain(end)] if end.reason.is_some()),
-                "{late:?}"
-            );
+            let fails = matches!(&late[..], [Kind::EndDrain(end)] if end.reason.is_some());
+            assert_eq!(fails, on_stuck != OnStuck::Stop, "{late:?}");
+        }
+    }
+
+    #[test]
+    fn at_the_deadline_stop_aborts_migrations_and_fails_only_after_the_force_off() {
+        let mut state = draining(&[("moving", 400), ("waiting", 100)], OnStuck::Stop);
+        let first = Drains.plan(&state, at(0)).remove(0);
+        apply(&mut state, first);
+        assert_eq!(state.active_migrations().count(), 1);
+        // A new leader may come well after the deadline.
+        let now_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms + 60_000;
+        for _ in 0..2 {
+            let stop = drover_proto::v1::Command {
+                now_ms,
+                kind: Drains.plan(&state, at(now_ms)).pop(),
+                ..Default::default()
+            };
+            drover_state::into_result(drover_state::apply(&mut state, &stop).0).unwrap();
+        }
+        assert_eq!(state.active_migrations().count(), 0);
+        assert!(
+            state
+                .vms()
+                .all(|vm| !vm.desired_running && vm.force_after_ms == SHUTDOWN_MS)
+        );
+        let end_ms = now_ms + SHUTDOWN_MS + FORCE_OFF_MS;
+        assert!(Drains.plan(&state, at(end_ms - 1)).is_empty());
+        let late = Drains.plan(&state, at(end_ms));
+        assert!(
+            matches!(&late[..], [Kind::EndDrain(end)] if end.reason.is_some()),
+            "{late:?}"
+        );
+    }
+
+    #[test]
+    fn more_processors_move_more_vms_at_a_time_as_far_as_the_targets_take_them() {
+        let vms = ["a", "b", "c", "d", "e"].map(|name| (name, 100));
+        // Each of the two targets takes two.
+        for (cpus, at_once) in [(2, 2), (12, 3), (64, 4)] {
+            let mut state = draining(&vms, OnStuck::Fail);
+            let mut spec = state.host("host1").unwrap().spec.clone().unwrap();
+            spec.capacity.as_mut().unwrap().cpus = cpus;
+            apply(&mut state, Kind::RegisterHost(spec));
+            while let Some(next) = Drains.plan(&state, at(0)).pop() {
+                apply(&mut state, next);
+            }
+            assert_eq!(state.active_migrations().count(), at_once, "{cpus} processors");
         }
     }
 

@@ -1,15 +1,17 @@
 //! Admission control: could the cluster restart all VMs after losing hosts?
 //!
-//! Simulates the loss of the hosts with the most used memory, one after the other, and places their VMs like a failover
-//! does.
+//! Simulates the loss of hosts, one after the other, and places their VMs like a failover does: once for the hosts with
+//! the most used memory, and once for those with the most capacity. Drains in progress count as finished.
 
 use std::cmp::Reverse;
 
-use drover_proto::v1::{Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
+use drover_proto::v1::{ChangeVmRequest, Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::affinity::Rules;
+use crate::drain::simulate_drains;
 use crate::fields::invalid;
+use crate::hosts::host_name;
 use crate::limits::FAILURES_MAX;
 use crate::placement;
 use crate::purpose::Purpose;
@@ -37,37 +39,77 @@ pub(crate) fn assign_to(state: &mut State, vm: &str, host: &str) {
     }
 }
 
-fn fullest_host(state: &State) -> Option<String> {
+fn is_open(host: &Host) -> bool {
+    host.state() == HostState::Up && host.cordon.is_none()
+}
+
+fn capacity_mib(host: &Host) -> u64 {
+    let capacity = host.spec.as_ref().and_then(|spec| spec.capacity);
+    capacity.map_or(0, |capacity| capacity.memory_mib)
+}
+
+/// Which hosts a simulation loses first.
+#[derive(Clone, Copy)]
+enum Loss {
+    /// Their VMs need the most capacity.
+    Fullest,
+    /// They take the most capacity with them.
+    Largest,
+}
+
+fn next_lost_host(state: &State, loss: Loss) -> Option<String> {
     let usages = state.usages();
-    let open = state
-        .hosts()
-        .filter(|host| host.state() == HostState::Up && host.cordon.is_none());
-    let names = open
-        .filter_map(|host| host.spec.as_ref())
-        .map(|spec| spec.name.as_str());
-    let used = |name: &&str| usages.get(name).map_or(0, |usage| usage.memory_mib);
-    names.max_by_key(used).map(str::to_owned)
+    let rank = |host: &&Host| {
+        let used = usages.get(host_name(host)).map_or(0, |usage| usage.memory_mib);
+        match loss {
+            Loss::Fullest => (used, capacity_mib(host)),
+            Loss::Largest => (capacity_mib(host), used),
+        }
+    };
+    let lost = state.hosts().filter(|host| is_open(host)).max_by_key(rank)?;
+    Some(host_name(lost).to_owned())
 }
 
 /// Whether another host could run the VM if it had enough capacity. A VM that is pinned to a lost host, or kept apart
 /// by anti-affinity, does not indicate missing capacity.
 fn could_restart(state: &State, spec: &VmSpec) -> bool {
+    if !state.hosts().any(is_open) {
+        return spec.host.is_empty();
+    }
+    let smallest = VmSpec {
+        vcpus: 1,
+        memory_mib: 1,
+        ..spec.clone()
+    };
     let rules = Rules::new(state, spec, Purpose::Start);
     let is_left = |host: &Host| {
-        if host.state() == HostState::Up && host.cordon.is_none() {
+        if is_open(host) {
             return rules.check(state, host).map(drop);
         }
         Err(ApiError::new(Code::HostDown, "lost"))
     };
-    placement::check_feasible(state, spec, Purpose::Start, is_left).is_ok()
+    placement::check_feasible(state, &smallest, Purpose::Start, is_left).is_ok()
 }
 
 /// The VMs that would not find a host after the failures that the policy names; `None` if all would.
 pub fn missing_capacity(state: &State) -> Option<Reason> {
+    let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
+    let first = sizes.next();
+    // Among hosts of one size both simulations are the same.
+    let sizes_differ = sizes.any(|size| Some(size) != first);
+    let missing = missing_after(state, Loss::Fullest);
+    if missing.is_none() && sizes_differ {
+        return missing_after(state, Loss::Largest);
+    }
+    missing
+}
+
+fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
     let mut later = state.clone();
+    simulate_drains(&mut later, None);
     let (mut lost, mut left) = (Vec::new(), Vec::new());
     for _ in 0..tolerated_failures(state) {
-        let Some(largest) = fullest_host(&later) else {
+        let Some(largest) = next_lost_host(&later, loss) else {
             break;
         };
         if let Some(host) = later.hosts.get_mut(&largest) {
@@ -143,20 +185,46 @@ fn simulate_start(state: &mut State, spec: &VmSpec) {
 /// # Errors
 /// `no_host_fits`, with the numbers.
 pub fn admit_start(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
+    admit(state, spec, "start")
+}
+
+/// Whether the policy would allow a stopped or waiting VM to run with the size that is asked for. It may always shrink.
+///
+/// # Errors
+/// `no_host_fits`, with the numbers.
+pub fn admit_resize(state: &State, asked: &ChangeVmRequest) -> Result<(), ApiError> {
+    // `apply` refuses the others.
+    let Some(now) = state.vm(&asked.vm).filter(|vm| !occupies(vm)).map(spec_of) else {
+        return Ok(());
+    };
+    if asked.vcpus <= now.vcpus && asked.memory_mib <= now.memory_mib {
+        return Ok(());
+    }
+    let mut resized = now.clone();
+    if asked.vcpus != 0 {
+        resized.vcpus = asked.vcpus;
+    }
+    if asked.memory_mib != 0 {
+        resized.memory_mib = asked.memory_mib;
+    }
+    admit(state, &resized, "resize")
+}
+
+/// `spec` replaces a waiting VM of the same name.
+fn admit(state: &State, spec: &VmSpec, action: &str) -> Result<(), ApiError> {
     if !state.policy().enforce {
         return Ok(());
     }
     let mut later = state.clone();
+    simulate_drains(&mut later, None);
     let is_waiting = |vm: &&Vm| vm.desired_running && !vm.deleting && !occupies(vm);
-    for waiting in state.vms().filter(is_waiting) {
-        simulate_start(&mut later, spec_of(waiting));
+    let waiting = state.vms().filter(is_waiting).map(spec_of);
+    for other in waiting.filter(|other| other.name != spec.name) {
+        simulate_start(&mut later, other);
     }
     simulate_start(&mut later, spec);
-    enforce(
-        state,
-        missing_capacity(&later),
-        &format!("cannot start {}", spec.name),
-    )
+    let when = format!("cannot {action} {}", spec.name);
+    enforce(state, missing_capacity(&later), &when)
 }
 
 /// Checks a policy.

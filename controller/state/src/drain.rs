@@ -1,18 +1,69 @@
 //! Drain dry run: makes the leader's decisions on a copy of the state. Also tells whether the policy allows the drain.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
-use drover_proto::v1::{Cordon, DrainPlan, Migration, PlanMigration, PlannedMove, RestartPolicy, Vm};
+use drover_proto::v1::{
+    Cordon, DrainPhase, DrainPlan, Migration, PlanMigration, PlannedMove, RestartPolicy, Vm,
+};
 use drover_proto::{ApiError, Code};
 
 use crate::admission::{assign_to, enforce, missing_capacity};
 use crate::affinity::are_together;
 use crate::fields::quoted;
+use crate::hosts::{drain_phase, host_name};
+use crate::placement;
 use crate::preflight::preflight;
+use crate::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 
 /// Recent migrations that the estimate is based on.
 const RECENT_MIGRATIONS: usize = 8;
+/// Bandwidth until a migration has been measured: a link of 1 Gbit/s, as in the forecast of a migration.
+const ASSUMED_MIB_PER_S: u64 = 110;
+/// Processors of a host for each of its migrations, whose page streams must leave most of them to the guests.
+const CPUS_PER_MIGRATION: u32 = 4;
+/// A single migration would leave the link idle during its preparation.
+const AT_ONCE_MIN: u32 = 2;
+/// More migrations only share the same link, and each converges more slowly.
+const AT_ONCE_MAX: u32 = 8;
+
+/// How many migrations of drains may leave a host at a time, and how many may arrive.
+pub fn migrations_at_once(state: &State, host: &str) -> usize {
+    let capacity = state.host(host).and_then(|host| host.spec.as_ref()?.capacity);
+    let cpus = capacity.map_or(0, |capacity| capacity.cpus);
+    (cpus / CPUS_PER_MIGRATION).clamp(AT_ONCE_MIN, AT_ONCE_MAX) as usize
+}
+
+/// Finishes the drains in progress in a simulated state, so that their VMs count on their future hosts.
+pub(crate) fn simulate_drains(state: &mut State, except: Option<&str>) {
+    let draining = state
+        .hosts()
+        .filter(|host| drain_phase(host) == DrainPhase::Moving);
+    let mut leaving: Vec<Vm> = draining
+        .map(host_name)
+        .filter(|host| Some(*host) != except)
+        .flat_map(|host| leave_order(state, host))
+        .filter(|vm| vm.desired_running)
+        .cloned()
+        .collect();
+    // Those that have a target come first.
+    leaving.sort_by_key(|vm| vm.migration.is_empty());
+    for vm in &leaving {
+        let (spec, from) = (spec_of(vm), host_of(vm));
+        let to = match state
+            .migration(&vm.migration)
+            .filter(|migration| migration.to != from)
+        {
+            Some(migration) => Some(migration.to.clone()),
+            None => placement::select_host(state, spec, Purpose::Migrate { from }).ok(),
+        };
+        if let (Some(to), Some(moved)) = (to, state.vms.get_mut(&spec.name)) {
+            moved.migration.clear();
+            assign_to(state, &spec.name, &to);
+        }
+    }
+}
 
 /// The VMs of a host in the order in which they leave: highly available ones first, then the largest, which are hardest
 /// to place.
@@ -95,6 +146,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
     if let Some(host) = later.hosts.get_mut(name) {
         host.cordon.get_or_insert_with(Cordon::default);
     }
+    simulate_drains(&mut later, Some(name));
     let mut plan = DrainPlan {
         host: name.to_owned(),
         ..DrainPlan::default()
@@ -124,15 +176,40 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
                     speed.blackout_us,
                 ))
             });
-            (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or_default();
-            plan.expected_ms = plan.expected_ms.saturating_add(planned.expected_ms);
+            let assumed = (
+                spec.memory_mib.saturating_mul(1_000) / ASSUMED_MIB_PER_S,
+                u64::from(state.settings().max_downtime_ms) * 1_000,
+            );
+            plan.times_assumed |= expected.is_none();
+            (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);
             assign_to(&mut later, &spec.name, &found.to);
             planned.to = found.to;
         }
         plan.moves.push(planned);
     }
+    plan.expected_ms = total_ms(state, &plan);
     plan.no_spare = missing_capacity(&later);
     Ok(plan)
+}
+
+/// Duration of all moves, as many at a time as the host and their targets allow.
+fn total_ms(state: &State, plan: &DrainPlan) -> u64 {
+    let moves = || plan.moves.iter().filter(|planned| planned.obstacle.is_none());
+    let targets: BTreeSet<&str> = moves().map(|planned| planned.to.as_str()).collect();
+    let arriving: usize = targets.iter().map(|to| migrations_at_once(state, to)).sum();
+    let at_once = if plan.times_assumed {
+        // The assumed bandwidth is that of the whole link, which simultaneous migrations share.
+        1
+    } else {
+        migrations_at_once(state, &plan.host).min(arriving)
+    };
+    let mut ends_ms = vec![0_u64; at_once];
+    for planned in moves() {
+        if let Some(first) = ends_ms.iter_mut().min() {
+            *first = first.saturating_add(planned.expected_ms);
+        }
+    }
+    ends_ms.into_iter().max().unwrap_or_default()
 }
 
 /// Whether the policy allows to drain a host. Slow with many VMs, so not for [`crate::apply`].

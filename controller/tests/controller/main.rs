@@ -13,6 +13,7 @@ mod exchange;
 mod freezes;
 mod images;
 mod joining;
+mod maintenance;
 mod observe;
 mod process;
 mod rest;

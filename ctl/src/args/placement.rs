@@ -79,7 +79,7 @@ pub enum PolicyCommand {
     FailuresToTolerate {
         /// Number of hosts; 0 turns the check off
         hosts: u32,
-        /// Refuse starts and drains that would violate this (admission control)
+        /// Refuse starts, resizes and drains that would violate this (admission control)
         #[arg(long)]
         enforce: bool,
     },

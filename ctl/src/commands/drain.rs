@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use drover_proto::Code;
 use drover_proto::v1::{self, DrainPhase};
 use drover_views::units::millis;
 use drover_views::{DrainPlanView, DrainView, HostView};
@@ -71,10 +72,12 @@ pub(super) async fn emptied(session: &Session, name: &str) -> Result<v1::Host> {
     match drain.phase() {
         DrainPhase::Empty => Ok(host),
         DrainPhase::Failed => {
+            let on_stuck = drain.on_stuck();
             let why = drain.reason.unwrap_or_default();
             let message = format!(
-                "cannot drain {name}: {}. It stays cordoned; `--on-stuck stop` shuts down VMs that cannot be migrated",
-                why.message
+                "cannot drain {name}: {}. It stays cordoned until `ctl host restore {name}`; {}",
+                why.message,
+                advice(name, &why.code, on_stuck)
             );
             Err(CliError::new(Exit::Refused, &why.code, message))
         }
@@ -84,6 +87,22 @@ pub(super) async fn emptied(session: &Session, name: &str) -> Result<v1::Host> {
             format!("the drain of {name} was aborted by another command"),
         )),
     }
+}
+
+/// What helps after a drain has failed with this code.
+fn advice(name: &str, code: &str, on_stuck: v1::OnStuck) -> String {
+    if code == Code::HostDown.as_str() {
+        return format!("if it does not come back, switch it off and run `ctl host confirm-off {name}`");
+    }
+    if on_stuck == v1::OnStuck::Stop {
+        return format!("`ctl host show {name}` and `ctl events` show what has not ended");
+    }
+    let first = if code == Code::DeadlineExceeded.as_str() {
+        format!("allow more time with `ctl host drain {name} --deadline DURATION`")
+    } else {
+        "add a host or free capacity (`ctl placement explain VM` shows what is missing)".to_owned()
+    };
+    format!("{first}, or shut down VMs that cannot be migrated with `--on-stuck stop`")
 }
 
 /// `ctl host restore`
@@ -174,6 +193,11 @@ async fn show_plan(session: &Session, name: &str) -> Result<()> {
         "\n{} of {count} VMs can be migrated{takes}",
         count - stuck
     ));
+    if plan.times_assumed {
+        session
+            .out
+            .note("The times are assumed: no migration has been measured yet");
+    }
     if let Some(why) = &plan.no_spare {
         session.out.note(&format!("After the drain: {}", why.message));
     }

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use drover_proto::v1::{self, HostState};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::drain::{emptied, returned};
@@ -27,6 +28,7 @@ use super::{POLL_INTERVAL, Session, upgrade};
 use crate::args::MaintenanceArgs;
 use crate::client::RetryPolicy;
 use crate::context::{default_dev_dir, env_path};
+use crate::dev::process;
 use crate::failure::{CliError, Exit, Result};
 use crate::text::quoted;
 use crate::wait::{Wait, WaitStatus};
@@ -36,6 +38,9 @@ const REASON: &str = "maintenance run";
 
 /// An answer that takes longer came after an outage of the controllers.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
+
+/// Between SIGTERM and SIGKILL for a command that timed out; ssh restores the terminal in it.
+const KILL_GRACE: Duration = Duration::from_secs(2);
 
 /// Where a run is.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -305,14 +310,33 @@ async fn execute(args: &MaintenanceArgs, host: &v1::HostSpec) -> Result<()> {
         .env("DROVER_HOST", &host.name)
         .env("DROVER_ADDRESS", address.trim_matches(['[', ']']))
         .kill_on_drop(true);
-    let ended = timeout(args.timeout, command.status()).await;
-    let ended = ended.map_err(|_| CliError::timed_out("the command timed out and was killed"))?;
-    let status = ended.map_err(|error| CliError::io("cannot start sh", &error))?;
+    let mut shell = command
+        .spawn()
+        .map_err(|error| CliError::io("cannot start sh", &error))?;
+    let Ok(ended) = timeout(args.timeout, shell.wait()).await else {
+        return Err(kill(&shell).await);
+    };
+    let status = ended.map_err(|error| CliError::io("cannot wait for sh", &error))?;
     if status.success() {
         return Ok(());
     }
     let message = format!("the command failed ({status}); the host stays drained");
     Err(CliError::new(Exit::Failed, "exec", message))
+}
+
+/// Ends a command that timed out, with its descendants. They are found by their parents: in a process group of their own
+/// they could neither prompt on the terminal nor get Ctrl-C.
+async fn kill(shell: &Child) -> CliError {
+    let root = shell.id().and_then(|pid| i32::try_from(pid).ok());
+    let tree = root.map(process::with_descendants).unwrap_or_default();
+    let left = spawn_blocking(move || process::end(&tree, KILL_GRACE)).await;
+    let outcome = match left.unwrap_or_default().first() {
+        None => "and was killed".to_owned(),
+        Some(left) => format!("and its process {} cannot be killed", left.pid),
+    };
+    CliError::timed_out(format!(
+        "the command exceeded --timeout {outcome}; the host stays drained"
+    ))
 }
 
 /// Waits until the host is up, on a new boot or after it had the time to go down.

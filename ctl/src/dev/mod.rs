@@ -15,7 +15,7 @@ mod folder;
 mod hosts;
 mod memory;
 mod network;
-mod process;
+pub mod process;
 mod spawn;
 mod status;
 mod vmms;

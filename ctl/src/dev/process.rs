@@ -136,6 +136,24 @@ fn config_of(cmdline: &[u8]) -> Option<PathBuf> {
         .map(|path| PathBuf::from(OsStr::from_bytes(path)))
 }
 
+/// A process and all its descendants, parents first.
+pub fn with_descendants(root: i32) -> Vec<ProcessId> {
+    let with_parent = |entry: fs::DirEntry| -> Option<(i32, i32)> {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        // Field 4.
+        let parent = stat[stat.rfind(')')? + 1..].split_whitespace().nth(1)?;
+        Some((pid, parent.parse().ok()?))
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut others: Vec<(i32, i32)> = entries.filter_map(with_parent).collect();
+    let mut tree = vec![root];
+    while let Some(at) = others.iter().position(|(_, parent)| tree.contains(parent)) {
+        tree.push(others.swap_remove(at).0);
+    }
+    tree.into_iter().filter_map(ProcessId::from_pid).collect()
+}
+
 /// Ends processes: SIGTERM, and SIGKILL for those that live on after `grace`. Returns those that nothing ends.
 pub fn end(processes: &[ProcessId], grace: Duration) -> Vec<ProcessId> {
     for process in processes {

@@ -15,6 +15,7 @@ mod fake;
 mod follow;
 mod host;
 mod image;
+mod maintenance;
 mod network;
 mod snapshot;
 mod support;

@@ -1174,7 +1174,7 @@ export interface components {
         DrainPlanView: {
             /**
              * Format: int64
-             * @description Of all moves; null: none was made yet from which it could be told.
+             * @description Of all moves; null: no VM can move.
              */
             expected_ms: number | null;
             /** @description The host. */
@@ -1182,6 +1182,8 @@ export interface components {
             /** @description Its VMs, in the order in which they would leave it. */
             moves: components["schemas"]["PlannedMoveView"][];
             no_spare: components["schemas"]["ReasonView"] | null;
+            /** @description Whether the times are assumed, because no migration has been measured yet. */
+            times_assumed: boolean;
         };
         /** @description How far a host's drain is, or the return of its VMs. */
         DrainView: {

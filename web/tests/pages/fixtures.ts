@@ -661,6 +661,7 @@ export async function serve(
           obstacle: index < 2 ? null : { code: "no_host_fits", message: "no other host reaches pool local" },
         })),
         expected_ms: 8400,
+        times_assumed: false,
         no_spare: null,
       });
     } else if (kind === "hosts" && !more) {

@@ -169,6 +169,8 @@ impl Tx<'_> {
 
     pub(super) fn restore_host(&mut self, restore: &RestoreHostRequest) -> Applied {
         let (now_ms, caller, name) = (self.now_ms, self.caller, &restore.name);
+        let is_here = |vm: &&String| self.state.vm(vm).is_some_and(|vm| host_of(vm) == name);
+        let here: Vec<&String> = restore.only.iter().filter(is_here).collect();
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
         if host.state() != HostState::Up {
@@ -179,8 +181,13 @@ impl Tx<'_> {
             let mut vms = host.drain.iter().flat_map(|drain| &drain.vms);
             vms.any(|left| left.vm == vm && !left.to.is_empty())
         };
-        if let Some(other) = restore.only.iter().find(|vm| !has_left(vm)) {
-            let message = format!("VM {} was not moved away from {name} by a drain", quoted(other));
+        // The request is repeated.
+        let is_back = |vm: &String| host.cordon.is_none() && here.contains(&vm);
+        if let Some(other) = restore.only.iter().find(|vm| !has_left(vm) && !is_back(vm)) {
+            let message = format!(
+                "VM {} is not waiting to return to {name}; `ctl host show {name}` lists those that are, `ctl migrate` moves any other",
+                quoted(other)
+            );
             return Err(ApiError::new(Code::VmNotFound, message).field("only"));
         }
         let is_chosen = |vm: &DrainedVm| {
@@ -227,9 +234,13 @@ impl Tx<'_> {
                 name: note.vm.clone(),
                 force_after_ms: SHUTDOWN_MS,
             })?;
+            let message = format!("{} is shut down for the drain of {name}", note.vm);
+            self.abort_uncommitted(&note.vm, reason(Code::VmStopped, message));
         }
         let entry = self.drained_vm_mut(name, &note.vm);
-        entry.stopped |= note.stops;
+        if note.stops {
+            (entry.stopped, entry.since_ms) = (true, now_ms);
+        }
         // Compare the codes: the text changes with other hosts, although the reason is the same.
         let code = |why: &Option<Reason>| why.as_ref().map(|why| why.code.clone());
         if code(&entry.reason) != code(&note.reason) && !note.stops {

@@ -1,7 +1,7 @@
 //! Administrative settings: host labels, the policy, the certificate authority, and removing hosts.
 
 use drover_proto::v1::{
-    CommandResponse, HostState, Policy, PolicyChange, RemoveHostRequest, SetAuthorityRequest,
+    CommandResponse, Host, HostSpec, HostState, Policy, PolicyChange, RemoveHostRequest, SetAuthorityRequest,
     SetHostLabelsRequest, SetPolicyRequest,
 };
 use drover_proto::{ApiError, Code};
@@ -81,6 +81,9 @@ impl Tx<'_> {
 
     pub(super) fn remove_host(&mut self, asked: &RemoveHostRequest) -> Applied {
         let (now_ms, caller, name) = (self.now_ms, self.caller, &asked.name);
+        if self.state.host(name).is_none() && self.state.removed_ms(name).is_some() {
+            return Ok(already_removed(name));
+        }
         let is_up = self.known_host("name", name)?.state() == HostState::Up;
         let refused =
             |what: String| Err(ApiError::new(Code::VmState, format!("{name} {what}")).field("name"));
@@ -133,6 +136,23 @@ impl Tx<'_> {
         let message = format!("{caller} removed {name}: its certificate is no longer accepted");
         self.host_event("host.removed", name, message);
         Ok(answer)
+    }
+}
+
+/// The answer to a repeated removal: only the host's name is left.
+fn already_removed(name: &str) -> CommandResponse {
+    let spec = HostSpec {
+        name: name.to_owned(),
+        ..HostSpec::default()
+    };
+    CommandResponse {
+        host: Some(Host {
+            spec: Some(spec),
+            state: HostState::Down.into(),
+            ..Host::default()
+        }),
+        current: true,
+        ..CommandResponse::default()
     }
 }
 

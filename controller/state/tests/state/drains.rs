@@ -3,8 +3,9 @@
 use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AbortDrainRequest, CordonHostRequest, DrainHostRequest, DrainPhase, EndDrain, HostDown, NoteDrain,
-    RestoreHostRequest, UncordonHostRequest, VmState,
+    AbortDrainRequest, Command, CordonHostRequest, CreateVm, DrainHostRequest, DrainPhase, EndDrain,
+    FinishMigration, HostDown, MigrationPhase, NoteDrain, Receipt, RestartPolicy, RestoreHostRequest,
+    UncordonHostRequest, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, drain, drain_phase};
@@ -231,4 +232,79 @@ fn a_guest_that_restarts_itself_stays_on_a_host_that_only_gets_no_others() {
             c.vm("vm1")
         );
     }
+}
+
+#[test]
+fn a_restore_of_some_vms_can_be_repeated_while_they_return_and_afterwards() {
+    let mut c = Cluster::running();
+    c.ok(drain_host("host1"));
+    carry(&mut c, "vm1", "host2");
+    c.ok(ended("host1"));
+    c.ok(restore(&["vm1"], false));
+    c.ok(restore(&["vm1"], false));
+    assert_eq!(phase(&c), DrainPhase::Returning);
+    carry(&mut c, "vm1", "host1");
+    c.ok(restore(&["vm1"], false));
+    assert_eq!(phase(&c), DrainPhase::Unspecified);
+    assert_eq!(c.refused(restore(&["vm9"], false)), Code::VmNotFound);
+}
+
+#[test]
+fn highly_available_vms_leave_before_larger_ones() {
+    let mut c = Cluster::running();
+    let spec = Some(VmSpec {
+        memory_mib: 64,
+        restart: RestartPolicy::OnFailure.into(),
+        ..vm_spec("web")
+    });
+    c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+    c.run("web", "host1");
+    assert_eq!(drain::leave_order(&c.state, "host1"), [c.vm("web"), c.vm("vm1")]);
+}
+
+#[test]
+fn an_abort_cancels_the_migrations_of_the_drain_but_not_those_of_users() {
+    let mut c = Cluster::running();
+    c.ok(create("vm2"));
+    c.run("vm2", "host1");
+    c.ok(drain_host("host1"));
+    let by_leader = Command {
+        now_ms: c.now_ms,
+        caller: "leader".into(),
+        kind: Some(plan("vm1", "host2")),
+        ..Command::default()
+    };
+    let of_drain = drover_state::apply(&mut c.state, &by_leader)
+        .0
+        .migration
+        .unwrap()
+        .id;
+    let of_user = c.copying("vm2", "host3");
+    c.ok(abort_drain());
+    assert_eq!(c.phase(&of_drain), MigrationPhase::Aborted);
+    assert_eq!(c.phase(&of_user), MigrationPhase::PreCopy);
+}
+
+#[test]
+fn a_plan_assumes_times_until_a_migration_has_been_measured() {
+    let mut c = Cluster::running();
+    for vm in ["vm2", "vm3"] {
+        c.ok(create(vm));
+        c.run(vm, "host1");
+    }
+    let assumed = drain::plan(&c.state, "host1").unwrap();
+    let first = &assumed.moves[0];
+    assert_eq!((first.expected_ms, first.expected_blackout_us), (2_327, 100_000));
+    assert_eq!((assumed.times_assumed, assumed.expected_ms), (true, 3 * 2_327));
+    let id = c.copying("vm3", "host2");
+    c.ok(commit(&id, "host2", "vm3", 2));
+    let receipt = Some(Receipt {
+        total_ms: 1_000,
+        blackout_us: Some(Default::default()),
+        ..Receipt::default()
+    });
+    c.ok(Kind::FinishMigration(FinishMigration { id, receipt }));
+    let measured = drain::plan(&c.state, "host1").unwrap();
+    assert_eq!((measured.times_assumed, measured.moves.len()), (false, 2));
+    assert_eq!(measured.expected_ms, 1_000, "both move at once");
 }

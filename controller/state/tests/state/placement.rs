@@ -9,7 +9,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::placement::explain;
-use drover_state::{State, admission, broken_rules, drain};
+use drover_state::{State, admission, balance, broken_rules, drain};
 
 const TOGETHER: PlacementRuleKind = PlacementRuleKind::Affinity;
 const APART: PlacementRuleKind = PlacementRuleKind::AntiAffinity;
@@ -252,6 +252,16 @@ fn what_a_stopped_vm_is_can_be_changed_and_of_a_running_one_where_it_may_be() {
     assert!(spec.rules.is_empty());
 }
 
+fn sized(name: &str, memory_mib: u64) -> Kind {
+    Kind::CreateVm(CreateVm {
+        spec: Some(VmSpec {
+            memory_mib,
+            ..vm_spec(name)
+        }),
+        start: true,
+    })
+}
+
 fn no_spare(state: &State) -> String {
     admission::missing_capacity(state)
         .map(|why| why.message)
@@ -262,15 +272,6 @@ fn no_spare(state: &State) -> String {
 fn what_would_leave_no_host_for_a_lost_ones_vms_is_refused_with_the_figures() {
     let mut c = Cluster::new();
     // Two of three hosts are full by two VMs each; what one of them had fits the third.
-    let sized = |name: &str, memory_mib| {
-        Kind::CreateVm(CreateVm {
-            spec: Some(VmSpec {
-                memory_mib,
-                ..vm_spec(name)
-            }),
-            start: true,
-        })
-    };
     for (vm, host) in [("a", "host1"), ("b", "host2")] {
         c.ok(sized(vm, 800));
         c.run(vm, host);
@@ -326,6 +327,8 @@ fn a_host_is_removed_only_when_nothing_needs_it_and_its_name_is_remembered() {
     let removed_ms = c.now_ms + 1;
     c.ok(remove_host("host3"));
     assert!(c.state.host("host3").is_none());
+    let again = c.ok(remove_host("host3")).host.unwrap();
+    assert_eq!(again.spec.unwrap().name, "host3");
     assert_eq!(c.state.removed_ms("host3"), Some(removed_ms));
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
     c.ok(Kind::RegisterHost(host_spec("host3")));
@@ -348,4 +351,109 @@ fn each_host_is_explained() {
     assert!(obstacle(&c, "vm1", "host2").contains("cordoned"));
     assert_eq!(best(&c, "vm1").as_deref(), Some("host3"));
     assert_eq!(explain(&c.state, "vm9").unwrap_err().code, Code::VmNotFound);
+}
+
+#[test]
+fn the_loss_of_the_largest_host_counts_although_others_are_fuller() {
+    // It would fit an empty small host, or none at all.
+    for (small_mib, large_mib) in [(400, 300), (200, 700)] {
+        let mut c = Cluster::new();
+        for (vm, host) in [("b", "host2"), ("c", "host3")] {
+            let mut spec = host_spec(host);
+            spec.capacity.as_mut().unwrap().memory_mib = small_mib;
+            c.ok(Kind::RegisterHost(spec));
+            c.ok(sized(vm, small_mib));
+            c.run(vm, host);
+        }
+        c.ok(sized("a", large_mib));
+        c.run("a", "host1");
+        let expected = format!("if host1 failed, no host could take a ({large_mib} MiB)");
+        assert_eq!(no_spare(&c.state), expected);
+    }
+}
+
+#[test]
+fn the_vms_of_one_drain_count_against_another() {
+    // With three hosts none would be spare, with four the two that are left would be too full.
+    for (fourth, memory_mib) in [(false, 100), (true, 600)] {
+        let mut c = Cluster::new();
+        if fourth {
+            c.ok(Kind::RegisterHost(host_spec("host4")));
+        }
+        for (vm, host) in [("a", "host1"), ("b", "host2")] {
+            c.ok(sized(vm, memory_mib));
+            c.run(vm, host);
+        }
+        c.ok(policy(1, true));
+        drain::admit(&c.state, "host2").unwrap();
+        c.ok(Kind::DrainHost(DrainHostRequest {
+            name: "host1".into(),
+            ..DrainHostRequest::default()
+        }));
+        assert_eq!(
+            drain::admit(&c.state, "host2").unwrap_err().code,
+            Code::NoHostFits
+        );
+        c.copying("a", "host3");
+        assert_eq!(
+            drain::admit(&c.state, "host2").unwrap_err().code,
+            Code::NoHostFits
+        );
+        assert_eq!(no_spare(&c.state), "", "a migrating VM counts once");
+    }
+}
+
+#[test]
+fn a_resize_is_admitted_by_its_new_size_alone() {
+    let mut c = Cluster::new();
+    for (vm, host) in [("a", "host1"), ("b", "host2")] {
+        c.ok(sized(vm, 600));
+        c.run(vm, host);
+    }
+    c.ok(sized("waiting", 300));
+    c.ok(policy(1, true));
+    let resize = |memory_mib| {
+        let asked = ChangeVmRequest {
+            vm: "waiting".into(),
+            memory_mib,
+            ..ChangeVmRequest::default()
+        };
+        admission::admit_resize(&c.state, &asked)
+    };
+    resize(400).unwrap();
+    let refused = resize(600).unwrap_err();
+    assert!(refused.message.starts_with("cannot resize waiting"), "{refused}");
+}
+
+const HOUR_MS: u64 = 3_600_000;
+
+#[test]
+fn balancing_leaves_a_vm_alone_for_an_hour_after_its_migration() {
+    let mut c = Cluster::new();
+    c.now_ms = 2 * HOUR_MS;
+    for vm in ["a", "b"] {
+        c.ok(create(vm));
+        c.run(vm, "host2");
+        let id = c.copying(vm, "host1");
+        c.ok(commit(&id, "host1", vm, 2));
+        c.ok(finish(&id, 1_000));
+    }
+    assert_eq!(balance::next(&c.state, 3 * HOUR_MS), None);
+    assert_eq!(balance::plan(&c.state, c.now_ms + HOUR_MS).moves.len(), 1);
+}
+
+#[test]
+fn balancing_repairs_a_broken_rule_if_a_host_keeps_it() {
+    let mut c = Cluster::new();
+    c.ok(labels("host1", &["rack=a"], &[]));
+    c.ok(create_with("vm1", &[rule(ON, "rack=a", false)]));
+    c.run("vm1", "host1");
+    c.ok(labels("host1", &[], &["rack"]));
+    assert_eq!(balance::next(&c.state, HOUR_MS), None);
+    c.ok(labels("host3", &["rack=a"], &[]));
+    let fix = balance::next(&c.state, HOUR_MS).unwrap();
+    assert_eq!(
+        (fix.to.as_str(), fix.reason.as_str()),
+        ("host3", "host1: label rack=a missing")
+    );
 }

@@ -9,6 +9,7 @@ use drover_proto::v1::{
     Volume,
 };
 use drover_state::levels::FEATURE_LEVEL;
+use drover_state::limits::RESTORE_GAP;
 use drover_state::{State, desired, grants};
 
 /// As a backup is sent.
@@ -275,4 +276,17 @@ fn what_is_no_backup_of_this_cluster_or_comes_out_of_turn_changes_nothing() {
     c.ok(Kind::RegisterHost(host_spec("host1")));
     c.ok(create("vm1"));
     assert_eq!(c.refused(piece(b"x", 0, 10)), Code::ClusterInUse);
+}
+
+#[test]
+fn writer_generations_rise_above_those_used_since_the_backup() {
+    let mut old = formed("prod", 1_000);
+    old.ok(Kind::RegisterHost(host_spec("host1")));
+    old.ok(create_volume("data", "default", 64 << 20));
+    let mut c = formed("prod", 5_000);
+    for piece in pieces(&old.state) {
+        c.ok(piece);
+    }
+    let generation = |state: &State| state.volume("data").unwrap().writer_generation;
+    assert_eq!(generation(&c.state), generation(&old.state) + RESTORE_GAP);
 }

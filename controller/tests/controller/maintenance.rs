@@ -1,0 +1,106 @@
+//! Admission control, removed hosts and backups, through the API.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use drover_proto::{Code, v1};
+use drover_state::State;
+
+use crate::support::callers::{agent, beat, create, fault, register, user};
+use crate::support::{self, Cluster, until, usual};
+
+/// One controller, with all commands available.
+async fn single() -> Cluster {
+    let cluster = Cluster::start(1, &usual()).await;
+    until("the feature level", || {
+        (cluster.node(0).read(State::feature_level) > 0).then_some(())
+    })
+    .await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_enforced_policy_refuses_starts_resizes_and_drains() {
+    let cluster = single().await;
+    let mut admin = user(&cluster, 0);
+    let policy = v1::SetPolicyRequest {
+        policy: Some(v1::Policy {
+            failures_to_tolerate: 1,
+            enforce: true,
+            balance: false,
+        }),
+        ..Default::default()
+    };
+    admin.set_policy(policy).await.unwrap();
+    let mut agents = ["host1", "host2"].map(|host| (host, agent(&cluster, 0, host)));
+    for (host, agent) in &mut agents {
+        register(agent, host, "127.0.0.1:1").await;
+        beat(agent, host).await;
+    }
+    let sized = |name: &str, memory_mib, start| {
+        let mut request = create(name);
+        request.spec.as_mut().unwrap().memory_mib = memory_mib;
+        v1::CreateVmRequest { start, ..request }
+    };
+    admin.create_vm(sized("a", 600, true)).await.unwrap();
+    let refused = fault(admin.create_vm(sized("b", 600, true)).await);
+    assert!(refused.message.starts_with("cannot start b"), "{refused}");
+
+    admin.create_vm(sized("c", 64, false)).await.unwrap();
+    let resize = |memory_mib| v1::ChangeVmRequest {
+        vm: "c".into(),
+        memory_mib,
+        ..Default::default()
+    };
+    let refused = fault(admin.change_vm(resize(600)).await);
+    assert!(refused.message.starts_with("cannot resize c"), "{refused}");
+    admin.change_vm(resize(300)).await.unwrap();
+
+    let is_placed = |state: &State| state.vm("a").is_some_and(drover_state::occupies);
+    until("a is placed", || cluster.node(0).read(is_placed).then_some(())).await;
+    let drain = v1::DrainHostRequest {
+        name: "host2".into(),
+        ..Default::default()
+    };
+    let refused = fault(admin.drain_host(drain).await);
+    assert!(refused.message.starts_with("cannot drain host2"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_host_returns_only_with_a_new_certificate() {
+    let cluster = single().await;
+    let mut old = agent(&cluster, 0, "host1");
+    // Certificates count whole seconds.
+    let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let issued_s = now_s();
+    register(&mut old, "host1", "127.0.0.1:1").await;
+    until("the next second", || (now_s() > issued_s).then_some(())).await;
+    let remove = v1::RemoveHostRequest {
+        name: "host1".into(),
+        ..Default::default()
+    };
+    user(&cluster, 0).remove_host(remove).await.unwrap();
+    let again = v1::RegisterHostRequest {
+        spec: Some(support::callers::host_spec("host1", "127.0.0.1:1")),
+        ..Default::default()
+    };
+    let refused = fault(old.register_host(again).await);
+    assert!(
+        refused.code == Code::Denied && refused.message.contains("was removed"),
+        "{refused}"
+    );
+    register(&mut agent(&cluster, 0, "host1"), "host1", "127.0.0.1:1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_without_a_leader_gives_a_stale_backup() {
+    let mut cluster = Cluster::start(3, &usual()).await;
+    cluster.propose(support::register("host1")).await;
+    let leader = cluster.leader().await;
+    let left = (leader + 1) % 3;
+    cluster.knows(left, "host1").await;
+    cluster.stop((leader + 2) % 3).await;
+    cluster.stop(leader).await;
+    let stale = v1::GetBackupRequest { allow_stale: true };
+    let backup = user(&cluster, left).get_backup(stale).await.unwrap().into_inner();
+    assert!(State::decode(&backup.state).unwrap().host("host1").is_some());
+}

@@ -1,0 +1,176 @@
+//! Drains, maintenance runs, placement and the cluster's policy.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use drover_proto::v1::{self, DrainPhase};
+
+use crate::cluster::host;
+use crate::fake::{Ended, Fake, migration, vm};
+use crate::host::drained;
+
+fn maintenance_run(fake: &Fake, options: &str, exec: &str) -> Ended {
+    let mut ctl = fake.ctl(&format!("maintenance run --settle 1ms {options} --exec"));
+    ctl.arg(exec)
+        .env("DROVER_DEV_DIR", fake.dir.path().join("state/dev"));
+    Ended::new(ctl.output().unwrap())
+}
+
+#[test]
+fn a_command_that_times_out_is_killed_with_its_descendants() {
+    let fake = drained(DrainPhase::Empty, None);
+    // The output is read to its end, which comes only when `sleep` has ended too.
+    let ended = maintenance_run(&fake, "--timeout 1s", "(sleep 600; echo survived); true");
+    assert!(
+        ended.stderr.contains("was killed; the host stays drained"),
+        "{ended:?}"
+    );
+    assert_eq!((ended.stdout.as_str(), fake.calls("restore_host")), ("", 0));
+}
+
+#[test]
+fn a_maintenance_run_takes_only_the_hosts_with_the_label() {
+    let fake = drained(DrainPhase::Empty, None);
+    fake.state().hosts[0].labels = vec!["rack=a".into()];
+    fake.state().hosts.push(host("host2"));
+    let none = maintenance_run(&fake, "--label rack=b", "true");
+    assert!(
+        none.code == Some(3) && none.stderr.contains("no host has the label rack=b"),
+        "{none:?}"
+    );
+    let ended = maintenance_run(&fake, "--label rack=a", "echo $DROVER_HOST");
+    assert_eq!(ended.stdout, "host1\nall 1 hosts are done\n", "{ended:?}");
+}
+
+#[test]
+fn a_failed_drain_advises_what_helps_against_its_reason() {
+    for (code, advice, stop_helps) in [
+        ("host_down", "ctl host confirm-off host1", false),
+        ("no_host_fits", "ctl placement explain", true),
+        ("deadline_exceeded", "--deadline", true),
+    ] {
+        let why = v1::Reason {
+            code: code.into(),
+            message: "why".into(),
+        };
+        let said = drained(DrainPhase::Failed, Some(why))
+            .run("host drain host1")
+            .stderr;
+        assert!(
+            said.contains(advice) && said.contains("ctl host restore host1"),
+            "{said}"
+        );
+        assert_eq!(said.contains("--on-stuck stop"), stop_helps, "{said}");
+    }
+}
+
+#[test]
+fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing() {
+    let fake = Fake::start();
+    fake.state().drain_plan = v1::DrainPlan {
+        host: "host1".into(),
+        moves: vec![v1::PlannedMove {
+            vm: "db".into(),
+            to: "host2".into(),
+            expected_ms: 2_300,
+            ..Default::default()
+        }],
+        expected_ms: 2_300,
+        no_spare: None,
+        times_assumed: true,
+    };
+    let ended = fake.run("host drain host1 --dry-run");
+    assert!(ended.stdout.contains("host2"), "{ended:?}");
+    let notes = "1 of 1 VMs can be migrated, in about 2.3 s\nThe times are assumed";
+    assert!(ended.stderr.contains(notes), "{ended:?}");
+    assert_eq!(
+        fake.run("host drain host1 --dry-run -o json").json()["times_assumed"],
+        true
+    );
+    assert_eq!(fake.calls("drain_host"), 0);
+}
+
+#[test]
+fn a_restored_host_takes_vms_again() {
+    let fake = drained(DrainPhase::Empty, None);
+    assert_eq!(fake.run("host restore host1 --only db --none").code, Some(2));
+    let ended = fake.run("host restore host1 --only db");
+    assert_eq!(ended.stdout, "host1 takes VMs again\n", "{ended:?}");
+    assert_eq!(fake.calls("restore_host"), 1);
+}
+
+#[test]
+fn balance_migrates_only_with_apply() {
+    let fake = Fake::start();
+    let running = vm("vm1", v1::VmState::Running);
+    fake.state().vms.insert("vm1".into(), (running, Vec::new()));
+    fake.state().migration = vec![migration(v1::MigrationPhase::Done)];
+    fake.state().balance_plan.moves = vec![v1::BalanceMove {
+        vm: "vm1".into(),
+        from: "host1".into(),
+        to: "host2".into(),
+        reason: "host1 is full".into(),
+    }];
+    for (line, migrations) in [("balance", 0), ("balance --apply", 1)] {
+        let ended = fake.run(line);
+        assert!(
+            ended.code == Some(0) && ended.stdout.contains("host1 is full"),
+            "{ended:?}"
+        );
+        assert_eq!(fake.calls("migrate_vm"), migrations, "{line}");
+    }
+}
+
+#[test]
+fn a_placement_is_explained_by_each_hosts_score_or_obstacle() {
+    let fake = Fake::start();
+    fake.state().fits = vec![
+        v1::HostFit {
+            host: "host1".into(),
+            obstacle: Some(v1::Reason {
+                code: "no_host_fits".into(),
+                message: "runs db2".into(),
+            }),
+            ..Default::default()
+        },
+        v1::HostFit {
+            host: "host2".into(),
+            memory_free_permille: 875,
+            best: true,
+            ..Default::default()
+        },
+    ];
+    let shown = fake.run("placement explain db1").stdout;
+    let rows: Vec<&str> = shown.lines().collect();
+    assert!(rows[1].contains("runs db2"), "{shown}");
+    assert!(rows[2].contains("best") && rows[2].contains("87 %"), "{shown}");
+}
+
+#[test]
+fn the_policy_is_set_and_shown() {
+    let fake = Fake::start();
+    let shown = fake.run("cluster set failures-to-tolerate 2 --enforce").stdout;
+    assert_eq!(
+        shown,
+        "host failures to tolerate: 2 (enforced); balancing: manual\n"
+    );
+    assert_eq!(
+        fake.run("cluster set balance on -o json").json()["policy"]["balance"],
+        true
+    );
+}
+
+#[test]
+fn the_status_names_certificates_that_expire_within_sixty_days() {
+    let fake = Fake::start();
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    for (name, days) in [("host1", 59), ("host2", 61)] {
+        let mut host = host(name);
+        host.spec.as_mut().unwrap().certificate_until_s = now_s + days * 86_400;
+        fake.state().hosts.push(host);
+    }
+    let said = fake.run("cluster status").stderr;
+    assert!(
+        said.contains("certificate of host1 expires") && !said.contains("host2"),
+        "{said}"
+    );
+}
