@@ -137,12 +137,7 @@ impl Port {
         let mut addr: std::net::SocketAddr = controller_addrs()[follower].parse()?;
         addr.set_port(API_PORT);
         let folder = cluster.scratch().join(controller_name(follower));
-        let mut config: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(folder.join("config.json"))?)?;
-        config["api_listen"] = addr.to_string().into();
-        std::fs::write(folder.join("config.json"), config.to_string())?;
-        cluster.kill_controller(follower);
-        cluster.start_controller(follower);
+        cluster.configure_controller(follower, |config| config["api_listen"] = addr.to_string().into());
         let pem = await_some("its certificate", || {
             std::fs::read(folder.join("data/api/cert.pem")).map_err(|error| error.to_string())
         });

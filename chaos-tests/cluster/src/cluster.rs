@@ -107,6 +107,19 @@ struct ClusterProcess {
     daemon: Option<Daemon>,
 }
 
+impl ClusterProcess {
+    fn config(&self) -> serde_json::Value {
+        let text = fs::read(self.dir.join("config.json")).expect("every daemon is configured");
+        serde_json::from_slice(&text).expect("it was written as JSON")
+    }
+
+    fn configure(&self, change: impl FnOnce(&mut serde_json::Value)) {
+        let mut config = self.config();
+        change(&mut config);
+        fs::write(self.dir.join("config.json"), config.to_string()).expect("a configuration can be written");
+    }
+}
+
 /// A running cluster. Dropping it ends all its processes and removes all its files.
 pub struct Cluster {
     /// The user's client.
@@ -346,26 +359,25 @@ impl Cluster {
         self.hosts[index].daemon = None;
     }
 
-    /// Starts an agent anew with a field of its configuration changed.
-    pub fn configure_agent(&mut self, index: usize, field: &str, value: serde_json::Value) {
-        let mut config = self.agent_config(index);
-        config[field] = value;
-        fs::write(self.hosts[index].dir.join("config.json"), config.to_string())
-            .expect("a configuration can be written");
-        self.kill_agent(index);
-        self.start_agent(index);
+    /// Starts a controller anew with its configuration changed.
+    pub fn configure_controller(&mut self, index: usize, change: impl FnOnce(&mut serde_json::Value)) {
+        self.controllers[index].configure(change);
+        self.kill_controller(index);
+        self.start_controller(index);
     }
 
-    fn agent_config(&self, index: usize) -> serde_json::Value {
-        let text = fs::read(self.hosts[index].dir.join("config.json")).expect("every host is configured");
-        serde_json::from_slice(&text).expect("it was written as JSON")
+    /// Starts an agent anew with a field of its configuration changed.
+    pub fn configure_agent(&mut self, index: usize, field: &str, value: serde_json::Value) {
+        self.hosts[index].configure(|config| config[field] = value);
+        self.kill_agent(index);
+        self.start_agent(index);
     }
 
     /// Starts another agent with the name and certificate of a host, and a folder and port of its own; and where its log is.
     pub fn start_second_agent(&self, index: usize) -> (Daemon, PathBuf) {
         let host = &self.hosts[index];
         let [config_file, log] = ["second.json", "second.log"].map(|file| host.dir.join(file));
-        let mut config = self.agent_config(index);
+        let mut config = self.hosts[index].config();
         config["data_dir"] = json!("second");
         for address in ["listen", "advertise"] {
             config[address] = json!(format!("{}:{}", host_ip(index), AGENT_PORT + 1));

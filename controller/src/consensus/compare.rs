@@ -5,8 +5,8 @@
 //!   every N entries ──> digest ──> follower's next response ──> leader: majority's digest ──> its next request ──> members that differ stop
 //! ```
 //!
-//! The state contains texts, such as the reasons of refusals, and other builds may word them differently: only members
-//! that run the same program are compared. During an upgrade most may run another one, and then nobody is.
+//! The digest is of `State::encode_essentials`. Another build may encode more or less: only members that run the same
+//! program are compared. During an upgrade most may run another one, and then nobody is.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -207,7 +207,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             answers.push(answer);
             if entry.log_id.index.is_multiple_of(self.compare_every) {
-                let (shared, state) = (self.shared.clone(), applied.state.encode());
+                let (shared, state) = (self.shared.clone(), applied.state.encode_essentials());
                 let members = applied.membership.voter_ids().count();
                 tokio::task::spawn_blocking(move || shared.digests.note(entry.log_id.index, &state, members));
             }

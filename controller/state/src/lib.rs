@@ -26,6 +26,7 @@ mod cpu;
 mod desired;
 mod digest;
 pub mod drain;
+mod essentials;
 mod fields;
 mod gateways;
 mod hosts;
@@ -63,7 +64,7 @@ pub use state::{
     State, Usage, commit_us, default_settings, epoch_of, host_of, is_committed, is_ended, migration_number,
     occupies, pause_us, state_us,
 };
-pub use subjects::action_and_subject;
 pub use state_codec::DecodeError;
+pub use subjects::action_and_subject;
 pub use validate::export;
 pub use volumes::{check_nbd_support, is_importing};

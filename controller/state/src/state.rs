@@ -184,7 +184,9 @@ impl State {
 
     /// The VMs behind this name, by name.
     pub fn vms_after(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
-        let behind = self.vms.range::<str, _>((Bound::Excluded(name), Bound::Unbounded));
+        let behind = self
+            .vms
+            .range::<str, _>((Bound::Excluded(name), Bound::Unbounded));
         behind.map(|(_, vm)| vm)
     }
 

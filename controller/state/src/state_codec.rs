@@ -37,11 +37,6 @@ pub enum DecodeError {
 impl State {
     /// Encodes the state as a `StateSnapshot` message.
     pub fn encode(&self) -> Vec<u8> {
-        let retired = self.retired.iter().map(|(vm, epoch)| VmRef {
-            vm: vm.clone(),
-            epoch: *epoch,
-            ..VmRef::default()
-        });
         let removals = self.removals.iter().map(|((volume, content), pool)| Removal {
             pool: pool.clone(),
             volume: volume.clone(),
@@ -68,7 +63,7 @@ impl State {
             requests: requests.collect(),
             next_migration: self.next_migration,
             next_event: self.next_event,
-            retired: retired.collect(),
+            retired: self.retired_refs(),
             epoch_floor: self.epoch_floor,
             volumes: self.volumes.values().cloned().collect(),
             networks: self.networks.values().cloned().collect(),
@@ -93,6 +88,16 @@ impl State {
             audit: self.audit.iter().cloned().collect(),
         }
         .encode_to_vec()
+    }
+
+    /// The last epochs of deleted VMs.
+    pub(crate) fn retired_refs(&self) -> Vec<VmRef> {
+        let retired = self.retired.iter().map(|(vm, epoch)| VmRef {
+            vm: vm.clone(),
+            epoch: *epoch,
+            ..VmRef::default()
+        });
+        retired.collect()
     }
 
     /// Decodes what [`State::encode`] wrote.

@@ -89,7 +89,7 @@ async fn a_member_whose_state_differs_from_the_others_ends_and_says_so() {
     let store = until("the folder is let go of", || RocksStore::open(&folder).ok()).await;
     let mut snapshot = store.snapshot().unwrap().expect("one every 20 entries");
     let mut state = StateSnapshot::decode(snapshot.data.as_slice()).unwrap();
-    state.events[0].message.push('!');
+    state.hosts[0].spec.as_mut().unwrap().boot_id.push('!');
     snapshot.data = state.encode_to_vec();
     let (done, saved) = std::sync::mpsc::channel();
     store.save_snapshot(&snapshot, Box::new(move |result| done.send(result).unwrap()));

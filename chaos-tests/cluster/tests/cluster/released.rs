@@ -19,6 +19,9 @@ const OTHER: &str = "vm2";
 const SLOW_MBIT_S: u32 = 16;
 /// In this time a guest reads back all its pages.
 const REPORTS_BETWEEN_MOVES: usize = 11;
+/// Entries between two snapshots of the controllers' state: so few that what the released version has applied stays in
+/// it, and that the upgraded controllers compare it.
+const SNAPSHOT_EVERY: u64 = 10;
 
 /// The released programs, and those of this build.
 fn programs() -> Option<(PathBuf, PathBuf)> {
@@ -46,7 +49,14 @@ fn start(released: &Path) -> Cluster {
         watched: true,
         sandbox: None,
     };
-    Cluster::start(&setup).expect("the released version's cluster starts")
+    let mut cluster = Cluster::start(&setup).expect("the released version's cluster starts");
+    for controller in 0..CONTROLLERS {
+        cluster.configure_controller(controller, |config| {
+            config["raft"]["snapshot_every"] = SNAPSHOT_EVERY.into();
+        });
+        cluster.await_ready();
+    }
+    cluster
 }
 
 /// Moves both VMs one host on, and waits for their next reports.
@@ -132,5 +142,6 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
         cluster.await_runs_exactly_once(vm);
         console.await_more(&cluster.client, 2);
     }
+    cluster.await_ready();
     cluster.at_most_one_runner.assert_clean();
 }
