@@ -71,7 +71,7 @@ fn what_is_written_is_read_back_whatever_the_server_can() {
 fn zeroes_and_trims_keep_to_the_servers_largest_request_also_when_they_are_replayed() {
     const LONG: usize = (300 << 10) + SECTOR;
     let server = server();
-    server.limit_requests(64 << 10);
+    server.limit_requests(16 << 10);
     let disk = taken(&server, 1);
     let mut wanted = vec![7; MIB];
     disk.write_at(&wanted, 0).unwrap();

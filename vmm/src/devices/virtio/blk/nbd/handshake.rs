@@ -22,7 +22,7 @@ const REPLIES_MAX: u32 = 64;
 /// Most bytes of a request's data if the server does not announce a limit: every server accepts this.
 const PAYLOAD_BYTES: u32 = 32 << 20;
 /// Lowest limit that a server may have: a smaller one cannot serve a disk.
-const PAYLOAD_BYTES_MIN: u32 = 4096;
+pub const PAYLOAD_BYTES_MIN: u32 = 4096;
 /// Most characters quoted from a server's message.
 const MESSAGE_CHARS_MAX: usize = 200;
 

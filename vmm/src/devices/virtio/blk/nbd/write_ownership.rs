@@ -21,8 +21,8 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use drover_proto::nbd::TAIL_BYTES;
 
-use super::handshake::ExportInfo;
-use super::ranges::request_range;
+use super::handshake::{ExportInfo, PAYLOAD_BYTES_MIN};
+use super::ranges::{parts, request_range};
 use super::reconnecting_client::ConnectCheck;
 use super::stream::Requester;
 use super::unflushed::{Content, UnflushedWrites};
@@ -73,13 +73,14 @@ impl FenceStore for FenceArea<'_> {
         }
         // No VMM had it yet. Then the end of the export must be unused, too: the previous user of this export may
         // have data there.
-        let rest = u32::try_from(TAIL_BYTES).expect("it is small") - RECORD_BYTES;
-        if !is_zero(&self.read(self.at + u64::from(RECORD_BYTES), rest)?) {
-            let what = format!(
-                "has something in its last {} KiB, which are for the record of who writes to it: make the export larger by so much, or its end zero",
-                TAIL_BYTES >> 10
-            );
-            return Err(io::Error::new(ErrorKind::InvalidData, what));
+        for (at, len) in parts(self.at, TAIL_BYTES, PAYLOAD_BYTES_MIN) {
+            if !is_zero(&self.read(at, len)?) {
+                let what = format!(
+                    "has something in its last {} KiB, which are for the record of who writes to it: make the export larger by so much, or its end zero",
+                    TAIL_BYTES >> 10
+                );
+                return Err(io::Error::new(ErrorKind::InvalidData, what));
+            }
         }
         Ok(Vec::new())
     }
