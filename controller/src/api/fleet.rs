@@ -29,7 +29,7 @@ use super::on_leader::Call;
 use super::progress::Side;
 use super::registration::register_host;
 use super::sanitize;
-use super::{Api, authority, reach, snapshots, wait_of};
+use super::{Api, authority, now_ms, reach, snapshots, wait_of};
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -152,7 +152,10 @@ async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, A
         let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
         let is_done = match drain.phase() {
             // A drain that a user has started continues, with this deadline.
-            DrainPhase::Moving => drain.on_stuck() == request.on_stuck(),
+            DrainPhase::Moving => {
+                let ends_in_time = drain.deadline_ms <= now_ms().saturating_add(request.within_ms);
+                drain.on_stuck() == request.on_stuck() && (request.within_ms == 0 || ends_in_time)
+            }
             DrainPhase::Empty => drain.boot_id == spec.boot_id,
             // After a short outage the host may request the drain again.
             DrainPhase::Failed => {

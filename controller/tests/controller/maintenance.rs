@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use drover_proto::{Code, v1};
 use drover_state::State;
 
-use crate::support::callers::{agent, beat, create, fault, register, user};
+use crate::support::callers::{agent, beat, create, desired, fault, register, report, user};
 use crate::support::{self, Cluster, until, usual};
 
 /// One controller, with all commands available.
@@ -103,4 +103,28 @@ async fn a_controller_without_a_leader_gives_a_stale_backup() {
     let stale = v1::GetBackupRequest { allow_stale: true };
     let backup = user(&cluster, left).get_backup(stale).await.unwrap().into_inner();
     assert!(State::decode(&backup.state).unwrap().host("host1").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_shuts_down_shortens_the_deadline_of_a_users_drain() {
+    let cluster = single().await;
+    let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    beat(&mut host1, "host1").await;
+    admin.create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    report(&mut host1, "host1", "vm1", 1, v1::VmState::Running).await;
+    beat(&mut host1, "host1").await;
+    let within = |within_ms| v1::DrainHostRequest {
+        name: "host1".into(),
+        on_stuck: v1::OnStuck::Stop.into(),
+        within_ms,
+        ..Default::default()
+    };
+    let deadline_ms = |answer: tonic::Response<v1::Host>| answer.into_inner().drain.unwrap().deadline_ms;
+    let of_user = deadline_ms(admin.drain_host(within(1_800_000)).await.unwrap());
+    let of_host = deadline_ms(host1.leave_host(within(400_000)).await.unwrap());
+    assert!(of_host < of_user);
+    let polled = deadline_ms(host1.leave_host(within(400_000)).await.unwrap());
+    assert_eq!(polled, of_host);
 }

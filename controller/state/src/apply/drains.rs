@@ -13,7 +13,7 @@
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, DrainHostRequest, DrainPhase, DrainedVm, EndDrain, Host,
-    HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, UncordonHostRequest,
+    HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, UncordonHostRequest, Vm,
 };
 use drover_proto::{ApiError, Code};
 
@@ -230,6 +230,11 @@ impl Tx<'_> {
             return Ok(self.host_response(name));
         }
         if note.stops {
+            // Since this was proposed, the VM may have been handed over, or a user may have stopped it.
+            let is_due = |vm: &Vm| vm.desired_running && host_of(vm) == name;
+            if phase != DrainPhase::Moving || !self.state.vm(&note.vm).is_some_and(is_due) {
+                return Ok(self.host_response(name));
+            }
             self.shutdown_vm(&ShutdownVm {
                 name: note.vm.clone(),
                 force_after_ms: SHUTDOWN_MS,

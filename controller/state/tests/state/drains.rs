@@ -169,6 +169,20 @@ fn a_guest_that_is_shut_down_for_a_drain_is_wanted_again_once_that_has_ended() {
 }
 
 #[test]
+fn a_vm_that_has_left_meanwhile_is_not_shut_down_for_the_drain() {
+    let mut c = Cluster::running();
+    c.ok(drain_host("host1"));
+    carry(&mut c, "vm1", "host2");
+    c.ok(Kind::NoteDrain(NoteDrain {
+        host: "host1".into(),
+        vm: "vm1".into(),
+        stops: true,
+        ..NoteDrain::default()
+    }));
+    assert!(c.vm("vm1").desired_running && c.vm("vm1").shutdown == 0);
+}
+
+#[test]
 fn a_plan_names_each_vm_with_its_host_or_its_obstacle_and_what_the_cluster_could_not_bear_after() {
     let mut c = Cluster::new();
     for (vm, host) in [
