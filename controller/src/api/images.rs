@@ -108,9 +108,12 @@ pub(super) async fn import(
                 .unwrap_or_default(),
         });
         note.extensions_mut().insert(caller);
-        record_import(&api, note)
-            .await
-            .map_err(|status| ApiError::from(&status))?;
+        if let Err(status) = record_import(&api, note).await {
+            tracing::error!(
+                error = status.message(),
+                "the import of an image is missing in the audit log"
+            );
+        }
         imported
     });
     Ok(Response::new(imported.await?))
