@@ -166,6 +166,8 @@ fn assert_users_apart(lab: &Lab, machine: &str) {
     for command in [
         "wc /etc/drover/controller.key",
         "wc /etc/drover/admin.key",
+        "truncate -s +0 /etc/drover/ca.pem",
+        "truncate -s +0 /etc/drover/controller.json",
         "ls /var/lib/drover/controller",
         "ls /proc/$(systemctl show -p MainPID --value drover-controller)/root/",
     ] {
@@ -211,7 +213,7 @@ fn start_controller_as_drover(lab: &Lab) {
         &format!("{folder}/user.conf"),
         "[Service]\nUser=drover\nGroup=drover\n",
     );
-    lab.on("node1", "chown drover: /etc/drover/controller.key; systemctl daemon-reload; systemctl start drover-controller");
+    lab.on("node1", "chown drover: /etc/drover/controller.* /etc/drover/ca.pem; systemctl daemon-reload; systemctl start drover-controller");
     lab.await_on("node1", "ss -Hltn 'sport = 7001'", |said| !said.is_empty());
     lab.on("node1", &format!("rm -r {folder}"));
 }
