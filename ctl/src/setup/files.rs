@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::machine::{AGENT_PORT, API_PORT, CONTROLLER_PORT, Machine, is_unused, unfit};
 use super::options::HostOptions;
+use super::root_context::{add_learned, read_untrusted};
 use crate::client::Client;
 use crate::context::{Context, Identity, MACHINE_CONTEXT};
 use crate::failure::{CliError, Result};
@@ -33,6 +34,13 @@ const CONTROLLER_FILE: &str = "controller.json";
 const AGENT_FILE: &str = "agent.json";
 /// Where a controller keeps its renewed certificates, in its `data_dir`.
 const RENEWED_FOLDER: &str = "identity";
+/// The link in it to the newest ones, and their files.
+const CURRENT_LINK: &str = "current";
+const RENEWED_FILES: [&str; 3] = ["ca.pem", "own.pem", "own.key"];
+/// Most bytes of each of these.
+const RENEWED_BYTES_MAX: u64 = 256 << 10;
+const SCRATCH_DIR: &str = "/run/drover-renewal";
+const PEM_END: &str = "-----END CERTIFICATE-----";
 
 /// What an agent needs to make network devices (INSTALL.md).
 const NETWORK_RIGHTS: &str = "\
@@ -193,24 +201,78 @@ impl fmt::Display for Member {
 
 /// The client of root on a controller's machine.
 pub fn admin_client() -> Result<Client> {
-    Client::new(&Context::load(Path::new(MACHINE_CONTEXT), None)?)
+    let mut context = Context::load(Path::new(MACHINE_CONTEXT), None)?;
+    add_learned(&mut context);
+    Client::new(&context)
 }
 
 /// The files that the set-up writes for root.
 pub fn admin_files() -> TlsFiles {
-    let [ca, cert, key] = ["ca.pem", "admin.pem", "admin.key"].map(|file| Path::new(DIR).join(file));
+    admin_files_in(DIR)
+}
+
+fn admin_files_in(dir: &str) -> TlsFiles {
+    let [ca, cert, key] = ["ca.pem", "admin.pem", "admin.key"].map(|file| Path::new(dir).join(file));
     TlsFiles { ca, cert, key }
 }
 
-/// Replaces root's files. After an interruption they do not go together, so the next `ctl` replaces them again.
-pub fn replace_admin(issued: &AdminCertificate, key: &SigningRequest) -> Result<()> {
-    put("ca.pem", 0o644, &issued.authorities)?;
-    identity("admin", &issued.certificate, key)?;
+/// Root's private folder during a renewal, deleted when this is dropped. There is only one: hold [`lock`].
+pub struct Scratch(&'static str);
+
+impl Scratch {
+    pub fn create() -> Result<Self> {
+        // An interrupted renewal may have left one.
+        let _ = fs::remove_dir_all(SCRATCH_DIR);
+        make_dir(SCRATCH_DIR, 0o700)?;
+        Ok(Self(SCRATCH_DIR))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(self.0);
+    }
+}
+
+/// Replaces root's files, if the new ones are usable. After an interruption they do not go together, so the next `ctl`
+/// replaces them again.
+pub fn replace_admin(
+    issued: &AdminCertificate,
+    key: &SigningRequest,
+    cluster_id: &str,
+    scratch: &Scratch,
+) -> Result<()> {
+    let ca = admin_files().ca;
+    let trusted = match fs::read_to_string(&ca) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        text => text.map_err(failed(ca.display()))?,
+    };
+    let authorities = with_trusted(&issued.authorities, &trusted);
+    let write_to = |dir: &str| {
+        put(&format!("{dir}/ca.pem"), 0o644, &authorities)?;
+        identity(&format!("{dir}/admin"), &issued.certificate, key)
+    };
+    write_to(scratch.0)?;
+    Credentials::load(&admin_files_in(scratch.0), cluster_id).map_err(ApiError::from)?;
+    write_to(DIR)?;
     sync()
 }
 
-/// The files that this machine's controller uses now.
-pub fn controller_files(cluster_id: &str) -> Result<TlsFiles> {
+/// The CAs `issued`, then those of `trusted` that they lack: the daemons' configured certificates need the same file.
+fn with_trusted(issued: &str, trusted: &str) -> String {
+    let mut all = format!("{}\n", issued.trim());
+    for pem in trusted.split_inclusive(PEM_END).map(str::trim) {
+        if pem.ends_with(PEM_END) && !all.contains(pem) {
+            all.push_str(pem);
+            all.push('\n');
+        }
+    }
+    all
+}
+
+/// The files that this machine's controller uses now. Renewed ones are copied to `scratch`, because its user can exchange
+/// them for anything at any time.
+pub fn controller_files(cluster_id: &str, scratch: &Scratch) -> Result<TlsFiles> {
     #[derive(Deserialize)]
     struct Config {
         data_dir: PathBuf,
@@ -223,7 +285,18 @@ pub fn controller_files(cluster_id: &str) -> Result<TlsFiles> {
     })?;
     let dir = Path::new(DIR);
     let renewed = dir.join(config.data_dir).join(RENEWED_FOLDER);
-    let newest = Credentials::load_newest(&config.tls.resolve(dir), &renewed, cluster_id);
+    // The link is resolved once, so that the files belong together.
+    if let Ok(current) = renewed.join(CURRENT_LINK).canonicalize() {
+        let copy = format!("{}/{CURRENT_LINK}", scratch.0);
+        make_dir(&copy, 0o700)?;
+        for file in RENEWED_FILES {
+            // Without one of them, the configured files are used.
+            if let Some(text) = read_untrusted(&current.join(file), RENEWED_BYTES_MAX) {
+                put(&format!("{copy}/{file}"), 0o600, &text)?;
+            }
+        }
+    }
+    let newest = Credentials::load_newest(&config.tls.resolve(dir), Path::new(scratch.0), cluster_id);
     Ok(newest.map_err(ApiError::from)?.files())
 }
 
@@ -377,4 +450,20 @@ fn read<T: DeserializeOwned>(file: &str) -> Result<Option<T>> {
 
 fn failed(what: impl fmt::Display) -> impl FnOnce(io::Error) -> CliError {
     move |error| CliError::io(what, &error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renewal_adds_authorities_and_takes_none_away() {
+        let [old, new] =
+            ["old", "new"].map(|text| format!("-----BEGIN CERTIFICATE-----\n{text}\n{PEM_END}\n"));
+        let both = format!("{new}{old}");
+        assert_eq!(with_trusted(&new, &old), both);
+        assert_eq!(with_trusted(&both, &old), both);
+        assert_eq!(with_trusted(&new, &both), both);
+        assert_eq!(with_trusted(&new, "damaged"), new);
+    }
 }

@@ -36,6 +36,7 @@ const ADMIN: &str = "admin";
 /// `ctl cluster init`
 pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
     machine::check_root()?;
+    root_context::refresh_if_set_up(out).await?;
     let _alone = files::lock()?;
     let password = args.password_file.as_deref().map(password::read).transpose()?;
     let member = match Member::find()? {
@@ -160,6 +161,7 @@ pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
     let token: JoinText = text.parse().map_err(CliError::usage)?;
     options::check_filled_in(&args.machine)?;
     machine::check_root()?;
+    root_context::refresh_if_set_up(out).await?;
     let _alone = files::lock()?;
     let member = match Member::find()? {
         Some(member) if token.is_of(&member.authorities()?) => unchanged(member, &args.machine, out)?,

@@ -16,7 +16,7 @@ use nix::unistd::geteuid;
 
 use super::files;
 use crate::client::{Client, RetryPolicy};
-use crate::context::{Context, Identity};
+use crate::context::{Context, Identity, MACHINE_CONTEXT};
 use crate::failure::Result;
 use crate::output::Output;
 
@@ -27,13 +27,27 @@ const LEARNED_MAX: usize = 16;
 /// Most bytes that are read from it.
 const LEARNED_BYTES_MAX: u64 = 4 << 10;
 
-/// Adds the controllers that this machine's agent knows, and replaces a certificate that is old or unusable.
-pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
+/// Adds the controllers that this machine's agent knows.
+pub(super) fn add_learned(context: &mut Context) {
     for addr in learned(&Path::new(files::DATA_DIR).join(LEARNED_FILE)).unwrap_or_default() {
         if !context.controllers.contains(&addr) {
             context.controllers.push(addr);
         }
     }
+}
+
+/// [`refresh`] for a set-up that is repeated on a controller. Call it before [`files::lock`], which a renewal takes.
+pub(super) async fn refresh_if_set_up(out: Output) -> Result<()> {
+    let path = Path::new(MACHINE_CONTEXT);
+    if path.exists() && files::Member::find()?.is_some_and(|member| member.controller) {
+        refresh(&mut Context::load(path, None)?, out).await?;
+    }
+    Ok(())
+}
+
+/// Adds the controllers that this machine's agent knows, and replaces a certificate that is old or unusable.
+pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
+    add_learned(context);
     let Identity::Certificate { cluster_id, tls } = &context.identity else {
         return Ok(());
     };
@@ -42,7 +56,7 @@ pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
     if *tls != files::admin_files() || !geteuid().is_root() || is_fresh() {
         return Ok(());
     }
-    let _alone = files::lock()?;
+    let alone = files::lock();
     // Another ctl may have renewed it meanwhile.
     if is_fresh() {
         return Ok(());
@@ -52,7 +66,11 @@ pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
         Some(_) => RetryPolicy::default(),
         None => RetryPolicy::ONE_ROUND,
     };
-    let Err(mut failure) = renew(&context.controllers, cluster_id, policy).await else {
+    let renewed = match alone {
+        Ok(_held) => renew(&context.controllers, cluster_id, policy).await,
+        Err(failure) => Err(failure),
+    };
+    let Err(mut failure) = renewed else {
         return Ok(());
     };
     let Some(why) = unusable else {
@@ -65,31 +83,41 @@ pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
 }
 
 async fn renew(controllers: &[String], cluster_id: &str, policy: RetryPolicy) -> Result<()> {
+    let scratch = files::Scratch::create()?;
     let as_controller = Context {
         controllers: controllers.to_vec(),
         identity: Identity::Certificate {
             cluster_id: cluster_id.to_owned(),
-            tls: files::controller_files(cluster_id)?,
+            tls: files::controller_files(cluster_id, &scratch)?,
         },
     };
     let key = SigningRequest::new().map_err(ApiError::from)?;
     let issued = Client::new(&as_controller)?
         .issue_admin_certificate(&key, policy)
         .await?;
-    files::replace_admin(&issued, &key)
+    files::replace_admin(&issued, &key, cluster_id, &scratch)
 }
 
-/// The addresses in a file of the agent, which may be compromised: the file may be a link, a pipe or endless. A false address
-/// learns nothing, because only controllers pass the TLS handshake.
-fn learned(path: &Path) -> Option<Vec<String>> {
+/// The text of a regular file of at most `bytes_max`. A daemon may be compromised: its file may be a link, a pipe or endless.
+pub(super) fn read_untrusted(path: &Path, bytes_max: u64) -> Option<String> {
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
     let file = File::options()
         .read(true)
         .custom_flags(flags.bits())
         .open(path)
         .ok()?;
+    let about = file.metadata().ok()?;
+    if !about.is_file() || about.len() > bytes_max {
+        return None;
+    }
     let mut text = String::new();
-    file.take(LEARNED_BYTES_MAX).read_to_string(&mut text).ok()?;
+    file.take(bytes_max).read_to_string(&mut text).ok()?;
+    Some(text)
+}
+
+/// The addresses in a file of the agent. A false address learns nothing, because only controllers pass the TLS handshake.
+fn learned(path: &Path) -> Option<Vec<String>> {
+    let text = read_untrusted(path, LEARNED_BYTES_MAX)?;
     let addrs: Vec<SocketAddr> = serde_json::from_str(&text).ok()?;
     // Without an IPv6 scope, which could make the whole context invalid.
     let plain = |addr: &SocketAddr| SocketAddr::new(addr.ip(), addr.port()).to_string();
@@ -121,6 +149,6 @@ mod tests {
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert_eq!(learned(&link), None);
         nix::unistd::mkfifo(&pipe, Mode::S_IRWXU).unwrap();
-        assert_eq!(learned(&pipe), None);
+        assert_eq!(read_untrusted(&pipe, LEARNED_BYTES_MAX), None);
     }
 }
