@@ -328,8 +328,8 @@ async fn execute(args: &MaintenanceArgs, host: &v1::HostSpec) -> Result<()> {
 /// they could neither prompt on the terminal nor get Ctrl-C.
 async fn kill(shell: &Child) -> CliError {
     let root = shell.id().and_then(|pid| i32::try_from(pid).ok());
-    let tree = root.map(process::with_descendants).unwrap_or_default();
-    let left = spawn_blocking(move || process::end(&tree, KILL_GRACE)).await;
+    let end = move || root.map_or_else(Vec::new, |root| process::end_tree(root, KILL_GRACE));
+    let left = spawn_blocking(end).await;
     let outcome = match left.unwrap_or_default().first() {
         None => "and was killed".to_owned(),
         Some(left) => format!("and its process {} cannot be killed", left.pid),

@@ -137,7 +137,7 @@ fn config_of(cmdline: &[u8]) -> Option<PathBuf> {
 }
 
 /// A process and all its descendants, parents first.
-pub fn with_descendants(root: i32) -> Vec<ProcessId> {
+fn with_descendants(root: i32) -> Vec<ProcessId> {
     let with_parent = |entry: fs::DirEntry| -> Option<(i32, i32)> {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
@@ -160,6 +160,23 @@ pub fn end(processes: &[ProcessId], grace: Duration) -> Vec<ProcessId> {
         process.signal(Signal::SIGTERM);
     }
     let left = wait_gone(processes, grace);
+    for process in &left {
+        process.signal(Signal::SIGKILL);
+    }
+    wait_gone(&left, KILL_TIMEOUT)
+}
+
+/// Like [`end`], for `root` and its descendants, also those that the survivors start during `grace`.
+pub fn end_tree(root: i32, grace: Duration) -> Vec<ProcessId> {
+    let tree = with_descendants(root);
+    for process in &tree {
+        process.signal(Signal::SIGTERM);
+    }
+    let survivors = wait_gone(&tree, grace);
+    let left: Vec<_> = survivors
+        .iter()
+        .flat_map(|process| with_descendants(process.pid))
+        .collect();
     for process in &left {
         process.signal(Signal::SIGKILL);
     }
