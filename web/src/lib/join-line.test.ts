@@ -4,18 +4,18 @@ import { expect, test } from "vitest";
 
 import { joinLine } from "./join-line";
 
-test("each pool is named once", () => {
-  expect(joinLine("t.1", [])).toBe("ctl join t.1");
-  expect(joinLine("t.1", ["fast", "default", "fast"])).toBe(
-    "ctl join t.1 --pool default=FOLDER --pool fast=FOLDER",
+test("each pool and network is named once", () => {
+  expect(joinLine("t.1", [], [])).toBe("ctl join t.1");
+  expect(joinLine("t.1", ["fast", "default", "fast"], ["lan", "lan"])).toBe(
+    "ctl join t.1 --pool default=FOLDER --pool fast=FOLDER --bridge lan=BRIDGE",
   );
 });
 
 test.each(["a b", "it's", "$(echo x)", "`echo x`", "a;echo x", "a\necho x", "*", "~", ""])(
   "a shell takes the name %j as text",
   (name) => {
-    const script = `ctl() { printf '%s|' "$@"; }; ${joinLine(name, [name])}`;
+    const script = `ctl() { printf '%s|' "$@"; }; ${joinLine(name, [name], [name])}`;
     const words = execFileSync("sh", ["-c", script], { encoding: "utf8" });
-    expect(words).toBe(`join|${name}|--pool|${name}=FOLDER|`);
+    expect(words).toBe(`join|${name}|--pool|${name}=FOLDER|--bridge|${name}=BRIDGE|`);
   },
 );

@@ -3,10 +3,15 @@
 /** Stands for a pool's folder, which hosts do not report. */
 export const FOLDER = "FOLDER";
 
-/** `pools`: their names, in any order and repeated. */
-export function joinLine(token: string, pools: readonly string[]): string {
-  const options = [...new Set(pools)].sort().flatMap((pool) => ["--pool", `${quoted(pool)}=${FOLDER}`]);
-  return ["ctl", "join", quoted(token), ...options].join(" ");
+/** Stands for the machine's bridge to a network, which hosts do not report either. */
+export const BRIDGE = "BRIDGE";
+
+/** `pools` and bridged `networks`: their names, in any order and repeated. */
+export function joinLine(token: string, pools: readonly string[], networks: readonly string[]): string {
+  const options = (option: string, names: readonly string[], value: string) =>
+    [...new Set(names)].sort().map((name) => ` ${option} ${quoted(name)}=${value}`);
+  const all = [...options("--pool", pools, FOLDER), ...options("--bridge", networks, BRIDGE)];
+  return `ctl join ${quoted(token)}${all.join("")}`;
 }
 
 /** One word for a POSIX shell, whatever `text` holds: the line is typed as root. */

@@ -9,7 +9,7 @@ import { useLive } from "../api/live";
 import { forbidden } from "../api/session";
 import { hosts } from "../api/sources";
 import type { CreatedJoinToken, Host } from "../api/types";
-import { FOLDER, joinLine } from "../lib/join-line";
+import { BRIDGE, FOLDER, joinLine } from "../lib/join-line";
 import { at } from "../lib/path";
 import { useAction } from "../parts/action";
 import { Button } from "../parts/button";
@@ -27,6 +27,7 @@ export function JoinPage() {
   const known = useLive(hosts).value;
   const come = created ? (known ?? []).filter(({ name }) => !before.some((host) => host.name === name)) : [];
   const pools = before.flatMap((host) => host.pools);
+  const networks = before.flatMap((host) => host.networks);
   const create = () =>
     creating.run(async () => {
       const token = await change("POST", "/join-tokens", { body: {} });
@@ -45,7 +46,7 @@ export function JoinPage() {
               Type this as root:
               {created ? (
                 <>
-                  <Copy text={joinLine(created.text, pools)} />
+                  <Copy text={joinLine(created.text, pools, networks)} />
                   {pools.length > 0 ? (
                     <p>
                       Replace each {FOLDER} with the folder at which the pool is mounted on the new machine.
@@ -57,10 +58,17 @@ export function JoinPage() {
                       share.
                     </p>
                   )}
-                  <p>
-                    For VMs in a bridged network, add <code>--bridge NETWORK=BRIDGE</code>, such as{" "}
-                    <code>--bridge lan=br0</code>.
-                  </p>
+                  {networks.length > 0 ? (
+                    <p>
+                      Replace each {BRIDGE} with the new machine's bridge to that network, such as{" "}
+                      <code>br0</code>. Leave out networks that it does not reach.
+                    </p>
+                  ) : (
+                    <p>
+                      For VMs in a bridged network, add <code>--bridge NETWORK={BRIDGE}</code>, such as{" "}
+                      <code>--bridge lan=br0</code>.
+                    </p>
+                  )}
                   <p class="muted">
                     It is for one machine, ends <Ago ms={created.token.expires_ms} />, and is not shown again.
                   </p>

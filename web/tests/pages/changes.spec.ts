@@ -22,7 +22,7 @@ async function submit(page: Page, name: string): Promise<void> {
   await expect(page.getByRole("dialog")).toHaveCount(0);
 }
 
-test("the line for a new host has the pools of the others, and the host appears", async ({ page }) => {
+test("the line for a new host has the others' pools and bridges, and the host appears", async ({ page }) => {
   const items = [...hosts, host("odd", { pools: ["a b"] })];
   await serve(page, undefined, { "/hosts": { items, next_page: null } });
   await onChange(page, "POST /join-tokens", () => ({
@@ -32,10 +32,10 @@ test("the line for a new host has the pools of the others, and the host appears"
   await page.goto("/add/host");
   await click(page, "Show the line to type");
   await expect(page.getByText("ctl join")).toHaveText(
-    "ctl join id.secret --pool 'a b'=FOLDER --pool default=FOLDER --pool fast=FOLDER",
+    "ctl join id.secret --pool 'a b'=FOLDER --pool default=FOLDER --pool fast=FOLDER --bridge lan=BRIDGE --bridge storage=BRIDGE",
   );
   await expect(page.getByText("Replace each FOLDER")).toBeVisible();
-  await expect(page.getByText("--bridge NETWORK=BRIDGE")).toBeVisible();
+  await expect(page.getByText("Replace each BRIDGE")).toBeVisible();
   await expect(page.getByText("Waiting for the host")).toBeVisible();
   items.push(host("host5"));
   await expect(page.getByText("has joined the cluster")).toHaveText(/^host5 has joined/);
