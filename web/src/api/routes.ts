@@ -43,13 +43,8 @@ export type Inputs<M extends Method, R> = Option<
 /** A last argument that may be left out if nothing in it is required. */
 export type Last<T> = Partial<T> extends T ? [options?: T] : [options: T];
 
-/** Entries of lists have all their keys, as single objects do, although the description calls some optional there. */
-type Complete<T> = T extends { items: (infer Entry)[] } ? Omit<T, "items"> & { items: Required<Entry>[] } : T;
-
 /** The answer to a call that succeeds. */
-export type Output<M extends Method, R> = Complete<
-  Json<Field<Field<Operation<M, R>, "responses">, 200 | 201 | 202>>
->;
+export type Output<M extends Method, R> = Json<Field<Field<Operation<M, R>, "responses">, 200 | 201 | 202>>;
 
 /** An entry of the list at a route. */
 export type Item<R> = Output<"GET", R> extends { items: (infer Entry)[] } ? Entry : never;

@@ -45,7 +45,8 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        get?: never;
+        /** Show how the cluster places VMs */
+        get: operations["get_policy"];
         put?: never;
         post?: never;
         delete?: never;
@@ -465,7 +466,8 @@ export interface paths {
             };
             cookie?: never;
         };
-        get?: never;
+        /** Show a network */
+        get: operations["get_network"];
         put?: never;
         post?: never;
         /** Delete a network */
@@ -641,7 +643,8 @@ export interface paths {
             };
             cookie?: never;
         };
-        get?: never;
+        /** Show a user */
+        get: operations["get_user"];
         put?: never;
         post?: never;
         /** Delete a user with its tokens */
@@ -2192,9 +2195,9 @@ export interface components {
                 action: string;
                 /** @description `user/admin`. */
                 caller: string;
-                error?: components["schemas"]["ReasonView"] | null;
+                error: components["schemas"]["ReasonView"] | null;
                 /** @description The address that the request came from; null: not known. */
-                from?: string | null;
+                from: string | null;
                 /** @description The request's id. */
                 request_id: string;
                 /**
@@ -2203,14 +2206,14 @@ export interface components {
                  */
                 seq: number;
                 /** @description `vm/web`, `host/host1`; null: the cluster. */
-                subject?: string | null;
+                subject: string | null;
                 /**
                  * Format: int64
                  * @description Unix milliseconds.
                  */
                 time_ms: number;
                 /** @description The id of the token that it was made with; null: it was made with a certificate. */
-                token?: string | null;
+                token: string | null;
             }[];
             /** @description The `page_token` of the next page; null: there is none. */
             next_page: string | null;
@@ -2223,22 +2226,22 @@ export interface components {
                 feasible: boolean;
                 /** @description All that was looked at. */
                 findings: components["schemas"]["FindingView"][];
-                forecast?: components["schemas"]["ForecastView"] | null;
+                forecast: components["schemas"]["ForecastView"] | null;
                 /** @description The host it would leave. */
-                from?: string | null;
+                from: string | null;
                 /**
                  * Format: int32
                  * @description For how long after the move the guest has no network; null: it keeps it.
                  */
-                network_delay_s?: number | null;
+                network_delay_s: number | null;
                 /** @description What was asked, the cluster's defaults filled in. */
                 options: components["schemas"]["OptionsView"];
-                refusal?: components["schemas"]["ReasonView"] | null;
+                refusal: components["schemas"]["ReasonView"] | null;
                 /** @description The request's field at fault, for a refusal. */
-                refusal_field?: string | null;
+                refusal_field: string | null;
                 /** @description The host it would go to; null: none fits. */
-                to?: string | null;
-                unknown?: components["schemas"]["ReasonView"] | null;
+                to: string | null;
+                unknown: components["schemas"]["ReasonView"] | null;
                 /** @description The VM that would move. */
                 vm: string;
                 /** @description The old name of `feasible`, for scripts that read it. */
@@ -2278,21 +2281,21 @@ export interface components {
                 /** @description `ip:port` of its agent. */
                 agent_addr: string;
                 /** @description What switches it off when it is lost; null: nothing does. */
-                bmc?: string | null;
-                bmc_problem?: components["schemas"]["ReasonView"] | null;
+                bmc: string | null;
+                bmc_problem: components["schemas"]["ReasonView"] | null;
                 /** @description Of its kernel. */
                 boot_id: string;
                 /**
                  * Format: int64
                  * @description When its agent's certificate ends, Unix seconds; null: not known.
                  */
-                certificate_until_s?: number | null;
+                certificate_until_s: number | null;
                 /**
                  * Format: int64
                  * @description Unix milliseconds.
                  */
                 changed_ms: number;
-                cordon?: components["schemas"]["CordonView"] | null;
+                cordon: components["schemas"]["CordonView"] | null;
                 /** @description The CPU's features. */
                 cpu_features: string[];
                 /**
@@ -2305,9 +2308,9 @@ export interface components {
                  * @description Version of the save-state it writes.
                  */
                 device_model: number;
-                drain?: components["schemas"]["DrainView"] | null;
+                drain: components["schemas"]["DrainView"] | null;
                 /** @description `ok`, or why its VMs have no volumes on exports of NBD servers; null: its agent knows none. */
-                exports?: string | null;
+                exports: string | null;
                 /** @description The images it has. */
                 images: components["schemas"]["HostImageView"][];
                 /** @description What KVM offers. */
@@ -2324,9 +2327,9 @@ export interface components {
                 /** @description Its name. */
                 name: string;
                 /** @description `ok`, or why it cannot be the gateway host of networks with NAT; null: it offers no tunnels. */
-                nat?: string | null;
+                nat: string | null;
                 /** @description `ok`, or why it offers less than it is configured to; null: nothing is configured. */
-                networking?: string | null;
+                networking: string | null;
                 /** @description Networks of kind `bridge` that it offers. */
                 networks: string[];
                 /** @description What it has of the CPU features that guests see only if all hosts have them. */
@@ -2339,14 +2342,14 @@ export interface components {
                  * Format: int64
                  * @description Since when it gets no VMs, because it was lost too often; null: it does. Unix milliseconds.
                  */
-                quarantined_ms?: number | null;
+                quarantined_ms: number | null;
                 /**
                  * Format: int64
                  * @description Unix milliseconds.
                  */
                 registered_ms: number;
                 /** @description `ok`, or what its VMMs' sandbox lacks; null: it did not say. */
-                sandbox?: string | null;
+                sandbox: string | null;
                 /** @description `up` or `down`. */
                 state: string;
                 /**
@@ -2361,14 +2364,14 @@ export interface components {
                 used_vcpus: number;
                 /** @description Of its agent. */
                 version: string;
-                vmm?: components["schemas"]["VmmView"] | null;
+                vmm: components["schemas"]["VmmView"] | null;
                 /**
                  * Format: int32
                  * @description VMs placed on it.
                  */
                 vms: number;
                 /** @description Its address in tunnels; null: it offers no network of kind `vxlan`. */
-                vxlan?: string | null;
+                vxlan: string | null;
             }[];
             /** @description The `page_token` of the next page; null: there is none. */
             next_page: string | null;
@@ -2398,13 +2401,13 @@ export interface components {
                  */
                 created_ms: number;
                 /** @description For an aborted one: the phase it was in. */
-                ended_in?: string | null;
+                ended_in: string | null;
                 /**
                  * Format: int64
                  * @description The epoch that the target gets.
                  */
                 epoch: number;
-                forecast?: components["schemas"]["ForecastView"] | null;
+                forecast: components["schemas"]["ForecastView"] | null;
                 /** @description The host it leaves. */
                 from: string;
                 /** @description `m1`, `m2`, … */
@@ -2413,11 +2416,11 @@ export interface components {
                 options: components["schemas"]["OptionsView"];
                 /** @description `planned`, `preparing`, `pre-copy`, `switchover`, `ready`, `committed`, `post-copy`, `done` or `aborted`. */
                 phase: string;
-                progress?: components["schemas"]["ProgressView"] | null;
-                reason?: components["schemas"]["ReasonView"] | null;
-                receipt?: components["schemas"]["ReceiptView"] | null;
+                progress: components["schemas"]["ProgressView"] | null;
+                reason: components["schemas"]["ReasonView"] | null;
+                receipt: components["schemas"]["ReceiptView"] | null;
                 /** @description Who asked for it. */
-                requested_by?: string | null;
+                requested_by: string | null;
                 /** @description The host it goes to. */
                 to: string;
                 /** @description The VM that moves. */
@@ -2446,9 +2449,9 @@ export interface components {
                 /** @description Addresses and ranges that no VM gets. */
                 excluded: string[];
                 /** @description The address in it that no VM gets. */
-                gateway?: string | null;
+                gateway: string | null;
                 /** @description That host; null: none that is up can be it. */
-                gateway_host?: string | null;
+                gateway_host: string | null;
                 /** @description The hosts that offer it. */
                 hosts: string[];
                 /** @description `bridge` or `vxlan`. */
@@ -2466,27 +2469,27 @@ export interface components {
                  * Format: int32
                  * @description VXLAN: the UDP port of its tunnels.
                  */
-                port?: number | null;
+                port: number | null;
                 /** @description What hosts say is wrong with it there, and what mends it. */
                 problems: string[];
                 /** @description What VMs' addresses are chosen from; null: all of the subnet. */
-                range?: string | null;
+                range: string | null;
                 /** @description What VMs' addresses are taken from. */
-                subnet?: string | null;
+                subnet: string | null;
                 /** @description The hosts' network that it is a VLAN of. */
-                trunk?: string | null;
+                trunk: string | null;
                 /**
                  * Format: int32
                  * @description Its number there.
                  */
-                vlan?: number | null;
+                vlan: number | null;
                 /** @description The VMs that have a NIC in it. */
                 vms: string[];
                 /**
                  * Format: int32
                  * @description VXLAN: its number.
                  */
-                vni?: number | null;
+                vni: number | null;
             }[];
             /** @description The `page_token` of the next page; null: there is none. */
             next_page: string | null;
@@ -2540,8 +2543,8 @@ export interface components {
                 phase: string;
                 /** @description The storage that it is on. */
                 pool: string;
-                progress?: components["schemas"]["BytesView"] | null;
-                reason?: components["schemas"]["ReasonView"] | null;
+                progress: components["schemas"]["BytesView"] | null;
+                reason: components["schemas"]["ReasonView"] | null;
                 /** @description Who asked for it. */
                 requested_by: string;
                 /** @description The VM that it is of, which may be gone by now. */
@@ -2562,7 +2565,7 @@ export interface components {
                  */
                 created_ms: number;
                 /** @description What it is for. */
-                description?: string | null;
+                description: string | null;
                 /**
                  * Format: int64
                  * @description It is not taken from then on, Unix milliseconds.
@@ -2620,45 +2623,45 @@ export interface components {
                 /** @description Whether it is being deleted. */
                 deleting: boolean;
                 /** @description The newest migration, under way or ended. */
-                last_migration?: string | null;
-                memory?: components["schemas"]["MemoryView"] | null;
+                last_migration: string | null;
+                memory: components["schemas"]["MemoryView"] | null;
                 /** @description The migration under way. */
-                migration?: string | null;
+                migration: string | null;
                 /** @description Its name. */
                 name: string;
                 /**
                  * Format: int64
                  * @description When it is tried again, if it has failed and is.
                  */
-                next_start_ms?: number | null;
+                next_start_ms: number | null;
                 /** @description The CPU features that its guest sees beyond its profile: all hosts had them when it started. */
                 optional_cpu_features: string[];
                 /** @description Where it runs or ran last. */
                 placement: components["schemas"]["PlacementView"];
-                reason?: components["schemas"]["ReasonView"] | null;
+                reason: components["schemas"]["ReasonView"] | null;
                 /**
                  * Format: int32
                  * @description Automatic restarts since the last start.
                  */
                 restarts: number;
                 /** @description The id of the snapshot as which its next run is to begin. */
-                restoring?: string | null;
+                restoring: string | null;
                 /** @description The id of the snapshot that is being taken of it. */
-                snapshot?: string | null;
+                snapshot: string | null;
                 /** @description What was asked for. */
                 spec: components["schemas"]["SpecView"];
                 /** @description Why it was started there, where neither a person nor its policy had it started. */
-                started_because?: string | null;
+                started_because: string | null;
                 /**
                  * Format: int64
                  * @description When it was started last; null: never.
                  */
-                started_ms?: number | null;
+                started_ms: number | null;
                 /** @description `stopped`, `pending`, `starting`, `running`, `paused`, `stopping`, `failed` or `unknown`. */
                 state: string;
                 /** @description Whether another VMM is installed on its host, for `ctl vm upgrade`; null: not known, or not looked at. */
-                upgrade_due?: boolean | null;
-                vmm?: components["schemas"]["VmmView"] | null;
+                upgrade_due: boolean | null;
+                vmm: components["schemas"]["VmmView"] | null;
                 /** @description Whether it ought to run. */
                 wanted_running: boolean;
                 /** @description Whether it runs on whatever becomes of the controllers and its host: then it starts elsewhere only when somebody says that its host is off. */
@@ -2675,36 +2678,36 @@ export interface components {
                  * Format: int64
                  * @description The number in its file's name: of an image's content, or a restore's.
                  */
-                content?: number | null;
+                content: number | null;
                 /**
                  * Format: int64
                  * @description Unix milliseconds.
                  */
                 created_ms: number;
                 /** @description The export of an NBD server that it is on, instead. */
-                export?: string | null;
+                export: string | null;
                 /** @description The image that it was made of. */
-                image?: string | null;
+                image: string | null;
                 /** @description Its name. */
                 name: string;
                 /** @description Why no host imports the image now. */
-                pending_reason?: string | null;
+                pending_reason: string | null;
                 /** @description The storage that it is on. */
                 pool: string;
                 /**
                  * Format: int64
                  * @description Free space of the pool, in lists; null: not known.
                  */
-                pool_free_bytes?: number | null;
+                pool_free_bytes: number | null;
                 /**
                  * Format: int64
                  * @description Size of the pool, in lists; null: not known.
                  */
-                pool_size_bytes?: number | null;
-                progress?: components["schemas"]["BytesView"] | null;
+                pool_size_bytes: number | null;
+                progress: components["schemas"]["BytesView"] | null;
                 /** @description It can only be read. */
                 read_only: boolean;
-                reason?: components["schemas"]["ReasonView"] | null;
+                reason: components["schemas"]["ReasonView"] | null;
                 /**
                  * Format: int64
                  * @description What a guest sees as the disk's size.
@@ -2717,7 +2720,7 @@ export interface components {
                 /** @description The VMs that have it. */
                 vms: string[];
                 /** @description The old name of `pending_reason`, for scripts that read it. */
-                waits?: string | null;
+                waits: string | null;
             }[];
             /** @description The `page_token` of the next page; null: there is none. */
             next_page: string | null;
@@ -3538,6 +3541,28 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    get_policy: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Done */
+            200: {
+                headers: {
+                    ETag?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PolicyView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     change_policy: {
         parameters: {
             query?: never;
@@ -4269,6 +4294,31 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    get_network: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the network */
+                network: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Done */
+            200: {
+                headers: {
+                    ETag?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NetworkView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     delete_network: {
         parameters: {
             query?: never;
@@ -4655,6 +4705,31 @@ export interface operations {
             /** @description Done */
             200: {
                 headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UserView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_user: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the user */
+                user: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Done */
+            200: {
+                headers: {
+                    ETag?: string;
                     [name: string]: unknown;
                 };
                 content: {
