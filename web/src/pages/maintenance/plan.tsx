@@ -108,7 +108,7 @@ function EarlierDrain({ host }: { host: Host }) {
   );
 }
 
-function Moves({ plan: { moves, expected_ms, no_spare } }: { plan: DrainPlan }) {
+function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan: DrainPlan }) {
   const stuck = moves.filter(({ obstacle }) => obstacle !== null);
   const movable = moves.length - stuck.length;
   return (
@@ -118,6 +118,7 @@ function Moves({ plan: { moves, expected_ms, no_spare } }: { plan: DrainPlan }) 
           {moves.length === 0
             ? "It has no VMs: it is empty at once."
             : `${movable} of ${counted(moves.length, "VM")} can be moved${expected_ms === null ? "" : `, in about ${millis(expected_ms)}`}.`}
+          {times_assumed && movable > 0 && " The times are assumed: no migration has been measured yet."}
         </p>
         {no_spare && (
           <Notice tone="warn">The cluster could not lose another host meanwhile: {no_spare.message}</Notice>
