@@ -419,7 +419,6 @@ fn a_restored_guests_time_advances_by_the_snapshots_age_unless_the_hosts_clock_i
     await_console(source.console(), "first line", has_seconds(1));
     source.pause();
     let lines = seconds(&common::text(source.console()), "t");
-    let before = *lines.last().unwrap();
     let saved_at = source.save().unwrap().clock.realtime_ns;
     for (realtime_ns, advance_s) in [
         (saved_at - AGE_S * NS_PER_S, AGE_S),
@@ -436,8 +435,10 @@ fn a_restored_guests_time_advances_by_the_snapshots_age_unless_the_hosts_clock_i
             "lines after the restore",
             has_seconds(lines.len() + 2),
         );
-        let advanced = seconds(&text, "t").last().unwrap() - before;
-        assert!((advance_s..advance_s + 1000).contains(&advanced), "{text}");
+        target.pause();
+        // Not by the probe's lines: it reads the TSC, which is the host's own without hardware virtualization.
+        let advanced = (target.save().unwrap().clock.kvmclock_ns - saved.clock.kvmclock_ns) / NS_PER_S;
+        assert!((advance_s..advance_s + 1000).contains(&advanced), "{advanced} s");
         assert_intact(&text);
     }
 }
