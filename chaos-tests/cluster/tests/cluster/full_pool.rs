@@ -134,7 +134,7 @@ fn a_full_pool_is_reported_and_its_guest_goes_on_with_a_whole_journal_when_there
         troubles.any(|event| event.message.contains("volume data")),
         "{events:?}"
     );
-    await_metric(&cluster, &monitor, "drover_troubled_disks", 1.0);
+    await_metric(&cluster, &monitor, "drover_troubled_disks{}", 1.0);
     let mut console = Console::new(VM);
     let held = acknowledged(&cluster, &mut console, 1);
 
@@ -142,7 +142,7 @@ fn a_full_pool_is_reported_and_its_guest_goes_on_with_a_whole_journal_when_there
     cluster
         .client
         .await_vm(VM, "writing again", |vm| disk_problem(vm).is_none());
-    await_metric(&cluster, &monitor, "drover_troubled_disks", 0.0);
+    await_metric(&cluster, &monitor, "drover_troubled_disks{}", 0.0);
     // The guest reads blocks back as it goes, and reports any that is lost.
     await_some("the journal to be written over twice", || {
         let now = acknowledged(&cluster, &mut console, 1);
