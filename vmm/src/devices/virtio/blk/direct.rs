@@ -75,14 +75,18 @@ pub fn copy(
 fn transfer(file: &File, at: u64, vectors: &[libc::iovec], direction: Direction) -> io::Result<usize> {
     let at = libc::off_t::try_from(at).map_err(io::Error::other)?;
     let count = libc::c_int::try_from(vectors.len()).map_err(io::Error::other)?;
+    let fd = file.as_raw_fd();
     loop {
         // SAFETY: each vector is a range of guest memory that stays mapped as long as the cursor's memory is
         // borrowed. No Rust reference to guest memory exists: it is accessed through raw pointers, volatile, or by
         // the kernel, as here.
         let done = unsafe {
-            match direction {
-                Direction::Read => libc::preadv(file.as_raw_fd(), vectors.as_ptr(), count, at),
-                Direction::Write => libc::pwritev(file.as_raw_fd(), vectors.as_ptr(), count, at),
+            match (direction, vectors) {
+                // Most small requests; the kernel then has no list to fetch and check.
+                (Direction::Read, [one]) => libc::pread(fd, one.iov_base, one.iov_len, at),
+                (Direction::Write, [one]) => libc::pwrite(fd, one.iov_base, one.iov_len, at),
+                (Direction::Read, _) => libc::preadv(fd, vectors.as_ptr(), count, at),
+                (Direction::Write, _) => libc::pwritev(fd, vectors.as_ptr(), count, at),
             }
         };
         match usize::try_from(done) {

@@ -17,7 +17,7 @@ use drover_proto::ApiError;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Whence, lseek};
-use rustix::fs::{FlockOperation, flock, fstatfs};
+use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock, fstatfs};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::backend::{Backend, ConnectionStatus, unusable};
@@ -64,6 +64,8 @@ impl FileDisk {
         if !is_disk {
             return Err(unusable(path, "is neither a file nor a block device"));
         }
+        // The time of the last access costs a twentieth of each small read. Only the file's owner may turn it off.
+        let _ = fcntl_getfl(&file).and_then(|flags| fcntl_setfl(&file, flags | OFlags::NOATIME));
         Ok(Self {
             path: path.to_owned(),
             file,
