@@ -5,7 +5,7 @@ use drover_views::VmView;
 
 use super::{Session, memory};
 use crate::args::SetArgs;
-use crate::failure::Result;
+use crate::failure::{Exit, Result};
 
 /// Whether a guest can be asked to have so much, rather than the VM be given another size.
 fn is_of_guest(vm: &v1::Vm, memory_mib: u64) -> bool {
@@ -51,7 +51,13 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
             .await?;
     }
     match of_guest {
-        Some(memory_mib) => memory::set(session, args, memory_mib).await,
+        Some(memory_mib) => memory::set(session, args, memory_mib).await.map_err(|mut error| {
+            let grows = vm.spec.is_some_and(|spec| memory_mib > spec.memory_mib);
+            if grows && matches!(error.exit, Exit::Usage | Exit::Refused) {
+                error.message += "; to give the VM more memory, stop it first";
+            }
+            error
+        }),
         None => {
             let view = VmView::from(vm);
             session.out.done(&view, &view.shape())

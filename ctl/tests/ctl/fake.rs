@@ -547,6 +547,9 @@ impl Controller for Service {
             return Err(ApiError::new(Code::VmNotFound, message).field("vm").into());
         };
         let spec = vm.spec.get_or_insert_default();
+        if request.memory_mib > spec.memory_mib {
+            return Err(ApiError::new(Code::InvalidArgument, "more than its memory").into());
+        }
         spec.memory_target_mib = request.memory_mib;
         spec.memory_revision += 1;
         let vm = vm.clone();

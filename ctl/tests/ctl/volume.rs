@@ -228,6 +228,15 @@ fn a_vm_gets_a_balloon_where_every_host_knows_it_and_its_memory_is_set() {
         (Some(0), "vm1: memory 256 MiB, balloon target 128 MiB\n"),
         "{ended:?}"
     );
+    fake.state()
+        .vms
+        .get_mut("vm1")
+        .unwrap()
+        .0
+        .set_state(v1::VmState::Running);
+    let grown = fake.run("vm set vm1 --memory 1GiB");
+    assert_eq!(grown.code, Some(2));
+    assert!(grown.stderr.contains("stop it first"), "{}", grown.stderr);
     assert_eq!(fake.run("vm set vm9 --memory 128MiB").code, Some(3));
 }
 
