@@ -1,6 +1,10 @@
 //! Devices with a driver that the test plays, without KVM; a file for each device or fault.
 
 #![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
+#![allow(
+    clippy::duplicate_mod,
+    reason = "the fuzz targets are a crate of their own, and load the drivers themselves"
+)]
 
 #[path = "../common/balloon.rs"]
 mod balloon;
@@ -17,6 +21,7 @@ mod port;
 #[path = "../common/vsock.rs"]
 mod vsock;
 
+mod corpus;
 mod full_storage;
 mod lost_flush;
 mod virtio;

@@ -28,6 +28,7 @@ mod boot_disk;
 mod console;
 mod disk;
 mod entry;
+mod exhausted;
 mod forecast;
 mod hand_over_kills;
 mod hotplug;

@@ -1,7 +1,7 @@
 //! RocksDB's C interface (`rocksdb/c.h`), as far as [`super`] uses it; its comments say what each call does.
 //!
 //! Written by hand: generated bindings need libclang and fit only one version, while these declarations are the same in
-//! every release from 7.8 to 11.8. `tests/declarations.rs` compares them with the installed header.
+//! every release from 7.8 to 11.8. `tests/storage/declarations.rs` compares them with the installed header.
 #![allow(non_camel_case_types, reason = "the names of the header")]
 
 use std::ffi::{c_char, c_int, c_uchar, c_void};

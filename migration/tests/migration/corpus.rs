@@ -1,10 +1,5 @@
 //! The fuzz target's corpus, replayed and mutated without a fuzzer, so that every test run exercises the codec with
-//! hostile bytes. `DROVER_WRITE_CORPUS=1 cargo test -p drover-migration --test corpus` writes the corpus anew.
-
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-#[path = "../fuzz/exercise.rs"]
-mod exercise;
+//! hostile bytes. `DROVER_WRITE_CORPUS=1 cargo test -p drover-migration --test migration corpus::` writes the corpus anew.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,8 +12,9 @@ use drover_migration::digest::{Totals, digest};
 use drover_migration::encode::cache::Cache;
 use drover_migration::encode::compress::{Compressor, Method};
 use drover_proto::{ApiError, Code};
-use exercise::{PAGES, exercise, hello};
 use proptest::prelude::*;
+
+use crate::exercise::{PAGES, exercise, hello};
 
 fn corpus_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/codec")

@@ -1,14 +1,9 @@
 //! Both machines, joined by a link that breaks in every way, around a guest that writes between any two steps; either
 //! side may die or fail at any step. Time is simulated, one thread, one seed replays a run.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use common::{FakeVm, Flaw, Look, Rng, layout};
 use drover_migration::codec::{self, Batch, Frame, Hello, Message, Run};
 use drover_migration::convergence::{Costs, Flush, Intent, fits};
 use drover_migration::encode::cache::Cache;
@@ -20,6 +15,8 @@ use drover_migration::target;
 use drover_migration::vm::{PAGE_SIZE, PageSet, SourceVm, TargetVm};
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
+
+use crate::common::{FakeVm, Flaw, Look, Rng, layout};
 
 /// A run that takes more steps has lost its end.
 const STEPS_MAX: usize = 200_000;

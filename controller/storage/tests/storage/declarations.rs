@@ -1,10 +1,9 @@
 //! Our declarations of RocksDB's C interface are those of its header, whatever release is linked.
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-const DECLARATIONS: &str = include_str!("../src/rocksdb/ffi.rs");
+const DECLARATIONS: &str = include_str!("../../src/rocksdb/ffi.rs");
 
 /// A type of Rust's as C writes it.
 fn in_c(rust: &str) -> String {

@@ -1,11 +1,5 @@
 //! One event at a time into one machine: the happy path as the literal list of actions, and every lie refused with its code.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-#[path = "../fuzz/exercise.rs"]
-#[allow(dead_code, reason = "only the parties' names are needed here")]
-mod exercise;
-
 use std::time::Duration;
 
 use drover_migration::codec::{
@@ -19,7 +13,8 @@ use drover_migration::target;
 use drover_migration::vm::PageSet;
 use drover_proto::v1::MigrationPhase;
 use drover_proto::{ApiError, Code};
-use exercise::{PAGES, hello, layout};
+
+use crate::exercise::{PAGES, hello, layout};
 
 const NOW: Duration = Duration::from_secs(1);
 

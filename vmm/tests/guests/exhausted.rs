@@ -1,21 +1,16 @@
 //! A target's host that has no memory left, or no room for a log: the migration ends with the reason or goes on, and the guest runs.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-mod common;
-#[path = "common/process.rs"]
-mod running;
-
 use std::fs::File;
 use std::process::Command;
 use std::sync::Arc;
 
-use common::{World, assert_intact, await_console, grant, has_seconds, seconds};
 use drover_proto::v1::{GrantRequest, ReadConsoleRequest, StartOutgoingRequest, VmmState};
 use drover_vmm::machine::Machine;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
-use running::{Process, watch};
 use tokio::runtime::Runtime;
+
+use crate::common::{World, assert_intact, await_console, grant, has_seconds, seconds};
+use crate::running::{Process, watch};
 
 /// A process on host2 that waits for `migration`, started with `change`, and its address.
 fn target(
@@ -58,11 +53,11 @@ fn running_guest(world: &World) -> Arc<Machine> {
 /// With memory that a build with pause points makes scarce.
 #[cfg(feature = "chaos")]
 mod scarce {
-    use common::{await_info, text};
     use drover_proto::Code;
     use drover_proto::v1::OutcomeRequest;
 
     use super::*;
+    use crate::common::{await_info, text};
 
     #[test]
     fn a_target_whose_host_has_no_memory_left_says_so_and_the_guest_runs_on_and_moves_elsewhere() {

@@ -1,5 +1,4 @@
 //! Certificates that change while their party runs.
-#![allow(clippy::unwrap_used, reason = "a test's helpers fail as the test does")]
 
 use std::sync::Arc;
 

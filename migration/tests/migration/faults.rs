@@ -1,10 +1,6 @@
 //! Bad links and targets that lie, over real sockets: what is slow is not lost, what stands still is; whatever breaks, the attempt ends with a
 //! code and the next one moves everything; and no lie makes a source believe that its VM is elsewhere.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -13,10 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, Scope};
 use std::time::Duration;
 
-use common::cluster::{
-    Cluster, PAGES, assert_moved, filled_vm, filled_vm_of, quiet, source_params, target_params,
-};
-use common::{FakeVm, Rng};
 use drover_migration::Control;
 use drover_migration::codec::{Frame, HelloAck, Message, Ready, RoundAck};
 use drover_migration::handshake::TOKEN_BYTES;
@@ -27,6 +19,11 @@ use drover_proto::Code;
 use drover_proto::v1::{MigrationPhase, StreamProgress};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBuf, TcpMaxSeg};
+
+use crate::common::cluster::{
+    Cluster, PAGES, assert_moved, filled_vm, filled_vm_of, quiet, source_params, target_params,
+};
+use crate::common::{FakeVm, Rng};
 
 /// For links that are to be found dead soon: the peer's host lives, so it takes twelve times as long.
 const SHORT: Duration = Duration::from_millis(60);

@@ -1,9 +1,5 @@
 //! The engine over real sockets: two threads, a guest that writes all the while, TLS where hosts talk to each other.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -12,8 +8,6 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use common::cluster::{self, quiet};
-use common::{FakeVm, Flaw, Rng};
 use drover_migration::Control;
 use drover_migration::codec::{self, Hello, Message};
 use drover_migration::source::{self, ConnectionKind, Outcome};
@@ -22,6 +16,9 @@ use drover_migration::transport::{Listener, connect};
 use drover_pki::{CertificateDer, ClusterCa, Credentials, IdentityKind, host_dns, identity_of};
 use drover_proto::v1::{MigrationOptions, MigrationPhase};
 use drover_proto::{ApiError, Code};
+
+use crate::common::cluster::{self, quiet};
+use crate::common::{FakeVm, Flaw, Rng};
 
 const PAGES: u64 = 2048;
 

@@ -1,14 +1,11 @@
 //! The fuzz targets' corpus: every test run replays it and mutates it a little. `DROVER_WRITE_CORPUS=1` writes it anew.
 
-#![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
-
-#[path = "corpus/drivers.rs"]
 mod drivers;
-#[path = "../fuzz/exercise.rs"]
+#[path = "../../fuzz/exercise.rs"]
 mod exercise;
-#[path = "../fuzz/exercise_virtio.rs"]
+#[path = "../../fuzz/exercise_virtio.rs"]
 mod exercise_virtio;
-#[path = "common/ext2.rs"]
+#[path = "../common/ext2.rs"]
 mod ext2;
 
 use std::mem::size_of;

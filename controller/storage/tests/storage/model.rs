@@ -1,5 +1,4 @@
 //! Both stores do the same, whatever is asked of them, and the one on disk also when it is closed in between.
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
 
 use drover_storage::{Entry, LogStore, MemoryStore, OnDurable, RaftSnapshot, RocksStore, StorageError};
 use proptest::prelude::*;

@@ -1,7 +1,6 @@
 //! A store that an older version left opens in this one, whatever release of RocksDB either was linked with.
 //!
-//! `stores/rocksdb-7.8` is what [`fill`] left of itself in version 0.1.0 with RocksDB 7.8: files of a process that was killed.
-#![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
+//! `../stores/rocksdb-7.8` is what [`fill`] left of itself in version 0.1.0 with RocksDB 7.8: files of a process that was killed.
 
 use std::fs;
 use std::path::Path;

@@ -1,9 +1,5 @@
 //! Pages on several streams: over mutual TLS and without it, with strangers at the door, and with streams that break or stall.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -11,10 +7,6 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use common::cluster::{
-    Cluster, PAGES, assert_moved, filled_vm, quiet, source_params, target_params, with_guest,
-};
-use common::{FakeVm, Flaw, Rng};
 use drover_migration::Control;
 use drover_migration::codec::{self, Join, Message};
 use drover_migration::source::{self, ConnectionKind, Outcome};
@@ -23,6 +15,11 @@ use drover_migration::transport::{FramedStream, HostStream, connect, connect_pla
 use drover_pki::host_dns;
 use drover_proto::v1::{Compression, MigrationPhase, Progress};
 use drover_proto::{ApiError, Code};
+
+use crate::common::cluster::{
+    Cluster, PAGES, assert_moved, filled_vm, quiet, source_params, target_params, with_guest,
+};
+use crate::common::{FakeVm, Flaw, Rng};
 
 /// For links that are to be found dead soon: the peer's host lives, so it takes twelve times as long.
 const SHORT: Duration = Duration::from_millis(60);

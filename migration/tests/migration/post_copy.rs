@@ -1,10 +1,6 @@
 //! Post-copy: the machines of both sides around two guests, one step at a time in any order; then the whole engine over sockets, with
 //! a guest that runs at the target while its pages come, and with links that are cut.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::collections::VecDeque;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,7 +8,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use common::{FakeVm, Flaw, Look, Rng, layout};
 use drover_migration::Control;
 use drover_migration::codec::{self, Batch, Frame, Hello, Message, Run, Runs, StreamEnd};
 use drover_migration::convergence::{Costs, Flush, Intent};
@@ -25,6 +20,8 @@ use drover_migration::vm::{PAGE_SIZE, PageSet, SourceVm, TargetVm};
 use drover_proto::v1::{Compression, MigrationOptions};
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
+
+use crate::common::{FakeVm, Flaw, Look, Rng, layout};
 
 const STREAMS: u32 = 2;
 const STEPS_MAX: usize = 100_000;

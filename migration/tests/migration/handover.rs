@@ -1,14 +1,9 @@
 //! Upgrades: both machines joined by a link that breaks in every way, around a memory that both sides have and a guest that writes
 //! whenever it runs, and behind them the log, which takes the first of what the two sides propose. One seed replays a run.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use common::{Rng, layout};
 use drover_migration::codec::{self, Frame, Hello, Message};
 use drover_migration::convergence::{Costs, Intent};
 use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, regions};
@@ -16,6 +11,8 @@ use drover_migration::source::{self, Outcome};
 use drover_migration::target;
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
+
+use crate::common::{Rng, layout};
 
 const PAGES: u64 = 64;
 /// A run that takes more steps has lost its end.

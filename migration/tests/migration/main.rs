@@ -1,0 +1,20 @@
+//! Tests of the migration engine, one file per subject. They are one program, so that shared code is compiled once.
+//!
+//! `../footprint.rs` is a separate program because it measures the memory of its whole process.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+#[path = "../common/mod.rs"]
+mod common;
+#[path = "../../fuzz/exercise.rs"]
+mod exercise;
+
+mod corpus;
+mod faults;
+mod forecast;
+mod handover;
+mod joined;
+mod lies;
+mod post_copy;
+mod sockets;
+mod streams;
