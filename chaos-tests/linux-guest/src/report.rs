@@ -130,6 +130,11 @@ pub enum Report {
         /// Echoes of the host that come back to the restored guest, of three.
         echoes: u64,
     },
+    /// The guest's kernel log was read after boot, hot-plug, migration, unplug and restore.
+    AcpiLog {
+        /// The lines that mention ACPI.
+        lines: Vec<String>,
+    },
     /// The guest wrote to its disk all through its migration.
     Wrote {
         /// Blocks that were on the disk by its word: before the migration began, when it had ended, and at the end.

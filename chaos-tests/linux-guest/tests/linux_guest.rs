@@ -155,6 +155,31 @@ fn assert_restored(reports: &[Report]) {
     assert_eq!((after, echoes), (before, 3), "{reports:#?}");
 }
 
+/// The guest's kernel logged no ACPI error, warning or exception.
+fn assert_no_acpi_problems(reports: &[Report]) {
+    // Parts of ACPICA's prefixes, such as "ACPI BIOS Error (bug):" and "Firmware Warning (ACPI):", and of Linux's own.
+    const PROBLEMS: [&str; 5] = [
+        "Error",
+        "Warning",
+        "Exception",
+        "[Firmware Bug]",
+        "[Firmware Warn]",
+    ];
+    let lines = reports.iter().find_map(|report| match report {
+        Report::AcpiLog { lines } => Some(lines),
+        _ => None,
+    });
+    let lines = lines.expect("the kernel's log");
+    let has = |words: &str| lines.iter().any(|line| line.contains(words));
+    assert!(
+        has("ACPI: Interpreter enabled"),
+        "the log lacks the boot: {lines:#?}"
+    );
+    for problem in PROBLEMS {
+        assert!(!has(problem), "the log contains {problem:?}: {lines:#?}");
+    }
+}
+
 /// The guest wrote to its disk before it moved, meanwhile and afterwards, and whatever the disk had taken is there.
 fn assert_wrote(reports: &[Report]) {
     let wrote = reports.iter().find_map(|report| match report {
@@ -304,6 +329,7 @@ fn a_linux_guest_answers_before_and_after_its_migration_linux_guest() {
     assert_ballooned(&reports);
     assert_restored(&reports);
     assert_wrote(&reports);
+    assert_no_acpi_problems(&reports);
     // What it put on its disk boots from there, with the address of its seed disk.
     let installed = Report::Installed {
         root: "/dev/vda ext4".to_owned(),

@@ -3,7 +3,7 @@
 //!
 //! | ports | register | |
 //! | --- | --- | --- |
-//! | 0x600, 0x602 | PM1a status, enable (ACPI 6.4, 4.8.3.1) | only the power button event exists |
+//! | 0x600, 0x602 | PM1a status, enable (ACPI 6.4, 4.8.3.1) | only the power button event occurs |
 //! | 0x620, 0x622 | GPE0 status, enable (4.8.4.1) | event 1: read 0x640 and 0x644 |
 //! | 0x640 | slots with a new device, a bit a slot | writing 1 acknowledges |
 //! | 0x644 | slots that the guest should release | writing 1 acknowledges; the request stays |
@@ -16,6 +16,9 @@
 //! Event 1 has no status of its own: it is set as long as anything at 0x640 or 0x644 is not acknowledged, so that
 //! none is lost in whichever order a guest reads, acknowledges and enables. A slot is released only after a request
 //! of the host: the guest cannot remove devices by itself. Pure; [`Acpi`] adds the lock and the interrupt line.
+//!
+//! The global lock event can be enabled but never occurs, because there is no firmware that could hold the lock. ACPICA
+//! enables it at boot, reads the bit back, and logs two errors if it is not set (`AcpiEnableEvent`).
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -44,7 +47,11 @@ const PM1_LAST: u16 = PM1A_EVENT + PM1A_EVENT_BYTES as u16 - 1;
 const GPE0_LAST: u16 = GPE0 + GPE0_BYTES as u16 - 1;
 const SLOTS_LAST: u16 = SLOT_REGISTERS + SLOT_REGISTER_BYTES as u16 - 1;
 
+/// `GBL_EN` in the PM1 enable register.
+pub(super) const GLOBAL_LOCK: u16 = 1 << 5;
 const POWER_BUTTON: u16 = 1 << 8;
+/// The PM1 events that a guest can enable.
+const PM1_EVENTS: u16 = GLOBAL_LOCK | POWER_BUTTON;
 const SLOTS_EVENT: u16 = 1 << GPE_SLOTS;
 /// Slot 0 belongs to the host bridge.
 const SLOT_BITS: u32 = !1;
@@ -87,7 +94,7 @@ impl Registers {
         }
         Ok(Self {
             pm1_status: known("pm1_status", pm1_status, POWER_BUTTON)?,
-            pm1_enable: known("pm1_enable", pm1_enable, POWER_BUTTON)?,
+            pm1_enable: known("pm1_enable", pm1_enable, PM1_EVENTS)?,
             gpe_enable: known("gpe_enable", gpe_enable, SLOTS_EVENT)?,
             filled,
             asked,
@@ -190,7 +197,7 @@ impl Registers {
                     let (clear, enable) = halves(at(PM1A_EVENT));
                     self.pm1_status &= !clear;
                     let which = halves(0xff << (8 * u32::from(port - PM1A_EVENT))).1;
-                    self.pm1_enable = (self.pm1_enable & !which | enable) & POWER_BUTTON;
+                    self.pm1_enable = (self.pm1_enable & !which | enable) & PM1_EVENTS;
                 }
                 GPE0..=GPE0_LAST => {
                     let which = halves(0xff << (8 * u32::from(port - GPE0))).1;
@@ -282,6 +289,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::devices::saved::{decode_board, encode_acpi};
 
     fn word(registers: &Registers, port: u16) -> u32 {
         let mut bytes = [0; 4];
@@ -297,8 +305,8 @@ mod tests {
         registers.write(PM1A_EVENT + 2, &0xffffu16.to_le_bytes());
         assert_eq!(
             word(&registers, PM1A_EVENT),
-            0x0100_0100,
-            "of all events only this one exists"
+            0x0120_0100,
+            "only this event and the global lock's can be enabled"
         );
         assert!(registers.interrupts() && registers.has_button_driver());
         registers.write(PM1A_EVENT, &[0xff]);
@@ -307,6 +315,29 @@ mod tests {
         assert!(!registers.interrupts() && registers.has_button_driver());
         registers.write(PM1A_EVENT + 3, &[0]);
         assert!(!registers.has_button_driver());
+    }
+
+    #[test]
+    fn the_global_lock_event_can_be_enabled_and_never_occurs() {
+        let mut registers = Registers::default();
+        registers.write(PM1A_EVENT + 2, &GLOBAL_LOCK.to_le_bytes());
+        assert_eq!(word(&registers, PM1A_EVENT), 0x0020_0000);
+        assert!(!registers.interrupts() && !registers.has_button_driver() && !registers.is_in_use());
+        registers.write(PM1A_EVENT + 2, &[0, 0]);
+        assert_eq!(registers, Registers::default());
+    }
+
+    #[test]
+    fn the_global_lock_bit_is_saved_where_the_first_release_ignores_it() {
+        let mut registers = Registers::default();
+        registers.write(PM1A_EVENT + 2, &[0xff, 0xff]);
+        let mut save = encode_acpi(&registers);
+        assert_eq!(save.pm1_enable, 0x100, "the first release rejects other bits");
+        assert_eq!(decode_board(None, Some(save.clone())).unwrap().1, registers);
+        // As the first release saves it.
+        save.global_lock_enable = false;
+        let (_, restored) = decode_board(None, Some(save)).unwrap();
+        assert_eq!(word(&restored, PM1A_EVENT), 0x0100_0000);
     }
 
     #[test]

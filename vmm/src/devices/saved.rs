@@ -13,7 +13,7 @@ pub use drover_proto::v1::{
 };
 use drover_vmm_config::{Mac, SERIAL_BYTES_MAX};
 
-use super::acpi::{Registers, slots_of};
+use super::acpi::{GLOBAL_LOCK, Registers, slots_of};
 use super::pci::SLOTS;
 use super::pci::bus::SavedBus;
 use super::pci::config::CONFIG_BYTES;
@@ -219,12 +219,13 @@ pub fn encode(saved: &SavedPci) -> PciSave {
 pub fn encode_acpi(registers: &Registers) -> AcpiSave {
     AcpiSave {
         pm1_status: registers.pm1_status.into(),
-        pm1_enable: registers.pm1_enable.into(),
+        pm1_enable: (registers.pm1_enable & !GLOBAL_LOCK).into(),
         gpe_enable: registers.gpe_enable.into(),
         insert_events: registers.filled,
         eject_events: registers.asked,
         eject_pending: registers.leaving,
         idle_bus: None,
+        global_lock_enable: registers.pm1_enable & GLOBAL_LOCK != 0,
     }
 }
 
@@ -242,7 +243,9 @@ pub fn decode_board(
         eject_events: asked,
         eject_pending: leaving,
         idle_bus,
+        global_lock_enable,
     } = acpi.unwrap_or_default();
+    let pm1_enable = pm1_enable | u32::from(if global_lock_enable { GLOBAL_LOCK } else { 0 });
     let registers = Registers::saved(pm1_status, pm1_enable, gpe_enable, [filled, asked, leaving])?;
     if idle_bus
         .as_ref()

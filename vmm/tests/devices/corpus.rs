@@ -92,7 +92,7 @@ fn hot_plugged() -> VmSave {
         insert_events: 0,
         eject_events: 1 << 7,
         eject_pending: 1 << 7,
-        idle_bus: None,
+        ..Default::default()
     });
     save
 }

@@ -250,6 +250,8 @@ async fn drive() -> Result<()> {
     let again = config(&host2, EPOCH_RESTORED, tap2, None);
     let (mut restored, report) = restored::go_back(target, &mut shell, again, EPOCH_RESTORED).await?;
     say(&report);
+    let lines = shell.acpi_log().await?;
+    say(&Report::AcpiLog { lines });
     let served = net::serve([KERNEL, INITRD]).await?;
     shell.install().await?;
     served.await?.context("giving the guest its kernel")?;

@@ -106,6 +106,12 @@ impl Shell {
         Ok((facts, asked))
     }
 
+    /// The lines of the kernel's log that mention ACPI.
+    pub async fn acpi_log(&mut self) -> Result<Vec<String>> {
+        let log = self.ask("dmesg | grep ACPI").await?;
+        Ok(log.lines().map(|line| line.trim().to_owned()).collect())
+    }
+
     async fn file_digest(&mut self) -> Result<String> {
         self.ask("md5sum </tmp/file").await
     }
