@@ -6,6 +6,8 @@ import { defineConfig, devices } from "@playwright/test";
 const chromium =
   process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
 const port = 4173;
+/** Not `dist`: rewriting that folder makes Cargo recompile the controller. */
+const built = "node_modules/.cache/console";
 /** A controller, or a development server in front of one. Without it only pages with made-up answers are tested. */
 const cluster = process.env.DROVER_URL;
 
@@ -38,7 +40,7 @@ export default defineConfig({
   webServer: cluster
     ? []
     : {
-        command: `npx vite build && npx vite preview --port ${port} --strictPort`,
+        command: `npx vite build --outDir ${built} && npx vite preview --outDir ${built} --port ${port} --strictPort`,
         port,
         timeout: 600_000,
         reuseExistingServer: true,

@@ -1,4 +1,6 @@
-import { defineConfig } from "vitest/config";
+/// <reference types="vitest/config" />
+
+import { defineConfig } from "vite";
 
 import { compressed } from "./scripts/compressed.ts";
 

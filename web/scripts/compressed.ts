@@ -1,6 +1,6 @@
 // Writes a Brotli variant beside each file of the build, which the controller sends as it is, and keeps the sum below a limit.
 
-import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { brotliCompressSync, constants } from "node:zlib";
 import type { Plugin } from "vite";
@@ -15,9 +15,9 @@ export function compressed({ limitBytes }: { limitBytes: number }): Plugin {
     },
     closeBundle() {
       let sum = 0;
-      for (const entry of readdirSync(folder, { recursive: true, withFileTypes: true })) {
-        if (!entry.isFile() || entry.name.endsWith(".br")) continue;
-        const path = join(entry.parentPath, entry.name);
+      for (const name of readdirSync(folder, { recursive: true, encoding: "utf8" })) {
+        const path = join(folder, name);
+        if (!statSync(path).isFile() || name.endsWith(".br")) continue;
         const content = readFileSync(path);
         const small = brotliCompressSync(content, {
           params: { [constants.BROTLI_PARAM_SIZE_HINT]: content.length },
