@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use self::tree::{Tree, copy, read};
 use crate::setup::{self, Need};
-use crate::tool::{ask, command};
+use crate::tool::{ask, command, succeeds};
 use crate::{Outcome, artifacts, web};
 
 const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N] [--verify]";
@@ -84,6 +84,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         Some(folder) => folder,
         None => web::build().and_then(|()| artifacts::build_installed(false))?,
     };
+    check_console(&binaries.join("drover-controller"))?;
     let probe = match binaries.join("probe") {
         given if given.is_file() => given,
         _ => artifacts::build_probe(&artifacts::target_dir()?)?,
@@ -109,6 +110,17 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         verify::run(&out, &packages)?;
     }
     Ok(())
+}
+
+/// Rejects a controller without the web console. A controller contains the names of the files that it embeds.
+fn check_console(controller: &Path) -> Outcome<()> {
+    if succeeds(command("grep", &["-qF", "index.html.br"]).arg(controller)) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has no web console; build it with DROVER_BUILD_CONSOLE=1",
+        controller.display()
+    ))
 }
 
 /// A file of the repository.
@@ -226,6 +238,12 @@ mod tests {
             let why = Options::parse(words).unwrap_err();
             assert!(why.contains(expected), "{why}");
         }
+    }
+
+    #[test]
+    fn controller_without_console_is_rejected() {
+        let why = check_console(&source("Cargo.toml")).unwrap_err();
+        assert!(why.contains("has no web console"), "{why}");
     }
 
     #[test]

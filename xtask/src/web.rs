@@ -1,101 +1,151 @@
-//! The web console: checked, tested and built before the controllers, which embed it.
+//! The web console: its build, which the controller embeds, and the packages for its checks and tests.
 
+#[path = "../../web/scripts/builder.rs"]
+mod builder;
+
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
-use crate::Outcome;
-use crate::summary::TestSummary;
-use crate::tool::{ask, command, show};
+use self::builder::{Files, failed_at};
+use crate::tool::ask;
+use crate::{Outcome, artifacts};
 
-/// The oldest Node.js that Vite runs on.
-const NODE_OLDEST: (u32, u32) = (20, 19);
-/// Debian's, which the tests drive.
-const BROWSER: &str = "chromium";
-
-/// What is run, in order: its name among the tests, and npm's script with its arguments.
-const STEPS: [(&str, &[&str]); 3] = [
-    ("web: types, lints, formatting, units", &["check"]),
-    ("web: the build", &["build"]),
-    ("web: pages in a browser", &["browser", "--", "--project=pages"]),
-];
-
-/// Runs it all. Without Node.js it is skipped, and controllers serve no console.
-pub fn run(total: &mut TestSummary) {
-    if let Some(problem) = node_problem() {
-        for (name, _) in STEPS {
-            total.skip(name, &problem);
-        }
-        return;
-    }
-    if let Err(why) = install() {
-        return total.check("web: packages (npm ci)", Err(why));
-    }
-    for (name, script) in STEPS {
-        if script[0] == "browser" && ask(&mut command(BROWSER, &["--version"])).is_err() {
-            total.skip(name, "there is no chromium");
-            continue;
-        }
-        total.check(name, show(npm().arg("run").args(script)));
-    }
-}
-
-/// Writes `web/dist`, which the next build of the controllers embeds.
+/// Writes `web/dist`, which the next build of the controller embeds. Does nothing if it is up to date.
 pub fn build() -> Outcome<()> {
-    if let Some(problem) = node_problem() {
-        return Err(problem);
-    }
-    install()?;
-    show(npm().args(["run", "build"]))
+    static BUILDING: Mutex<()> = Mutex::new(());
+    let _guard = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
+    let state = artifacts::target_dir()?.join("web");
+    let sources = builder::read_sources(&folder())?;
+    update(&sources, &folder().join("dist"), &state.join("stamp"), || {
+        eprintln!("Building the web console");
+        builder::build(&sources, &state.join("scratch"))
+    })
 }
 
-/// The packages that the lock file names, unless they are there.
-fn install() -> Outcome<()> {
-    let modules = folder().join("node_modules/.package-lock.json");
-    let changed = |path: PathBuf| path.metadata().and_then(|file| file.modified()).ok();
-    if changed(modules) > changed(folder().join("package-lock.json")) {
+/// Fills `dist` with the result of `build`, unless `stamp` records that its files were built from `sources`.
+fn update(sources: &Files, dist: &Path, stamp: &Path, build: impl FnOnce() -> Outcome<Files>) -> Outcome<()> {
+    if is_stamped(stamp, (sources, builder::read(dist)?)) {
         return Ok(());
     }
-    show(npm().args(["ci", "--no-audit", "--no-fund"]))
+    let console = build()?;
+    builder::write(&console, dist)?;
+    write_stamp(stamp, (sources, console))
+}
+
+/// Installs all packages of the lock file in `web/node_modules`, including the development ones, unless they are there.
+pub fn install_all() -> Outcome<()> {
+    static INSTALLING: Mutex<()> = Mutex::new(());
+    let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock_file = folder().join("package-lock.json");
+    let packages = fs::read(&lock_file).map_err(failed_at(&lock_file))?;
+    // Any `npm ci` empties the folder, so the stamp does not outlive the packages.
+    let stamp = folder().join("node_modules/.all-installed");
+    if is_stamped(&stamp, &packages) {
+        return Ok(());
+    }
+    eprintln!("Installing the web console's development packages");
+    ask(npm().args(["ci", "--include=dev", "--prefer-offline"]))?;
+    write_stamp(&stamp, &packages)
+}
+
+/// npm in the folder `web/`.
+pub fn npm() -> Command {
+    let mut npm = Command::new("npm");
+    npm.current_dir(folder());
+    npm
 }
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../web")
 }
 
-fn npm() -> Command {
-    let mut npm = Command::new("npm");
-    npm.current_dir(folder());
-    npm
+fn is_stamped(stamp: &Path, content: impl Hash) -> bool {
+    fs::read_to_string(stamp).is_ok_and(|recorded| recorded == digest(content))
 }
 
-/// Why the web console cannot be built here, and what would help.
-pub fn node_problem() -> Option<String> {
-    let (major, minor) = NODE_OLDEST;
-    let remedy = format!("the web console needs Node.js {major}.{minor} or newer, with npm");
-    let Ok(version) = ask(&mut command("node", &["--version"])) else {
-        return Some(remedy);
-    };
-    if ask(&mut command("npm", &["--version"])).is_err() {
-        return Some(remedy);
-    }
-    let fits = parse(&version).is_some_and(|version| version >= NODE_OLDEST);
-    (!fits).then(|| format!("{remedy}; this is {}", version.trim()))
+fn write_stamp(stamp: &Path, content: impl Hash) -> Outcome<()> {
+    stamp
+        .parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| fs::write(stamp, digest(content)))
+        .map_err(failed_at(stamp))
 }
 
-/// The first two numbers of "v20.19.1".
-fn parse(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.trim().strip_prefix('v')?.split('.');
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+fn digest(content: impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    content.hash(&mut hasher);
+    format!("{:016x}\n", hasher.finish())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
 
+    fn scratch(name: &str) -> PathBuf {
+        std::env::temp_dir().join(format!("xtask-web-{name}-{}", std::process::id()))
+    }
+
+    fn files(entries: &[(&str, &str)]) -> Files {
+        let owned = |&(name, text): &(&str, &str)| (name.to_owned(), text.into());
+        entries.iter().map(owned).collect()
+    }
+
     #[test]
-    fn versions_of_node_are_compared_by_their_numbers() {
-        assert_eq!(parse("v20.19.1\n"), Some((20, 19)));
-        assert!(parse("v9.2.0") < Some(NODE_OLDEST));
-        assert_eq!(parse("20"), None);
+    fn node_18_19_and_newer_are_accepted() {
+        for version in ["v18.19.1\n", "v20.0.0", "v100.1.0"] {
+            assert_eq!(builder::check_node(Some(version), true), Ok(()));
+        }
+    }
+
+    #[test]
+    fn unsuitable_node_is_rejected_with_a_remedy() {
+        for (version, has_npm, expected) in [
+            (None, false, "node was not found"),
+            (Some("v18.9.0\n"), true, "this is Node.js v18.9.0;"),
+            (Some("v20.19.1"), false, "npm was not found"),
+        ] {
+            let why = builder::check_node(version, has_npm).unwrap_err();
+            assert!(why.contains(expected) && why.contains("apt install"), "{why}");
+        }
+    }
+
+    #[test]
+    fn console_is_rebuilt_only_after_a_change() {
+        let root = scratch("update");
+        let (dist, stamp) = (root.join("dist"), root.join("web/stamp"));
+        let rebuilds = |source| {
+            let mut built = false;
+            let build = || {
+                built = true;
+                Ok(files(&[("index.html", "page")]))
+            };
+            update(&files(&[("main.tsx", source)]), &dist, &stamp, build).unwrap();
+            built
+        };
+        assert!(rebuilds("first"));
+        assert!(!rebuilds("first"));
+        assert!(rebuilds("second"));
+        fs::remove_dir_all(&dist).unwrap();
+        assert!(rebuilds("second"));
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn writing_keeps_unchanged_files_and_removes_stale_ones() {
+        let dist = scratch("write");
+        let icon = dist.join("icon.svg");
+        builder::write(&files(&[("icon.svg", "icon"), ("assets/a.js", "a")]), &dist).unwrap();
+        let long_ago = SystemTime::UNIX_EPOCH;
+        fs::File::open(&icon).unwrap().set_modified(long_ago).unwrap();
+        let new = files(&[("icon.svg", "icon"), ("assets/b.js", "b")]);
+        builder::write(&new, &dist).unwrap();
+        assert_eq!(builder::read(&dist), Ok(new));
+        assert_eq!(icon.metadata().unwrap().modified().unwrap(), long_ago);
+        fs::remove_dir_all(dist).unwrap();
     }
 }
