@@ -36,6 +36,11 @@ export default defineConfig({
       testMatch: "cluster/*.spec.ts",
       use: { ...devices["Desktop Chrome"], baseURL: cluster ?? "" },
     },
+    {
+      name: "screenshot",
+      testMatch: "screenshot.spec.ts",
+      use: { viewport: { width: 1100, height: 620 }, baseURL: cluster ?? "" },
+    },
   ],
   webServer: cluster
     ? []
