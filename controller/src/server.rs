@@ -16,6 +16,7 @@ use axum::middleware::from_fn_with_state;
 use drover_pki::{Credentials, Identity, IdentityKind, Incoming};
 use drover_proto::ApiError;
 use drover_storage::{LogStore, RocksStore, StorageError};
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
@@ -74,7 +75,13 @@ impl Controller {
     ///
     /// # Errors
     /// Like [`Controller::start`].
-    pub async fn start_on(config: &Config, listener: TcpListener) -> anyhow::Result<Self> {
+    pub fn start_on(config: &Config, listener: TcpListener) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled by each crate that awaits it, with all the services that it starts. A boxed one is
+        // compiled once, here.
+        Box::pin(Self::start_services(config, listener))
+    }
+
+    async fn start_services(config: &Config, listener: TcpListener) -> anyhow::Result<Self> {
         let credentials = Arc::new(credentials(config)?);
         let mut folder = DataFolder::claim(config)?;
         let raft = config.data_dir.join("raft");

@@ -20,13 +20,14 @@ use drover_proto::codes::CODE_KEY;
 use drover_proto::v1::{Command, CommandResponse, command::Kind};
 use drover_proto::{ApiError, Code};
 use drover_state::levels::ACCESS;
-use prost::Message;
+use prost::bytes::{Buf, BufMut, Bytes};
+use prost::{DecodeError, Message};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
 use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
-use tonic_prost::ProstCodec;
 
 use super::Shared;
 use super::caller::{Caller, Service};
@@ -150,8 +151,12 @@ impl Shared {
                     }
                 }
                 (None, Some(leader)) if !caller.forwarded => {
-                    match self.forward(&leader, path, &message, &caller, wait).await {
-                        Ok(answer) => return Ok(Response::new(answer)),
+                    let encoded = message.encode_to_vec();
+                    match self.forward(&leader, path, encoded, &caller, wait).await {
+                        Ok(answer) => {
+                            let answer = Resp::decode(answer).map_err(|error| unreadable(&leader, &error))?;
+                            return Ok(Response::new(answer));
+                        }
                         Err(fault) => fault,
                     }
                 }
@@ -165,19 +170,16 @@ impl Shared {
         }
     }
 
-    /// The leader's response; `no_leader` if there is none or the leader has changed.
-    async fn forward<Req, Resp>(
+    /// The leader's response; `no_leader` if there is none or the leader has changed. It takes and returns encoded
+    /// messages, so that the gRPC client is compiled once and not for each call.
+    async fn forward(
         &self,
         leader: &Peer,
         path: &'static str,
-        message: &Req,
+        message: Vec<u8>,
         caller: &Caller,
         wait: Duration,
-    ) -> Result<Resp, ApiError>
-    where
-        Req: Message + Clone + 'static,
-        Resp: Message + Default + 'static,
-    {
+    ) -> Result<Bytes, ApiError> {
         let dns_name = controller_dns(Some(&leader.name));
         let lost = |why: &str| {
             let message = format!(
@@ -190,11 +192,9 @@ impl Shared {
         let call = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
-            let request = Request::from_parts(metadata(caller)?, Extensions::default(), message.clone());
+            let request = Request::from_parts(metadata(caller)?, Extensions::default(), message);
             let path = PathAndQuery::from_static(path);
-            let answer = grpc
-                .unary(request, path, ProstCodec::<Req, Resp>::default())
-                .await;
+            let answer = grpc.unary(request, path, Encoded).await;
             answer.map(Response::into_inner).map_err(|status| {
                 if is_transport_error(&status) {
                     lost(status.message())
@@ -219,6 +219,51 @@ impl Shared {
             () = moved => Err(lost("another controller leads now")),
         }
     }
+}
+
+/// The gRPC codec of messages that are already encoded.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Vec<u8>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Vec<u8>, frame: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        frame.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, frame: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(frame.copy_to_bytes(frame.remaining())))
+    }
+}
+
+fn unreadable(leader: &Peer, error: &DecodeError) -> ApiError {
+    let message = format!(
+        "the response of the leader {} cannot be decoded: {error}",
+        leader.name
+    );
+    ApiError::new(Code::Internal, message)
 }
 
 fn no_leader(known: Option<&Peer>) -> ApiError {
