@@ -11,7 +11,7 @@ use drover_proto::v1::Network;
 use drover_proto::v1::command::Kind;
 
 /// The level that this version supports.
-pub const FEATURE_LEVEL: u32 = 1;
+pub const FEATURE_LEVEL: u32 = 2;
 
 /// Failover of highly available VMs, and unlimited restarts with backoff.
 pub const FAILOVER: u32 = 1;
@@ -52,6 +52,9 @@ pub const IMAGE_PROBLEMS: u32 = 1;
 /// Users, roles and tokens, the audit log, and labels of VMs. `Command.from`, `token` and `if_match` are set only from this
 /// level on: older controllers would stop at an entry that has them.
 pub const ACCESS: u32 = 1;
+
+/// A migration to a named host is refused if that host is in quarantine. Below this level only a selected target is checked.
+pub const QUARANTINED_TARGETS: u32 = 2;
 
 /// The level that a controller needs to apply the command.
 pub fn level_of(kind: &Kind) -> u32 {

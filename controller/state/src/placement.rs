@@ -163,10 +163,7 @@ fn evaluate_host(
         return Err(ApiError::new(Code::HostDown, "down, lease expired"));
     }
     if host.quarantined_ms != 0 {
-        let message = format!(
-            "in quarantine, lost {HOST_LOSSES_MAX} times within an hour; release it with `ctl host release {name}`"
-        );
-        return Err(ApiError::new(Code::HostDown, message));
+        return Err(ApiError::new(Code::HostDown, quarantine_message(name)));
     }
     check_pin(spec, purpose, host)?;
     if purpose == (Purpose::Migrate { from: name }) {
@@ -199,6 +196,13 @@ pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> String {
         format!(" ({})", cordon.reason)
     };
     format!("cordoned{why}; uncordon it with `ctl host uncordon {name}`")
+}
+
+/// Messages continue after the host's name.
+pub(crate) fn quarantine_message(name: &str) -> String {
+    format!(
+        "in quarantine, lost {HOST_LOSSES_MAX} times within an hour; release it with `ctl host release {name}`"
+    )
 }
 
 /// Pinning applies only to starts.

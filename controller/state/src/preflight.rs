@@ -8,6 +8,7 @@ use drover_proto::v1::{Host, MigrationOptions, PlanMigration, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
+use crate::levels::QUARANTINED_TARGETS;
 use crate::purpose::Purpose;
 use crate::state::{State, commit_us, host_of, pause_us, spec_of, state_us};
 use crate::vm_checks::{check_no_snapshot, wrong_vm_state};
@@ -252,6 +253,10 @@ fn check_target(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
     );
     if let Some(cordon) = &host.cordon {
         let message = format!("{to}: {}", placement::cordon_message(&to, cordon));
+        found.add("host_up", refused(Code::NoHostFits, message));
+    }
+    if host.quarantined_ms != 0 && state.feature_level() >= QUARANTINED_TARGETS {
+        let message = format!("{to}: {}", placement::quarantine_message(&to));
         found.add("host_up", refused(Code::NoHostFits, message));
     }
     for (check, outcome) in placement::target_checks(state, spec_of(vm), &from, host) {

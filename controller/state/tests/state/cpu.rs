@@ -6,7 +6,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate, VmState,
 };
-use drover_state::levels::{OPTIONAL_CPU_FEATURES, level_of};
+use drover_state::levels::{FEATURE_LEVEL, OPTIONAL_CPU_FEATURES, level_of};
 use drover_state::placement::explain;
 use drover_state::{State, desired};
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ fn host(name: &str, vendor: &str, optional: &[&str]) -> Kind {
 fn cluster(optional: [&[&str]; 3]) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
-        level: OPTIONAL_CPU_FEATURES,
+        level: FEATURE_LEVEL,
     }));
     for (name, optional) in ["host1", "host2", "host3"].into_iter().zip(optional) {
         c.ok(host(name, INTEL, optional));

@@ -4,9 +4,11 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CreateVm, HostSpec, MigrationOptions, PlanMigration, ReportVmRequest, VmDevices, VmDisk, VmNic, VmSpec,
-    VmState,
+    CreateVm, HostSpec, MigrationOptions, PlanMigration, RaiseFeatureLevel, ReleaseHostRequest,
+    ReportVmRequest, VmDevices, VmDisk, VmNic, VmSpec, VmState,
 };
+use drover_state::levels::QUARANTINED_TARGETS;
+use drover_state::limits::HOST_LOSSES_MAX;
 use drover_state::placement::{Purpose, select_host};
 use drover_state::preflight::{Preflight, preflight};
 
@@ -213,4 +215,35 @@ fn the_plan_answers_each_move_as_the_dry_run_does() {
             assert_eq!(dry, real, "{vm} to {to:?}");
         }
     }
+}
+
+/// vm1 runs on host1; host2 is up, but in quarantine.
+fn with_quarantined_host(level: u32) -> Cluster {
+    let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+    for _ in 0..HOST_LOSSES_MAX {
+        c.ok(host_down("host2"));
+        c.ok(host_up("host2", "boot-1"));
+    }
+    assert_ne!(c.state.host("host2").unwrap().quarantined_ms, 0);
+    c
+}
+
+#[test]
+fn a_named_target_in_quarantine_is_refused_until_it_is_released() {
+    let mut c = with_quarantined_host(QUARANTINED_TARGETS);
+    let fault = c.fault(plan("vm1", "host2"));
+    assert_eq!((fault.code, fault.field.as_str()), (Code::NoHostFits, "to"));
+    assert!(fault.message.contains("ctl host release host2"), "{fault}");
+    c.ok(Kind::ReleaseHost(ReleaseHostRequest {
+        name: "host2".into(),
+        ..ReleaseHostRequest::default()
+    }));
+    c.ok(plan("vm1", "host2"));
+}
+
+/// Released controllers accept it, and their logs must be applied alike.
+#[test]
+fn a_named_target_in_quarantine_is_accepted_at_feature_level_1() {
+    with_quarantined_host(1).ok(plan("vm1", "host2"));
 }
