@@ -255,8 +255,9 @@ mod tests {
         let stalled_for = |now| RateMeter::default().read(&streams, 1, now)[0].stalled_ms;
         let long = origin.elapsed() + Duration::from_secs(60);
         assert_eq!(stalled_for(long), 0, "it has nothing to write");
+        let begun = origin.elapsed();
         streams.get(0).begin_frame();
-        assert_eq!(stalled_for(origin.elapsed()), 0, "it has only begun");
+        assert_eq!(stalled_for(begun), 0, "it has only begun");
         assert!(stalled_for(long) > 30_000, "{}", stalled_for(long));
         streams.get(0).end_frame(1, 0);
         assert_eq!(stalled_for(long), 0);

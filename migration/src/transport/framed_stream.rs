@@ -444,14 +444,16 @@ mod tests {
         drop(far);
     }
 
-    /// A stream on which every call times out `slices` times, while the kernel makes progress for the first `moving`
-    /// of them. Then an answer arrives.
+    const SLICE: Duration = SHORT.checked_div(20).unwrap();
+
+    /// A stream on which every call times out for the time of `slices`, while the kernel makes progress for the first
+    /// `moving` of them. Then an answer arrives. Slices are counted by the clock, so a late wake-up delays nothing.
     struct SlowStream {
         slices: u64,
         moving: u64,
         /// Whether the peer's host is known to live.
         host_lives: bool,
-        over: std::sync::atomic::AtomicU64,
+        began: Option<Instant>,
         answer: std::io::Cursor<Vec<u8>>,
     }
 
@@ -463,16 +465,25 @@ mod tests {
                 slices,
                 moving,
                 host_lives: false,
-                over: 0.into(),
+                began: None,
                 answer: std::io::Cursor::new(answer),
             }
         }
 
-        fn slice(&self) -> io::Result<()> {
-            if self.over.fetch_add(1, std::sync::atomic::Ordering::Relaxed) >= self.slices {
+        fn slices_over(&self) -> u64 {
+            let elapsed = self.began.map(|began| began.elapsed()).unwrap_or_default();
+            u64::try_from(elapsed.as_nanos() / SLICE.as_nanos()).unwrap()
+        }
+
+        fn slice(&mut self) -> io::Result<()> {
+            match self.began {
+                // The first call returns at once: progress is only seen from the second on.
+                None => self.began = Some(Instant::now()),
+                Some(_) => std::thread::sleep(SLICE),
+            }
+            if self.slices_over() >= self.slices {
                 return Ok(());
             }
-            std::thread::sleep(SHORT / 20);
             Err(io::ErrorKind::WouldBlock.into())
         }
     }
@@ -500,8 +511,7 @@ mod tests {
         }
 
         fn unacknowledged(&self) -> Option<u64> {
-            let over = self.over.load(std::sync::atomic::Ordering::Relaxed);
-            Some(self.moving.saturating_sub(over))
+            Some(self.moving.saturating_sub(self.slices_over()))
         }
 
         fn unanswered_for(&self) -> Option<Duration> {

@@ -1,14 +1,15 @@
 //! Two hosts with certificates of one cluster that move a fake VM over TCP, and what such a migration is asked for.
 
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use drover_migration::Control;
 use drover_migration::source::{self, ConnectionKind, Outcome};
 use drover_migration::target::{self, Received, StreamAuth};
-use drover_migration::transport::{IDLE_TIMEOUT, Listener, connect, connect_plain};
+use drover_migration::transport::{HostStream, IDLE_TIMEOUT, Listener, Stream, connect, connect_plain};
+use drover_migration::{Control, bandwidth};
 use drover_pki::{ClusterCa, Credentials, IdentityKind, host_dns};
 use drover_proto::ApiError;
 use drover_proto::v1::{Compression, MigrationOptions};
@@ -17,6 +18,8 @@ use super::{FakeVm, Rng};
 
 /// Pages of a usual VM.
 pub const PAGES: u64 = 4096;
+/// A blackout limit that every guest here meets, however slow the machine is.
+pub const ANY_DOWNTIME_MS: u32 = 60_000;
 /// A target that nobody calls any more is cancelled after so long.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -28,7 +31,7 @@ pub fn source_params(streams: u32, plaintext: bool) -> source::Params {
         source_epoch: 1,
         target_epoch: 2,
         options: MigrationOptions {
-            max_downtime_ms: 2000,
+            max_downtime_ms: ANY_DOWNTIME_MS,
             streams,
             plaintext,
             compression: Compression::Off.into(),
@@ -78,6 +81,9 @@ pub fn filled_vm_of(pages: u64) -> FakeVm {
 
 /// Runs `move_it` while the guest writes to a small part of its memory.
 pub fn with_guest<T>(vm: &FakeVm, move_it: impl FnOnce() -> T) -> T {
+    if !vm.lock().pokes_at_fetch.is_empty() {
+        return move_it();
+    }
     let over = AtomicBool::new(false);
     let [first, count, poked] =
         [1000, 100, 200].map(|of_usual| of_usual * vm.pages() / usize::try_from(PAGES).unwrap());
@@ -106,10 +112,66 @@ pub fn assert_moved(source_vm: &FakeVm, target_vm: &FakeVm) {
     assert_eq!(target.restored.as_deref(), Some(&b"registers and devices"[..]));
 }
 
+/// A connection whose writes take at least as long as on a link of `bytes_per_s`.
+struct Paced {
+    stream: HostStream,
+    bytes_per_s: Option<u64>,
+}
+
+impl Paced {
+    fn pace(&self, bytes: usize) {
+        if let Some(rate) = self.bytes_per_s {
+            thread::sleep(bandwidth::time(bytes as u64, rate));
+        }
+    }
+}
+
+impl Read for Paced {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(out)
+    }
+}
+
+impl Write for Paced {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes).inspect(|count| self.pace(*count))
+    }
+
+    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.stream
+            .write_vectored(parts)
+            .inspect(|count| self.pace(*count))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
+
+impl Stream for Paced {
+    fn set_poll_interval(&self, slice: Duration) -> io::Result<()> {
+        self.stream.set_poll_interval(slice)
+    }
+
+    fn has_integrity(&self) -> bool {
+        self.stream.has_integrity()
+    }
+
+    fn unacknowledged(&self) -> Option<u64> {
+        self.stream.unacknowledged()
+    }
+
+    fn unanswered_for(&self) -> Option<Duration> {
+        self.stream.unanswered_for()
+    }
+}
+
 /// Certificates of one cluster.
 pub struct Cluster {
     pub host1: Credentials,
     pub host2: Credentials,
+    /// Highest speed of each connection of the source; `None`: no limit.
+    pub bytes_per_s: Option<u64>,
 }
 
 impl Cluster {
@@ -123,6 +185,7 @@ impl Cluster {
         Self {
             host1: host("host1"),
             host2: host("host2"),
+            bytes_per_s: None,
         }
     }
 
@@ -157,7 +220,7 @@ impl Cluster {
         let tls = self.host2.rustls_server();
         let dial = |way| {
             let addr = route(way, addr);
-            match way {
+            let stream = match way {
                 ConnectionKind::Pages { plaintext: true } => connect_plain(addr),
                 _ => connect(
                     addr,
@@ -165,7 +228,11 @@ impl Cluster {
                     self.host1.rustls_client(),
                     source_control,
                 ),
-            }
+            }?;
+            Ok(Paced {
+                stream,
+                bytes_per_s: self.bytes_per_s,
+            })
         };
         thread::scope(|scope| {
             let target = scope.spawn(|| {

@@ -8,10 +8,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use drover_migration::codec::Run;
+use drover_migration::convergence::{Costs, Flush};
 use drover_migration::post_copy::PostCopyVm;
 use drover_migration::target::Received;
 use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region, SourceVm, TargetVm};
 use drover_proto::{ApiError, Code};
+
+/// A test that waits this long has failed.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What the fake VM does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +49,12 @@ pub struct Inner {
     pub stood: Option<Received>,
     /// Pages that the guest writes in the moment of the pause, however busy the machine is.
     pub writes_at_pause: std::ops::Range<usize>,
+    /// Pages in which the guest changes one byte before each fetch of the dirty log. Such a guest has no writer thread.
+    pub pokes_at_fetch: std::ops::Range<usize>,
+    /// Whether the VM has a disk. Its flush adds a round before the switchover, whatever the measured rates are.
+    pub has_disk: bool,
+    /// Whether pages are held back from the moment that the VM may run until its guest misses one.
+    pub holds_pages: bool,
     pub flaw: Option<Flaw>,
     pub look: Look,
     /// It knows of every page that is zero, and not of every other one.
@@ -107,6 +117,9 @@ impl FakeVm {
             restore_reads: None,
             stood: None,
             writes_at_pause: 0..0,
+            pokes_at_fetch: 0..0,
+            has_disk: false,
+            holds_pages: false,
             flaw: None,
             look: Look::Nothing,
             sparse: false,
@@ -196,6 +209,11 @@ impl SourceVm for FakeVm {
 
     fn fetch_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
         self.flawed(Flaw::TakeDirty)?;
+        let poked = self.lock().pokes_at_fetch.clone();
+        for page in poked {
+            let was = self.lock().memory[page * PAGE_SIZE];
+            self.guest_pokes(page, 0, was.wrapping_add(1));
+        }
         let mut inner = self.lock();
         let dirty = inner.dirty.as_mut().expect("the log is on");
         into.merge(dirty);
@@ -232,6 +250,18 @@ impl SourceVm for FakeVm {
                     .all(|byte| *byte == 0)
         });
         known.count() as u64
+    }
+
+    fn costs(&self) -> Costs {
+        let flush = if self.lock().has_disk {
+            Flush::Unknown
+        } else {
+            Flush::Never
+        };
+        Costs {
+            flush,
+            ..Costs::default()
+        }
     }
 
     fn pause(&self) -> Result<(), ApiError> {
@@ -310,6 +340,7 @@ impl FakeVm {
         }
         if inner.armed && !inner.present[page] {
             inner.faulted.push(page as u64);
+            inner.holds_pages &= inner.stood.is_none();
             self.changed.notify_all();
             return None;
         }
@@ -365,6 +396,12 @@ impl PostCopyVm for FakeVm {
     }
 
     fn place_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError> {
+        let is_held = |inner: &mut Inner| inner.holds_pages && inner.stood.is_some();
+        drop(
+            self.changed
+                .wait_timeout_while(self.lock(), PATIENCE, is_held)
+                .unwrap(),
+        );
         self.flawed(Flaw::Place)?;
         self.in_one_region(first, (data.len() / PAGE_SIZE) as u64);
         let mut inner = self.lock();
@@ -395,6 +432,7 @@ impl PostCopyVm for FakeVm {
     fn fail_missing(&self, missing: &PageSet, _why: &ApiError) {
         let mut inner = self.lock();
         inner.lost = Some(missing.clone());
+        inner.holds_pages = false;
         inner.armed = false;
         drop(inner);
         self.changed.notify_all();

@@ -14,7 +14,7 @@ use drover_migration::codec::{Frame, HelloAck, Message, Ready, RoundAck};
 use drover_migration::handshake::TOKEN_BYTES;
 use drover_migration::source::{self, Outcome};
 use drover_migration::target;
-use drover_migration::transport::{FramedStream, StreamError};
+use drover_migration::transport::{FramedStream, IDLE_TIMEOUT, StreamError};
 use drover_proto::Code;
 use drover_proto::v1::{MigrationPhase, StreamProgress};
 use nix::sys::socket::setsockopt;
@@ -37,6 +37,9 @@ struct Conduct {
     hesitant: u64,
     /// Bytes a second, if it is slow.
     rate: Option<u64>,
+    /// Further pauses after each piece, each as long as the one for `rate`. A busy machine lengthens every pause alike, so
+    /// the ratio between two connections stays.
+    extra_pauses: u32,
     trouble: Option<(Trouble, u64)>,
 }
 
@@ -125,7 +128,9 @@ fn carry(mut from: TcpStream, mut to: TcpStream, conduct: Conduct, stalled: &Ato
             thread::sleep(POLL_INTERVAL);
         }
         if let Some(rate) = conduct.rate {
-            thread::sleep(Duration::from_micros(count as u64 * 1_000_000 / rate));
+            for _ in 0..=conduct.extra_pauses {
+                thread::sleep(Duration::from_micros(count as u64 * 1_000_000 / rate));
+            }
         }
     }
     let _ = to.shutdown(Shutdown::Both);
@@ -136,7 +141,6 @@ fn carry(mut from: TcpStream, mut to: TcpStream, conduct: Conduct, stalled: &Ato
 fn impatient(streams: u32, plaintext: bool, timeout: Duration) -> (source::Params, target::Params) {
     let (mut source, mut target) = (source_params(streams, plaintext), target_params(plaintext));
     (source.idle_timeout, target.idle_timeout) = (timeout, timeout);
-    source.options.max_downtime_ms = 60_000;
     (source, target)
 }
 
@@ -206,22 +210,17 @@ fn a_stream_with_a_fiftieth_of_the_bandwidth_gets_few_pages() {
     let cluster = Cluster::new();
     for plaintext in [false, true] {
         let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
-        let mut params = source_params(4, plaintext);
-        params.options.max_downtime_ms = 60_000;
+        let params = source_params(4, plaintext);
         let (control, last) = watched();
         let over = AtomicBool::new(false);
         let mut opened = 0;
         let (outcome, received) = thread::scope(|scope| {
             let route = |_, to| {
                 opened += 1;
-                let rate = match opened {
-                    // The link, and the second stream.
-                    1 => None,
-                    3 => Some(FAST / 50),
-                    _ => Some(FAST),
-                };
+                // The first connection is the control channel, the third is the second stream.
                 let conduct = Conduct {
-                    rate,
+                    rate: (opened != 1).then_some(FAST),
+                    extra_pauses: if opened == 3 { 49 } else { 0 },
                     ..Conduct::default()
                 };
                 through(scope, to, conduct, &over)
@@ -322,6 +321,7 @@ fn after_any_network_fault_the_attempt_ends_with_a_code_and_the_next_one_succeed
         source_vm.lock().paused = false;
         source_vm.lock().pauses = 0;
         let second = FakeVm::new(SMALL);
+        let (params, target_params) = impatient(asked, plaintext, IDLE_TIMEOUT);
         let (outcome, received) = cluster.migrate((&source_vm, &second), &params, &target_params, |_| {});
         assert_eq!(outcome, Outcome::AwaitOutcome, "{case}");
         received.unwrap();
@@ -369,7 +369,7 @@ fn to_the_state(message: &Message, lie: impl FnOnce(&mut Ready)) -> Vec<Message>
 }
 
 /// A source's attempt with a target that answers as `lie` says.
-fn migrate_to_liar(vm: &FakeVm, lie: Lie) -> Outcome {
+fn migrate_to_liar(vm: &FakeVm, lie: Lie, idle_timeout: Duration) -> Outcome {
     let (near, far) = UnixStream::pair().unwrap();
     let mut near = Some(near);
     thread::scope(|scope| {
@@ -389,7 +389,7 @@ fn migrate_to_liar(vm: &FakeVm, lie: Lie) -> Outcome {
             }
         });
         let mut params = source_params(1, false);
-        params.idle_timeout = SHORT;
+        params.idle_timeout = idle_timeout;
         source::run(
             vm,
             |_| Ok(near.take().expect("one connection is made")),
@@ -402,7 +402,7 @@ fn migrate_to_liar(vm: &FakeVm, lie: Lie) -> Outcome {
 #[test]
 fn a_correct_target_is_accepted() {
     let vm = filled_vm_of(64);
-    let outcome = migrate_to_liar(&vm, |message| to_the_state(message, |_| {}));
+    let outcome = migrate_to_liar(&vm, |message| to_the_state(message, |_| {}), IDLE_TIMEOUT);
     assert_eq!(outcome, Outcome::AwaitOutcome);
 }
 
@@ -500,7 +500,13 @@ fn every_false_answer_of_a_target_fails_the_migration_with_its_code() {
     ];
     for (what, lie, code, paused) in cases {
         let vm = filled_vm_of(64);
-        let outcome = migrate_to_liar(&vm, lie);
+        // Only silence is found by the timeout. The answers before it must still be in time.
+        let timeout = if code == Code::LinkLost {
+            5 * SHORT
+        } else {
+            IDLE_TIMEOUT
+        };
+        let outcome = migrate_to_liar(&vm, lie, timeout);
         let expected = match &outcome {
             Outcome::FailedRunning(fault) => (fault.code, false),
             Outcome::FailedPaused(fault) => (fault.code, true),

@@ -826,6 +826,8 @@ fn migrate_with(
         })
     });
     let wires = Wires::default();
+    // Otherwise all pages could arrive before the guest's thread runs.
+    target_vm.lock().holds_pages = true;
     let source_params = source::Params {
         migration: "m1".into(),
         vm: "vm1".into(),

@@ -25,7 +25,7 @@ const PAGES: u64 = 2048;
 fn source_params() -> source::Params {
     source::Params {
         options: MigrationOptions {
-            max_downtime_ms: 1000,
+            max_downtime_ms: cluster::ANY_DOWNTIME_MS,
             streams: 1,
             ..MigrationOptions::default()
         },

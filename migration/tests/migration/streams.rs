@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::thread;
@@ -11,10 +12,12 @@ use drover_migration::Control;
 use drover_migration::codec::{self, Join, Message};
 use drover_migration::source::{self, ConnectionKind, Outcome};
 use drover_migration::target::{self, Received, StreamAuth};
-use drover_migration::transport::{FramedStream, HostStream, connect, connect_plain};
+use drover_migration::transport::{FramedStream, HostStream, IDLE_TIMEOUT, connect, connect_plain};
 use drover_pki::host_dns;
 use drover_proto::v1::{Compression, MigrationPhase, Progress};
 use drover_proto::{ApiError, Code};
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv};
 
 use crate::common::cluster::{
     Cluster, PAGES, assert_moved, filled_vm, quiet, source_params, target_params, with_guest,
@@ -50,6 +53,8 @@ fn a_sparse_guest_is_sent_in_few_frames_and_writes_to_its_holes_are_not_lost() {
     for (streams, plaintext) in [(2, false), (2, true), (0, false)] {
         let (source_vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
         source_vm.lock().sparse = true;
+        // The guest's thread may not run at all during so short a migration.
+        source_vm.lock().writes_at_pause = 2000..2010;
         let (outcome, received) = cluster.migrate(
             (&source_vm, &target_vm),
             &source_params(streams, plaintext),
@@ -139,6 +144,9 @@ fn unknown_page_streams_are_refused_and_those_of_the_source_accepted() {
     }
 }
 
+/// An offset in the first batch of pages of a stream.
+const IN_BATCH: usize = 300 << 10;
+
 /// What becomes of the bytes of a stream on their way.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Trouble {
@@ -191,12 +199,20 @@ fn migrate_with_trouble(
             for stream in &streams {
                 // The first frame was read off before a stream is given.
                 let control = quiet();
-                let mut joins = FramedStream::new(stream.try_clone().unwrap(), SHORT, &control).unwrap();
+                let mut joins =
+                    FramedStream::new(stream.try_clone().unwrap(), IDLE_TIMEOUT, &control).unwrap();
                 let (frame, _) = joins
                     .receive(&mut Vec::new())
                     .map(|(f, n)| (format!("{f:?}"), n))
                     .unwrap();
                 assert!(frame.contains("Join"), "{frame}");
+            }
+            // Any free stream takes the next batch. The others stay blocked until the troubled one has taken its own.
+            if let Some(
+                Trouble::CutAfter(IN_BATCH) | Trouble::StallAfter(IN_BATCH) | Trouble::CorruptAt(IN_BATCH),
+            ) = trouble
+            {
+                while recv(streams[1].as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK) == Err(Errno::EAGAIN) {}
             }
             Ok(streams)
         };
@@ -234,10 +250,10 @@ fn a_stream_that_breaks_ends_the_attempt_on_both_sides_and_the_guest_runs_on() {
     for (trouble, codes) in [
         // What was on its way with the first byte may be a frame's beginning.
         (Trouble::CutAfter(1), &[Code::LinkLost, Code::BadFrame][..]),
-        (Trouble::CutAfter(300 << 10), &[Code::LinkLost, Code::BadFrame]),
+        (Trouble::CutAfter(IN_BATCH), &[Code::LinkLost, Code::BadFrame]),
         (Trouble::StallAfter(1), &[Code::LinkLost]),
-        (Trouble::StallAfter(300 << 10), &[Code::LinkLost]),
-        (Trouble::CorruptAt(300 << 10), &[Code::BadFrame]),
+        (Trouble::StallAfter(IN_BATCH), &[Code::LinkLost]),
+        (Trouble::CorruptAt(IN_BATCH), &[Code::BadFrame]),
         (Trouble::CorruptAt(70), &[Code::BadFrame]),
     ] {
         let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
@@ -343,7 +359,13 @@ fn every_stream_is_reported_until_the_pause_and_none_after_it() {
 #[test]
 fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_it() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
-    let stalled = |progress: &Progress| progress.by_stream.iter().any(|stream| stream.stalled_ms > 0);
+    // On a busy machine the other streams may stall for a while too, but they recover.
+    let stalled = |progress: &Progress| {
+        let streams = progress.by_stream.iter();
+        streams
+            .map(|stream| stream.stalled_ms > 0)
+            .eq([false, true, false])
+    };
     let (control, reports) = reports_until(stalled);
     // However few of the pages it is given, the end of the round gets no further either.
     let trouble = Some(Trouble::StallAfter(1));
@@ -363,7 +385,6 @@ fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_it() {
     );
     let reports = reports.lock().unwrap();
     let last = &reports.iter().rfind(|report| stalled(report)).unwrap().by_stream;
-    assert_eq!((last[0].stalled_ms, last[2].stalled_ms), (0, 0), "{last:?}");
     assert!(last[1].stalled_ms >= 1_000, "{last:?}");
 }
 
@@ -394,30 +415,44 @@ fn pages_arrive_compressed_and_as_deltas_if_requested() {
     }
 }
 
-/// A VM of noise, which compresses to nothing less, and its migration over a link that is slow enough for some rounds.
+/// Pages of which a [`noisy`] guest changes one byte in every round.
+const POKED: usize = 200;
+
+/// A VM of incompressible noise, and its migration. That has at least three rounds on any machine: the second fills the
+/// cache, and the third sends deltas.
 fn noisy() -> (FakeVm, source::Params) {
     let (vm, mut rng) = (filled_vm(), Rng(5));
     for word in vm.lock().memory.chunks_exact_mut(8) {
         word.copy_from_slice(&rng.next().to_le_bytes());
     }
-    let mut params = source_params(2, false);
-    params.options.bandwidth_mib_s = 20;
-    (vm, params)
+    vm.lock().pokes_at_fetch = 0..POKED;
+    vm.lock().has_disk = true;
+    (vm, source_params(2, false))
 }
 
 #[test]
 fn small_changes_are_sent_as_deltas_and_incompressible_pages_uncompressed() {
+    const FILLED: usize = 100;
+    // `Auto` uses deltas only if writes are slow. A bandwidth cap does not delay the writes of a machine that is slower than the cap.
+    let cluster = Cluster {
+        bytes_per_s: Some(10 << 20),
+        ..Cluster::new()
+    };
     for compression in [Compression::Zstd, Compression::Auto] {
         let ((source_vm, mut params), target_vm) = (noisy(), FakeVm::new(PAGES));
+        source_vm.lock().writes_at_pause = 1000..1000 + FILLED;
         params.options.compression = compression.into();
         let (outcome, received) =
-            Cluster::new().migrate((&source_vm, &target_vm), &params, &target_params(false), |_| {});
+            cluster.migrate((&source_vm, &target_vm), &params, &target_params(false), |_| {});
         assert_eq!(outcome, Outcome::AwaitOutcome);
         assert_moved(&source_vm, &target_vm);
         let encoding = received.unwrap().receipt.encoding.unwrap();
-        assert!(encoding.delta_pages > 50, "{encoding:?}");
+        assert!(encoding.delta_pages >= POKED as u64, "{encoding:?}");
         // The pages that the guest fills with one byte are the only ones that shrink.
-        assert!(encoding.lz4_pages + encoding.zstd_pages < 1000, "{encoding:?}");
+        assert!(
+            encoding.lz4_pages + encoding.zstd_pages <= FILLED as u64,
+            "{encoding:?}"
+        );
     }
 }
 
