@@ -46,6 +46,9 @@ const STREAMS_MAX: u32 = 1024;
 /// Streams that a peer may reset by errors before its connection is closed.
 const RESETS_MAX: usize = 1024;
 
+/// A function that returns KVM's capabilities, such as [`inventory::kvm_caps`].
+pub type KvmQuery = fn() -> Result<Vec<String>, kvm_ioctls::Error>;
+
 /// Why the agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
@@ -100,6 +103,11 @@ pub struct Agent {
 impl Agent {
     /// Checks the configuration, adopts running VMMs and starts the tasks.
     pub async fn start(config: Config) -> Result<Self, AgentError> {
+        Self::start_with(config, inventory::kvm_caps).await
+    }
+
+    /// As [`Agent::start`], with another source of KVM's capabilities. For tests that run no guest.
+    pub async fn start_with(config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
         let credentials = Arc::new(certificate::load(&config)?);
         let identity = credentials.identity();
         if identity.kind != IdentityKind::Host || identity.name != config.name {
@@ -131,7 +139,7 @@ impl Agent {
         check_pools(&config);
         let spec = HostSpec {
             installation,
-            ..host_spec(&config, addr)?
+            ..host_spec(&config, addr, kvm_caps)?
         };
         let context = Arc::new(Context::new(config, credentials.clone(), store, &spec).await?);
         // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
@@ -206,7 +214,7 @@ fn check_pools(config: &Config) {
     }
 }
 
-fn host_spec(config: &Config, addr: SocketAddr) -> Result<HostSpec, AgentError> {
+fn host_spec(config: &Config, addr: SocketAddr, kvm_caps: KvmQuery) -> Result<HostSpec, AgentError> {
     let mut advertise = config.advertise;
     if advertise.port() == 0 {
         advertise.set_port(addr.port());
@@ -217,7 +225,7 @@ fn host_spec(config: &Config, addr: SocketAddr) -> Result<HostSpec, AgentError> 
         migration_ip: config.migration_ip.to_string(),
         capacity: Some(inventory::capacity(config.memory_mib, config.cpus).map_err(AgentError::Measure)?),
         cpu_features: inventory::cpu_features().map_err(AgentError::Measure)?,
-        kvm_caps: inventory::kvm_caps().map_err(AgentError::Kvm)?,
+        kvm_caps: kvm_caps().map_err(AgentError::Kvm)?,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         images: Vec::new(),
         boot_id: inventory::boot_id().map_err(AgentError::Measure)?,

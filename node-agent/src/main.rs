@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
-use drover_node_agent::{Agent, Config, leave};
+use drover_node_agent::{Agent, AgentError, Config, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
@@ -38,6 +38,14 @@ fn main() -> ExitCode {
     }
 }
 
+/// With the feature `chaos`, tests that run no guest can set `DROVER_WITHOUT_KVM` to start an agent on any machine.
+async fn start(config: Config) -> Result<Agent, AgentError> {
+    if cfg!(feature = "chaos") && std::env::var_os("DROVER_WITHOUT_KVM").is_some() {
+        return Agent::start_with(config, || Ok(Vec::new())).await;
+    }
+    Agent::start(config).await
+}
+
 fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::read(&args.config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -50,7 +58,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     let outcome = runtime.block_on(async {
         let mut stop = signal(SignalKind::terminate()).context("SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
-        let mut agent = Agent::start(config).await?;
+        let mut agent = start(config).await?;
         tokio::select! {
             _ = stop.recv() => tracing::info!("shutting down; the VMMs continue to run"),
             _ = interrupt.recv() => tracing::info!("interrupted; the VMMs continue to run"),

@@ -259,12 +259,17 @@ mod tests {
     use std::path::{Path, PathBuf};
     use std::process::Command;
 
+    use drover_capabilities::{Capability, require};
+
     use super::*;
 
     const MIB: usize = 1 << 20;
 
     /// A raw file with some data, and `qemu-img`'s conversion of it; `None` if that is not installed.
     fn converted(dir: &Path, words: &[&str]) -> Option<(Vec<u8>, PathBuf)> {
+        if !require(&[Capability::QemuUtils]) {
+            return None;
+        }
         let (raw, image) = (dir.join("raw"), dir.join("image"));
         let mut content = vec![0; 9 * MIB + 512];
         for (at, length) in [(0, 512), (MIB - 5, 9), (3 * MIB, 2 * MIB + 7), (9 * MIB, 512)] {
@@ -278,11 +283,8 @@ mod tests {
             .args(words)
             .arg(&raw)
             .arg(&image)
-            .output();
-        let Ok(made) = made else {
-            println!("SKIPPED: qemu-img is not installed");
-            return None;
-        };
+            .output()
+            .unwrap();
         assert!(made.status.success(), "{made:?}");
         Some((content, image))
     }

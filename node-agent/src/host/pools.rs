@@ -373,6 +373,7 @@ pub fn explained(error: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use drover_capabilities::{Capability, require};
     use nix::sched::{CloneFlags, unshare};
     use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount};
 
@@ -460,24 +461,15 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
-    /// Mounts a tmpfs of 1 MiB for the calling thread alone. `false`, loudly, if that is not allowed.
+    /// Mounts a tmpfs of 1 MiB for the calling thread alone. `false` if the test is skipped.
     fn mount_small(folder: &Path) -> bool {
-        let mounted = unshare(CloneFlags::CLONE_NEWNS)
-            .map_err(io::Error::from)
-            .and_then(|()| {
-                mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-                Ok(mount(
-                    "tmpfs",
-                    folder,
-                    "tmpfs",
-                    MountFlags::empty(),
-                    Some(c"size=1m"),
-                )?)
-            });
-        if let Err(error) = &mounted {
-            println!("SKIPPED: a small file system (tmpfs, as root): {error}");
+        if !require(&[Capability::Namespaces]) {
+            return false;
         }
-        mounted.is_ok()
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+        mount("tmpfs", folder, "tmpfs", MountFlags::empty(), Some(c"size=1m")).unwrap();
+        true
     }
 
     #[test]

@@ -204,6 +204,8 @@ fn without_escapes(line: &str) -> String {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use drover_capabilities::{Capability, require};
+
     use super::*;
 
     #[tokio::test]
@@ -224,12 +226,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_vmm_is_not_spared_as_its_agent_is() {
-        let dir = tempfile::tempdir().unwrap();
-        let score = "/proc/self/oom_score_adj";
-        if let Err(error) = std::fs::write(score, "-500") {
-            println!("SKIPPED: an agent that the kernel spares (as root): {error}");
+        if !require(&[Capability::OomProtection]) {
             return;
         }
+        let dir = tempfile::tempdir().unwrap();
+        let score = "/proc/self/oom_score_adj";
+        std::fs::write(score, "-500").unwrap();
         let program = dir.path().join("vmm");
         std::fs::write(&program, format!("#!/bin/sh\ncat {score}\n")).unwrap();
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o700)).unwrap();

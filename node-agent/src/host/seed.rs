@@ -214,6 +214,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::process::Command;
 
+    use drover_capabilities::{Capability, require};
     use proptest::prelude::*;
 
     use super::*;
@@ -270,18 +271,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = write(dir.path(), &seed()).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        match Command::new("blkid")
+        if !require(&[Capability::Blkid]) {
+            return;
+        }
+        let told = Command::new("blkid")
             .args(["-p", "-o", "export"])
             .arg(&path)
             .output()
-        {
-            Err(error) => println!("SKIPPED: blkid: {error}"),
-            Ok(told) => {
-                let told = String::from_utf8(told.stdout).unwrap();
-                for line in ["LABEL=cidata", "TYPE=vfat", "VERSION=FAT12"] {
-                    assert!(told.lines().any(|told| told == line), "{told}");
-                }
-            }
+            .unwrap();
+        let told = String::from_utf8(told.stdout).unwrap();
+        for line in ["LABEL=cidata", "TYPE=vfat", "VERSION=FAT12"] {
+            assert!(told.lines().any(|told| told == line), "{told}");
         }
     }
 

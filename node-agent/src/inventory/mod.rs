@@ -137,6 +137,8 @@ pub fn boot_id() -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use drover_capabilities::{Capability, require};
+
     use super::*;
 
     #[test]
@@ -174,10 +176,10 @@ mod tests {
 
     #[test]
     fn this_machines_kvm_names_what_a_vmm_needs() {
-        let Ok(caps) = kvm_caps() else {
-            eprintln!("SKIPPED: no usable /dev/kvm");
+        if !require(&[Capability::Kvm]) {
             return;
-        };
+        }
+        let caps = kvm_caps().unwrap();
         for needed in ["user_memory", "irqchip"] {
             assert!(
                 caps.iter().any(|cap| cap == needed),

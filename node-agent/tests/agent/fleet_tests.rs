@@ -14,7 +14,7 @@ use tonic::transport::Endpoint;
 use crate::PATIENCE;
 use crate::fake_fleet::{Call, FakeFleet};
 use crate::fake_vmm::CPU_FEATURES;
-use crate::world::{World, run};
+use crate::world::{KVM_CAPS, World, run};
 
 fn registered(call: &Call) -> Option<HostSpec> {
     match call {
@@ -36,7 +36,8 @@ pub async fn a_host_registers_what_it_has_and_again_when_an_image_is_added() {
         })
     );
     assert_eq!(spec.agent_addr, agent.addr().to_string());
-    assert!(!spec.cpu_features.is_empty() && !spec.kvm_caps.is_empty() && !spec.boot_id.is_empty());
+    assert!(!spec.cpu_features.is_empty() && !spec.boot_id.is_empty());
+    assert_eq!(spec.kvm_caps, KVM_CAPS);
     assert_eq!(spec.optional_cpu_features, CPU_FEATURES);
     assert_eq!(
         spec.images
@@ -261,6 +262,19 @@ pub async fn an_agent_with_anothers_certificate_does_not_start() {
         .expect("it started");
     assert!(
         matches!(&error, AgentError::Identity { found, .. } if found == "drover://test/host/host2"),
+        "{error}"
+    );
+}
+
+pub async fn an_agent_without_kvm_does_not_start() {
+    let world = World::new().await;
+    let no_kvm = || Err(kvm_ioctls::Error::new(libc::ENOENT));
+    let error = Agent::start_with(world.config.clone(), no_kvm)
+        .await
+        .err()
+        .expect("it started");
+    assert!(
+        error.to_string().starts_with("/dev/kvm cannot be used"),
         "{error}"
     );
 }

@@ -24,6 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use drover_capabilities::{Capability, require};
 use futures_of::{Boxed, Test};
 
 /// Time limit for everything that a test waits for.
@@ -53,6 +54,7 @@ tests! {
     fleet_tests::consoles_are_for_controllers_only,
     fleet_tests::a_connection_to_a_guest_is_passed_on_and_ends_when_its_client_is_gone,
     fleet_tests::an_agent_with_anothers_certificate_does_not_start,
+    fleet_tests::an_agent_without_kvm_does_not_start,
     fleet_tests::an_error_in_the_configurations_json_is_printed_once,
     image_tests::an_image_is_stored_registered_with_its_digest_and_removed_for_controllers_only,
     vm_tests::a_vm_is_started_granted_and_reported_running,
@@ -122,11 +124,6 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    if drover_node_agent::inventory::kvm_caps().is_err() {
-        // Every agent registers its KVM features and does not start without KVM.
-        println!("SKIPPED: no usable /dev/kvm");
-        return ExitCode::SUCCESS;
-    }
     let chosen: Vec<&Test> = chosen.collect();
     println!("\nrunning {} tests", chosen.len());
     let failed = chosen.iter().filter(|(name, test)| !passes(name, *test)).count();
@@ -156,8 +153,12 @@ fn passes(name: &str, test: fn() -> Boxed) -> bool {
         runtime.shutdown_background();
     };
     let passed = if name.starts_with("nic_tests::") {
-        if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: network namespaces need root");
+        if !require(&[
+            Capability::Namespaces,
+            Capability::Tun,
+            Capability::Ip,
+            Capability::Nft,
+        ]) {
             return true;
         }
         std::thread::spawn(move || {

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use drover_proto::v1::*;
 
@@ -163,8 +164,7 @@ pub async fn a_snapshot_that_nobody_waits_for_is_cancelled_and_then_removed() {
 
 /// A world with sandboxed VMMs; skips the test if the agent cannot open what their snapshots need.
 async fn caged() -> Option<World> {
-    if let Err(error) = std::fs::File::open("/dev/userfaultfd") {
-        println!("SKIPPED: /dev/userfaultfd: {error}");
+    if !require(&[Capability::UserfaultfdDevice]) {
         return None;
     }
     Some(World::caged(INSIDE).await)

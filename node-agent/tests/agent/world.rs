@@ -22,6 +22,9 @@ use crate::PATIENCE;
 use crate::fake_fleet::FakeFleet;
 use crate::fake_vmm::{CAGE, IS_VMM};
 
+/// The capabilities of KVM that the agent is given. The fake VMM needs no KVM.
+pub const KVM_CAPS: [&str; 2] = ["irqchip", "user_memory"];
+
 pub struct World {
     pub dir: TempDir,
     pub ca: ClusterCa,
@@ -99,7 +102,9 @@ impl World {
     pub async fn agent(&self) -> Agent {
         let start = async {
             loop {
-                match Agent::start(self.config.clone()).await {
+                match Agent::start_with(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()))
+                    .await
+                {
                     Err(AgentError::Store(drover_node_agent::host::store::StoreError::InUse(_))) => {
                         tokio::task::yield_now().await;
                     }

@@ -2,8 +2,7 @@
 //! received through TAPs opened as a VMM opens them. That a frame is dropped is known by the next one that passes.
 #![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
 
-use std::process::Command;
-
+use drover_capabilities::{Capability, require};
 use drover_node_agent::network::plan::Nic;
 use drover_node_agent::network::{NICS_FILE, Networks, tap};
 use drover_proto::Code;
@@ -21,13 +20,10 @@ fn bridges() -> serde_json::Value {
 
 #[test]
 fn a_firewall_that_drops_what_the_host_bridges_or_forwards_is_named_with_the_line_that_helps() {
+    if !require(&[Capability::BridgeNetfilter]) {
+        return;
+    }
     in_namespace(async || {
-        const CALLED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
-        if !std::fs::read_to_string(CALLED).is_ok_and(|called| called.trim() == "1") {
-            return println!(
-                "SKIPPED: the kernel passes no bridged packets to iptables (module br_netfilter)"
-            );
-        }
         let before = Networks::new(&config("host1", &bridges())).await.support();
         assert_eq!((before.networking.as_str(), before.nat.as_str()), ("ok", "ok"));
         // As Docker leaves it.
@@ -191,17 +187,11 @@ fn what_is_made_is_gone_with_the_last_vm_and_what_is_others_stays() {
 
 #[test]
 fn a_vlan_of_a_trunk_reaches_the_same_vlan_on_the_other_host_and_nobody_else() {
+    if !require(&[Capability::Vlan]) {
+        return;
+    }
     in_namespace(async || {
         ip("link add up0 type veth peer name up1");
-        let made = Command::new("ip")
-            .args([
-                "link", "add", "link", "up0", "name", "probe", "type", "vlan", "id", "9",
-            ])
-            .output();
-        if !made.unwrap().status.success() {
-            return println!("SKIPPED: this kernel makes no VLANs (its module 8021q)");
-        }
-        ip("link del probe");
         let on = |host, uplink: &str| config(host, &json!({"bridges": {"lan": {"uplink": uplink}}}));
         let (here, there) = (
             Networks::new(&on("host1", "up0")).await,

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_node_agent::network::{Networks, tap};
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{Network, NetworkKind, NetworkPeers, VmDesired, VmNic, VmSpec};
@@ -202,10 +203,10 @@ fn heard(echoes: &AtomicU64, more: u64, when: &str) {
 
 #[test]
 fn a_guest_gets_its_address_by_dhcp_and_its_connection_to_the_outside_outlives_ten_moves() {
+    if !require(&[Capability::Busybox]) {
+        return;
+    }
     in_namespace(async || {
-        if Command::new("busybox").arg("true").output().is_err() {
-            return println!("SKIPPED: no busybox, whose DHCP client is the guest's");
-        }
         let places = [Namespace::new(), Namespace::new(), Namespace::new()];
         ip("link add lan type bridge forward_delay 0");
         ip(&format!("addr add {SERVER}/24 dev lan"));

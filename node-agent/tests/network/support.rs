@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_node_agent::Config;
 use drover_node_agent::network::plan::Nic;
 use drover_node_agent::network::{Networks, tap};
@@ -29,8 +30,12 @@ pub const LOCAL: u16 = 0x88b5;
 
 /// Runs `test` on a thread in a network namespace of its own.
 pub fn in_namespace<T: Send + 'static>(test: impl AsyncFnOnce() -> T + Send + 'static) -> Option<T> {
-    if !nix::unistd::geteuid().is_root() {
-        println!("SKIPPED: network namespaces need root");
+    if !require(&[
+        Capability::Namespaces,
+        Capability::Tun,
+        Capability::Ip,
+        Capability::Nft,
+    ]) {
         return None;
     }
     let thread = std::thread::spawn(|| {
