@@ -420,6 +420,8 @@ mod raw {
 
 #[cfg(test)]
 mod tests {
+    use drover_capabilities::{Capability, require};
+
     use super::*;
     use crate::memory::Memory;
     use drover_migration::codec::Run;
@@ -427,10 +429,10 @@ mod tests {
 
     #[test]
     fn an_access_to_a_missing_page_waits_and_existing_pages_are_not_overwritten() {
-        let uffd = match Uffd::open() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
+        if !require(&[Capability::Userfaultfd]) {
+            return;
+        }
+        let uffd = Uffd::open().unwrap();
         let memory = Memory::new(4 << 20, true).unwrap();
         memory.write_pages(0, &[1; 16 * PAGE_SIZE]).unwrap();
         let mut missing = PageSet::empty(memory.pages());
@@ -471,14 +473,12 @@ mod tests {
 
     #[test]
     fn huge_pages_are_off_only_while_pages_are_missing() {
-        let uffd = match Uffd::open() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
-        let memory = Memory::new(4 << 20, true).unwrap();
-        if !has_flag(&memory, "hg") {
-            return println!("SKIPPED: this kernel has no huge pages");
+        if !require(&[Capability::Userfaultfd, Capability::HugePages]) {
+            return;
         }
+        let uffd = Uffd::open().unwrap();
+        let memory = Memory::new(4 << 20, true).unwrap();
+        assert!(has_flag(&memory, "hg"));
         memory
             .make_missing(&uffd, &PageSet::empty(memory.pages()))
             .unwrap();
@@ -490,13 +490,12 @@ mod tests {
     /// As khugepaged does it, but all the time.
     #[test]
     fn no_missing_page_is_filled_when_the_kernel_combines_pages() {
-        let uffd = match Uffd::open() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
-        if !uffd.poisons {
-            return println!("SKIPPED: before Linux 6.4 the kernel does not look for userfaultfds");
+        // Kernels without poisoning may be older than Linux 6.4, and then ignore userfaultfds when they combine pages.
+        if !require(&[Capability::Userfaultfd, Capability::UserfaultfdPoison]) {
+            return;
         }
+        let uffd = Uffd::open().unwrap();
+        assert!(uffd.poisons);
         let memory = Memory::new(4 << 20, true).unwrap();
         let (content, mut missing) = (vec![7; 4 << 20], PageSet::empty(memory.pages()));
         for first in (1..memory.pages()).step_by(16) {
@@ -525,10 +524,10 @@ mod tests {
     /// As KVM does where it emulates an instruction, or writes a clock's page.
     #[test]
     fn the_kernel_waits_for_a_missing_page_too() {
-        let uffd = match Uffd::open() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
+        if !require(&[Capability::Userfaultfd]) {
+            return;
+        }
+        let uffd = Uffd::open().unwrap();
         let memory = Memory::new(1 << 20, false).unwrap();
         memory.catch_missing(&uffd).unwrap();
         let page = 9;

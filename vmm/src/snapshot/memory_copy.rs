@@ -285,6 +285,7 @@ impl BlockCopier<'_> {
 
 #[cfg(test)]
 mod tests {
+    use drover_capabilities::{Capability, require};
     use vm_memory::{Bytes, GuestAddress};
 
     use super::*;
@@ -294,10 +295,10 @@ mod tests {
     /// A hole would be in the file instead of what was there at the instant.
     #[test]
     fn no_page_is_discarded_while_memory_is_protected() {
-        let uffd = match Uffd::open_for_writes() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
+        if !require(&[Capability::UserfaultfdWriteProtect]) {
+            return;
+        }
+        let uffd = Uffd::open_for_writes().unwrap();
         let memory = Memory::new(1 << 20, false).unwrap();
         assert!(memory.begin_discard().is_some());
         let protection = WriteProtection::prepare(&memory, &uffd).unwrap();
@@ -310,10 +311,10 @@ mod tests {
     /// instant.
     #[test]
     fn writes_after_the_instant_are_not_in_the_copy_and_not_lost() {
-        let uffd = match Uffd::open_for_writes() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
+        if !require(&[Capability::UserfaultfdWriteProtect]) {
+            return;
+        }
+        let uffd = Uffd::open_for_writes().unwrap();
         for huge_pages in [true, false] {
             let memory = Memory::new(16 << 20, huge_pages).unwrap();
             // A part stays a hole; a part is written and zero.
@@ -371,10 +372,10 @@ mod tests {
     /// As KVM writes a clock's page.
     #[test]
     fn writes_by_the_kernel_wait_too_and_continue_when_the_snapshot_ends() {
-        let uffd = match Uffd::open_for_writes() {
-            Ok(uffd) => uffd,
-            Err(fault) => return println!("SKIPPED: {fault}"),
-        };
+        if !require(&[Capability::UserfaultfdWriteProtect]) {
+            return;
+        }
+        let uffd = Uffd::open_for_writes().unwrap();
         let memory = Memory::new(1 << 20, false).unwrap();
         let protection = WriteProtection::prepare(&memory, &uffd).unwrap();
         let count = blocks(memory.bytes());

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
+use drover_capabilities::{Capability, require};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo,
     LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request, WriteFlags,
@@ -125,29 +126,24 @@ pub struct Flaky {
 }
 
 impl Flaky {
-    /// Its file has so many bytes. `None`, loudly, where there is no FUSE.
+    /// Its file has so many bytes. `None` if the test is skipped.
     pub fn mount(bytes: usize) -> Option<Self> {
+        if !require(&[Capability::Namespaces, Capability::Fuse]) {
+            return None;
+        }
         let (dir, faults) = (tempfile::tempdir().unwrap(), Arc::<Faults>::default());
         let files = Files {
             content: Mutex::new(vec![0; bytes]),
             faults: faults.clone(),
         };
-        let apart = || {
-            unshare(CloneFlags::CLONE_NEWNS)?;
-            mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-            fuser::spawn_mount(files, dir.path(), &Config::default())
-        };
-        match apart() {
-            Ok(served) => Some(Self {
-                _served: served,
-                dir,
-                faults,
-            }),
-            Err(error) => {
-                println!("SKIPPED: a file system in user space (/dev/fuse, as root): {error}");
-                None
-            }
-        }
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+        let served = fuser::spawn_mount(files, dir.path(), &Config::default()).unwrap();
+        Some(Self {
+            _served: served,
+            dir,
+            faults,
+        })
     }
 
     /// Its file.

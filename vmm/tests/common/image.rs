@@ -7,23 +7,18 @@ use std::process::Command;
 
 const SECTOR: usize = 512;
 
-/// An ext4 file system of 16 MiB with the files of the folder `tree`; none, loudly, where there is no mke2fs.
-pub fn ext4(tree: &Path) -> Option<Vec<u8>> {
+/// An ext4 file system of 16 MiB with the files of the folder `tree`. Needs mke2fs.
+pub fn ext4(tree: &Path) -> Vec<u8> {
     let file = tree.with_extension("ext4");
     std::fs::File::create(&file).unwrap().set_len(16 << 20).unwrap();
     let made = Command::new("mke2fs")
         .env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin")
         .args(["-q", "-t", "ext4", "-d"])
         .args([tree, &file])
-        .status();
-    match made {
-        Ok(status) => assert!(status.success(), "mke2fs: {status}"),
-        Err(error) => {
-            println!("SKIPPED: mke2fs (package e2fsprogs): {error}");
-            return None;
-        }
-    }
-    Some(std::fs::read(&file).unwrap())
+        .status()
+        .unwrap();
+    assert!(made.success(), "mke2fs: {made}");
+    std::fs::read(&file).unwrap()
 }
 
 /// A disk with an MBR whose identifier is 0xc0ffee00, and up to four partitions.

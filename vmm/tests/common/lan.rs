@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, recv, sendto, setsockopt, socket,
@@ -24,20 +25,12 @@ const PAYLOAD_BYTES: usize = 56;
 /// How long a wait for the next echo lasts at most before it is asked whether the pinger ends.
 const LOOK_MS: i64 = 20;
 
-/// Whether this thread is in a network of its own now; says loudly when it cannot be.
+/// Moves this thread into a network of its own. `false` if the test is skipped.
 pub fn lan() -> bool {
-    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-        println!("SKIPPED: a network namespace: {error}");
+    if !require(&[Capability::Namespaces, Capability::Tun, Capability::Ip]) {
         return false;
     }
-    if let Err(error) = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/net/tun")
-    {
-        println!("SKIPPED: /dev/net/tun: {error}");
-        return false;
-    }
+    unshare(CloneFlags::CLONE_NEWNET).unwrap();
     for words in [
         "link set lo up",
         "link add br0 type bridge forward_delay 0",

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_pki::{ClusterCa, IdentityKind};
 use drover_proto::ApiError;
 use drover_proto::v1::{GrantRequest, MigrationOptions, StartOutgoingRequest, VmmInfo, VmmState};
@@ -28,16 +29,9 @@ pub const CLUSTER: &str = "test-1";
 /// Memory of a test's VM, MiB.
 pub const MEMORY_MIB: u64 = 64;
 
-/// Whether KVM is there; says loudly when it is not.
+/// Whether KVM is available; otherwise the test is skipped.
 pub fn kvm() -> bool {
-    let usable = std::fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open("/dev/kvm");
-    if let Err(error) = &usable {
-        println!("SKIPPED: /dev/kvm: {error}");
-    }
-    usable.is_ok()
+    require(&[Capability::Kvm])
 }
 
 /// Ends the test, loudly, where there is no KVM.

@@ -10,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
+
 /// All that this server offers but to be read only: flush, trim, zeroes, and several connections.
 pub const FLAGS: u16 = 1 | 1 << 2 | 1 << 5 | 1 << 6 | 1 << 8;
 
@@ -237,13 +239,9 @@ pub struct Real {
     streams: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-/// Whether there is one; says loudly when there is not.
+/// Whether `qemu-nbd` is installed; otherwise the test is skipped.
 pub fn has_real() -> bool {
-    let found = Command::new("qemu-nbd").arg("--version").output().is_ok();
-    if !found {
-        println!("SKIPPED: qemu-nbd (package qemu-utils) is not installed");
-    }
-    found
+    require(&[Capability::QemuUtils])
 }
 
 fn copy(mut from: impl Read, mut to: impl Write) {

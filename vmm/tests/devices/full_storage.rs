@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use drover_capabilities::{Capability, require};
 use drover_vmm::devices::virtio::blk::Blk;
 use drover_vmm::devices::virtio::blk::disk::Disk;
 use nix::sched::{CloneFlags, unshare};
@@ -17,19 +18,15 @@ const OUT: u32 = 1;
 const FLUSH: u32 = 4;
 const OK: u8 = 0;
 
-/// Mounts a tmpfs of 2 MiB for the calling thread alone. `false`, loudly, if that is not allowed.
+/// Mounts a tmpfs of 2 MiB for the calling thread alone. `false` if the test is skipped.
 fn mount_small(folder: &Path) -> bool {
-    let mounted = unshare(CloneFlags::CLONE_NEWNS)
-        .map_err(std::io::Error::from)
-        .and_then(|()| {
-            mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-            mount("tmpfs", folder, "tmpfs", MountFlags::empty(), Some(c"size=2m"))?;
-            Ok(())
-        });
-    if let Err(error) = &mounted {
-        println!("SKIPPED: a small file system (tmpfs, as root): {error}");
+    if !require(&[Capability::Namespaces]) {
+        return false;
     }
-    mounted.is_ok()
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+    mount("tmpfs", folder, "tmpfs", MountFlags::empty(), Some(c"size=2m")).unwrap();
+    true
 }
 
 /// A sparse disk of 64 MiB on a file system that another file has filled.

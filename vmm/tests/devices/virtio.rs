@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use drover_capabilities::{Capability, require};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::gate::IoPermit;
 use drover_vmm::devices::pci::PciDevice;
@@ -179,29 +180,26 @@ fn zeroes_and_discards_stay_within_their_range() {
 }
 
 /// A disk on a block device, which goes with it; its content is the file's.
-fn on_block_device(file: &Path) -> Result<Rig, String> {
+fn on_block_device(file: &Path) -> Rig {
     let losetup = |words: &[&OsStr]| {
-        let said = Command::new("losetup").args(words).output();
-        let said = said.map_err(|error| error.to_string())?;
-        if !said.status.success() {
-            return Err(String::from_utf8_lossy(&said.stderr).trim().to_owned());
-        }
-        Ok(String::from_utf8(said.stdout).unwrap().trim().to_owned())
+        let said = Command::new("losetup").args(words).output().unwrap();
+        assert!(said.status.success(), "{said:?}");
+        String::from_utf8(said.stdout).unwrap().trim().to_owned()
     };
-    let device = losetup(&["--find".as_ref(), "--show".as_ref(), file.as_ref()])?;
-    let _held = std::fs::File::open(&device).map_err(|error| error.to_string())?;
+    let device = losetup(&["--find".as_ref(), "--show".as_ref(), file.as_ref()]);
+    let _held = std::fs::File::open(&device).unwrap();
     // Once nobody has it open any more.
-    losetup(&["--detach".as_ref(), device.as_ref()])?;
-    Ok(Rig::disk(device.as_ref(), false))
+    losetup(&["--detach".as_ref(), device.as_ref()]);
+    Rig::disk(device.as_ref(), false)
 }
 
 #[test]
 fn a_block_device_is_a_disk_as_a_file_is() {
+    if !require(&[Capability::LoopDevice]) {
+        return;
+    }
     let (_dir, path) = file();
-    let mut rig = match on_block_device(&path) {
-        Ok(rig) => rig,
-        Err(why) => return println!("SKIPPED: a loop device: {why}"),
-    };
+    let mut rig = on_block_device(&path);
     rig.start();
     let mut data = pattern(64 << 10, 5);
     assert_eq!(rig.request(OUT, 0, &data, 0).0, OK);

@@ -1,5 +1,6 @@
 //! A balloon against a driver without a guest: pages given up, taken back and reported, and every way to break the rules.
 
+use drover_capabilities::{Capability, require};
 use drover_migration::vm::PageSet;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::pci::bus::Bus;
@@ -266,10 +267,10 @@ fn while_memory_is_kept_whole_no_page_is_given_up() {
 
 #[test]
 fn while_missing_pages_are_waited_for_none_is_made_missing_and_the_balloon_can_still_be_emptied() {
-    let uffd = match Uffd::open() {
-        Ok(uffd) => uffd,
-        Err(fault) => return println!("SKIPPED: {fault}"),
-    };
+    if !require(&[Capability::Userfaultfd]) {
+        return;
+    }
+    let uffd = Uffd::open().unwrap();
     let mut made = Ballooned::driven();
     fill(&made, FIRST..FIRST + 2);
     made.offer(INFLATE, &[FIRST]);

@@ -1,5 +1,6 @@
 //! What a VM's first disk is configured to boot is found as its distribution wrote it, also after a crash, and boots on real KVM.
 
+use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use drover_proto::v1::VmmState;
 use drover_vmm::boot::disk::{self, Found};
@@ -274,14 +275,16 @@ fn a_serial_console_is_added_where_none_is_named() {
 
 #[test]
 fn a_vm_without_a_kernel_boots_its_first_disk_and_says_so_where_it_cannot() {
-    needs_kvm!();
+    if !require(&[Capability::Kvm, Capability::Mke2fs]) {
+        return;
+    }
     let world = World::new();
     let tree = world.path().join("tree");
     std::fs::create_dir_all(tree.join("boot/grub")).unwrap();
     std::fs::copy(probe(), tree.join("boot/vmlinuz-probe")).unwrap();
     let menu = "menuentry 'Probe' {\n\tlinux /boot/vmlinuz-probe own=16M hot=4M\n}\n";
     std::fs::write(tree.join("boot/grub/grub.cfg"), menu).unwrap();
-    let Some(ext) = ext4(&tree) else { return };
+    let ext = ext4(&tree);
     let disks = [partitioned(&[&ext]), vec![0; 1 << 20]];
     let paths = ["root.raw", "empty.raw"].map(|name| world.path().join(name));
     for (path, disk) in paths.iter().zip(disks) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_proto::v1::{
     OutcomeRequest, SnapshotStage, StartOutgoingRequest, TakeSnapshotRequest, VmmInfo, VmmState,
 };
@@ -10,7 +11,6 @@ use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use drover_vmm::devices::device_manager::DeviceSpec;
 use drover_vmm::machine::Machine;
 use drover_vmm::time::NS_PER_S;
-use drover_vmm::uffd::Uffd;
 use drover_vmm::vm::Vm;
 use vm_memory::{Bytes, GuestAddress};
 
@@ -215,9 +215,8 @@ fn nothing_said_or_typed_is_lost_or_doubled_over_an_abort_a_move_a_freeze_and_an
 
 #[test]
 fn a_guest_that_goes_on_from_a_snapshot_hears_what_was_typed_before_it_and_says_nothing_twice() {
-    needs_kvm!();
-    if let Err(fault) = Uffd::open_for_writes() {
-        return println!("SKIPPED: {fault}");
+    if !require(&[Capability::Kvm, Capability::UserfaultfdWriteProtect]) {
+        return;
     }
     let world = World::new();
     let machine = booted(&world);

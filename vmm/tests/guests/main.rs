@@ -30,6 +30,7 @@ mod disk;
 mod entry;
 mod exhausted;
 mod forecast;
+#[cfg(feature = "chaos")]
 mod hand_over_kills;
 mod hotplug;
 mod hotplug_nic;
@@ -39,6 +40,8 @@ mod net;
 mod post_copy;
 mod process;
 mod sandbox;
+#[cfg(feature = "chaos")]
+mod sandbox_attempts;
 mod secrets;
 mod snapshot;
 mod snapshot_inside;

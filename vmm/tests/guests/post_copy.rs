@@ -3,24 +3,19 @@
 
 use std::sync::Arc;
 
+use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use drover_proto::v1::{MigrationOptions, OutcomeRequest, VmmState};
 use drover_vmm::machine::Machine;
-use drover_vmm::uffd::Uffd;
 
-use crate::common;
 use crate::common::{
     World, assert_intact, await_console, await_info, await_state, failure, flat_out, grant, grant_for,
     has_seconds, incoming, listen_addr, seconds, send_with, slow_link, text,
 };
 
-/// Whether pages can be missing here; says loudly when not.
+/// Whether post-copy is possible here; otherwise the test is skipped.
 fn can() -> bool {
-    let opened = Uffd::open();
-    if let Err(fault) = &opened {
-        println!("SKIPPED: {fault}");
-    }
-    common::kvm() && opened.is_ok()
+    require(&[Capability::Kvm, Capability::Userfaultfd])
 }
 
 /// A guest that has moved by post-copy and waits for its grant, and the source that has its pages.
@@ -182,9 +177,8 @@ fn a_host_that_may_not_is_told_of_before_a_page_is_sent_and_only_post_copy_would
 fn a_vmm_that_the_kernel_denies_userfaultfd_says_so_and_what_to_do() {
     use std::os::unix::process::CommandExt;
     const NOBODY: u32 = 65534;
-    let open_to_all = std::fs::read_to_string("/proc/sys/vm/unprivileged_userfaultfd");
-    if nix::unistd::geteuid().as_raw() != 0 || open_to_all.is_ok_and(|setting| setting.trim() == "1") {
-        return println!("SKIPPED: this takes root, and vm.unprivileged_userfaultfd=0");
+    if !require(&[Capability::Root, Capability::UserfaultfdRestricted]) {
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("drover-vmm");
@@ -196,7 +190,7 @@ fn a_vmm_that_the_kernel_denies_userfaultfd_says_so_and_what_to_do() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
-    if can() {
+    if require(&[Capability::Userfaultfd]) {
         assert_eq!(asked(0), "ok");
     }
     let denied = asked(NOBODY);

@@ -1,35 +1,27 @@
-//! A VMM's sandbox: what a VMM cannot do from inside, whichever thread tries, and that all that it is for still works there.
+//! A VMM's sandbox: the VMM gives up its privileges, and all of its functions still work.
 //!
-//! Real processes. What is tried is tried by the VMM itself, in a build for tests, as code would that a guest has taken over.
+//! Real processes. Attempts to leave the sandbox are in `sandbox_attempts.rs`.
 
 use std::fs;
-use std::os::unix::net::UnixListener;
-use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
+use drover_capabilities::{Capability, require};
 use drover_proto::fd_passing::Kind;
 use drover_proto::v1::{
     AttachDiskRequest, MigrationOptions, OutcomeRequest, SetMemoryRequest, VmmState, WatchInfoRequest,
     WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
-use nix::libc;
 
-use crate::cage::{UID, caged, hand_disk, hand_in, hand_peer, stranger};
+use crate::cage::{UID, hand_disk, hand_in, hand_peer};
 use crate::common;
-use crate::common::{PATIENCE, World, flat_out, has_seconds, incoming, seconds, slow_link};
+use crate::common::{World, flat_out, has_seconds, incoming, seconds, slow_link};
 use crate::inside::{Caged, hand_host_way};
 use crate::running::{Process, watch};
-use crate::servers;
 
+/// Whether a VMM can get its own user and namespaces; otherwise the rest of the test is skipped.
 fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        println!("SKIPPED: only root has users and namespaces to give");
-    }
-    root
+    require(&[Capability::Namespaces])
 }
 
 fn field<'a>(status: &'a str, name: &str) -> Vec<&'a str> {
@@ -136,9 +128,8 @@ async fn a_guest_moves_between_two_sandboxes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_moves_by_post_copy_between_two_sandboxes() {
-    needs_kvm!();
-    if let Err(fault) = drover_vmm::uffd::Uffd::open() {
-        return println!("SKIPPED: {fault}");
+    if !require(&[Capability::Kvm, Capability::Userfaultfd]) {
+        return;
     }
     let world = World::new();
     let mut source = Caged::start(&world, "host1", 1, flat_out).await;
@@ -325,7 +316,7 @@ async fn what_is_no_use_is_refused_and_nobody_else_is_heard() {
     let caged = Caged::start(&world, "host1", 1, |_| {}).await;
     let one = || vec![fs::File::open("/dev/null").unwrap().into()];
     assert_eq!(hand_in(&caged.folder, Kind::File, "/pool/a", &one()), "ok");
-    if !is_root() {
+    if !require(&[Capability::Namespaces, Capability::Python]) {
         return;
     }
     // Another user gets no further than the folder; one who got there is told apart by the kernel.
@@ -340,244 +331,9 @@ async fn what_is_no_use_is_refused_and_nobody_else_is_heard() {
          try: socket.send_fds(s,[b'DRVFD\\x01n'],[0])\nexcept OSError: pass\nprint(s.recv(1000).decode())",
         socket.to_str().unwrap()
     );
-    let said = Command::new("python3").arg("-c").arg(script).output();
-    match said {
-        Err(error) => println!("SKIPPED: python3: {error}"),
-        Ok(said) => {
-            let said = String::from_utf8_lossy(&said.stdout).into_owned();
-            assert!(said.contains("is not this VMM's agent's"), "{said}");
-        }
-    }
-}
-
-/// What came of an attempt.
-#[derive(Debug, PartialEq, Eq)]
-enum Outcome {
-    /// The process was ended by its list of system calls.
-    Killed,
-    /// An error was the answer.
-    Refused(String),
-    /// It was done.
-    Done(i64),
-}
-
-/// A VMM whose thread of kind `thread` tries `what`, with these layers alone, or with all.
-fn attempt(world: &World, only: Option<&str>, thread: &str, what: &str) -> Outcome {
-    static NUMBER: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
-    let epoch = NUMBER.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-    let server = (thread == "export").then(|| servers::Server::start(1 << 20));
-    let config = world.write("host2", epoch, |config| {
-        config["rng"] = true.into();
-        if let Some(server) = &server {
-            config["disks"] = serde_json::json!([{"path": server.uri()}]);
-        }
-        config["memory_mib"] = 16.into();
-        config["cmdline"] = "own=1M".into();
-        caged(config);
-        config["sandbox"]["required"] = only.is_none().into();
-        if thread == "migration" {
-            incoming(config, "host1");
-        }
-    });
-    let log = config.with_file_name("vmm.log");
-    let file = fs::File::create(&log).unwrap();
-    let mut process = Process::start_with(&config, |command| {
-        if let Some(only) = only {
-            command.env("DROVER_SANDBOX_ONLY", only);
-        }
-        command
-            .env("DROVER_ATTEMPT", format!("{thread}:{what}"))
-            .stdout(Stdio::null())
-            .stderr(file)
-    });
-    let began = Instant::now();
-    loop {
-        let ended = process.child.try_wait().unwrap();
-        let text = fs::read_to_string(&log).unwrap();
-        if let Some(line) = text.lines().find(|line| line.contains("attempt: ")) {
-            let said = line.split("attempt: ").nth(1).unwrap();
-            if let Some((_, why)) = said.split_once(": refused, ") {
-                return Outcome::Refused(why.to_owned());
-            }
-            let (_, value) = said.split_once(": done, ").unwrap();
-            return Outcome::Done(value.trim().parse().unwrap());
-        }
-        if let Some(status) = ended {
-            assert!(text.contains("attempt begins"), "it ended before:\n{text}");
-            assert_eq!(status.signal(), Some(libc::SIGSYS), "{status}\n{text}");
-            return Outcome::Killed;
-        }
-        assert!(began.elapsed() < PATIENCE, "no attempt:\n{text}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
-/// Somebody else's process.
-struct Bystander(std::process::Child);
-
-impl Bystander {
-    fn new() -> Self {
-        Self(Command::new("sleep").arg("600").spawn().unwrap())
-    }
-}
-
-impl Drop for Bystander {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Whether attempts can be made; says loudly when not.
-fn can_attempt() -> bool {
-    if !cfg!(feature = "chaos") {
-        println!("SKIPPED: only a build with the feature chaos makes attempts");
-    }
-    cfg!(feature = "chaos") && common::kvm()
-}
-
-#[test]
-fn whatever_leads_out_ends_the_process_whichever_thread_tries_it() {
-    if !can_attempt() {
-        return;
-    }
-    let (world, other) = (World::new(), Bystander::new());
-    let (_listener, addr) = stranger();
-    let pid = other.0.id();
-    let of = |what: &str| format!("{what}={pid}");
-    let tcp = format!("tcp={}", addr.port());
-    let all = [
-        "exec=/bin/true".to_owned(),
-        "fork".into(),
-        of("kill"),
-        of("tgkill"),
-        of("ptrace"),
-        of("peek"),
-        of("pidfd"),
-        "mount=/tmp".into(),
-        "root".into(),
-        "unshare".into(),
-        "bpf".into(),
-        "keyctl".into(),
-        "socket".into(),
-        "executable".into(),
-        "terminal".into(),
-        tcp.clone(),
-    ];
-    for what in &all {
-        assert_eq!(attempt(&world, None, "vcpu", what), Outcome::Killed, "{what}");
-    }
-    for thread in ["device", "watch", "migration", "offers", "export"] {
-        for what in ["exec=/bin/true", &of("kill"), "fork", &tcp] {
-            assert_eq!(
-                attempt(&world, None, thread, what),
-                Outcome::Killed,
-                "{thread} {what}"
-            );
-        }
-    }
-    // What libraries try by themselves is answered.
-    let answered = |what: &str| match attempt(&world, None, "vcpu", what) {
-        Outcome::Refused(why) => why,
-        other => panic!("{what}: {other:?}"),
-    };
-    let key = world.path().join("host1.key");
-    for what in [
-        "open=/etc/shadow",
-        "list=/",
-        "create=/tmp/drover-attempt",
-        &format!("open={}", key.display()),
-    ] {
-        let why = answered(what);
-        assert!(
-            why.contains("Permission denied") || why.contains("No such file"),
-            "{what}: {why}"
-        );
-    }
-    assert!(answered("fork3").contains("not implemented"));
-    assert!(!Path::new("/tmp/drover-attempt").exists());
-}
-
-#[test]
-fn each_layer_holds_by_itself() {
-    if !can_attempt() || !is_root() {
-        return;
-    }
-    let (world, other) = (World::new(), Bystander::new());
-    let (_listener, addr) = stranger();
-    let socket = world.path().join("others.sock");
-    let _theirs = UnixListener::bind(&socket).unwrap();
-    let of = |what: &str| format!("{what}={}", other.0.id());
-    let (tcp, unix) = (
-        format!("tcp={}", addr.port()),
-        format!("unix={}", socket.display()),
-    );
-    // Signals are tried by `tgkill`, which hits nobody where it is refused.
-    let cases: [(&str, &[(&str, &str)]); 5] = [
-        (
-            "Landlock",
-            &[
-                ("open=/etc/shadow", "Permission denied"),
-                ("create=/tmp/drover-attempt", "Permission denied"),
-                ("list=/", "Permission denied"),
-                (&of("kill"), "Operation not permitted"),
-                (&of("ptrace"), "Operation not permitted"),
-            ],
-        ),
-        (
-            "namespaces,empty root",
-            &[
-                ("open=/etc/shadow", "No such file"),
-                ("create=/drover-attempt", "Read-only"),
-                ("exec=/bin/true", "No such file"),
-                (&tcp, "unreachable"),
-                (&unix, "No such file"),
-            ],
-        ),
-        (
-            "own user",
-            &[
-                ("open=/etc/shadow", "Permission denied"),
-                ("root", "Operation not permitted"),
-                ("mount=/tmp", "Operation not permitted"),
-                (&of("kill"), "Operation not permitted"),
-                (&of("ptrace"), "Operation not permitted"),
-                (&unix, "Permission denied"),
-            ],
-        ),
-        (
-            "no capabilities",
-            &[
-                ("mount=/tmp", "Operation not permitted"),
-                (&of("ptrace"), "Operation not permitted"),
-            ],
-        ),
-        ("system calls", &[("open=/etc/shadow", "Permission denied")]),
-    ];
-    for (only, tries) in cases {
-        for (what, why) in tries {
-            match attempt(&world, Some(only), "vcpu", what) {
-                Outcome::Refused(said) => assert!(said.contains(why), "{only}: {what}: {said}"),
-                done => panic!("{only}: {what}: {done:?}"),
-            }
-        }
-    }
-    assert_eq!(
-        attempt(&world, Some("namespaces,empty root"), "vcpu", "list=/"),
-        Outcome::Done(0)
-    );
-    for what in ["exec=/bin/true", "mount=/tmp", &tcp, &unix, &of("kill")] {
-        assert_eq!(
-            attempt(&world, Some("system calls"), "vcpu", what),
-            Outcome::Killed,
-            "{what}"
-        );
-    }
-    // Without any layer all of it is there to be had: the attempts are real ones.
-    for what in ["open=/etc/shadow", &tcp, &unix, "root"] {
-        let outcome = attempt(&world, Some("none"), "vcpu", what);
-        assert!(matches!(outcome, Outcome::Done(_)), "{what}: {outcome:?}");
-    }
+    let said = Command::new("python3").arg("-c").arg(script).output().unwrap();
+    let said = String::from_utf8_lossy(&said.stdout);
+    assert!(said.contains("is not this VMM's agent's"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

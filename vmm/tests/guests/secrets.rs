@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
+use drover_capabilities::{Capability, require};
 use drover_proto::v1::VmmState;
 
 use crate::common::{World, flat_out, has_seconds, incoming, slow_link};
@@ -107,9 +108,9 @@ fn found(process: u32, secrets: &[Vec<u8>]) -> Vec<usize> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_migration_that_was_aborted_the_hosts_key_is_nowhere_in_the_vmms_memory() {
-    needs_kvm!();
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root reads the memory of a process in a sandbox");
+    // Only root can read the memory of a process in a sandbox.
+    if !require(&[Capability::Kvm, Capability::Root]) {
+        return;
     }
     let world = World::new();
     let mut source = Caged::start(&world, "host1", 1, flat_out).await;

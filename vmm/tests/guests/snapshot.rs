@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_proto::v1::{
     DestroyRequest, GrantRequest, OutcomeRequest, SnapshotDisk, SnapshotStage, TakeSnapshotRequest, VmmInfo,
     VmmSnapshot, VmmState, WatchInfoRequest,
@@ -14,7 +15,6 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_vmm::machine::Machine;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
-use drover_vmm::uffd::Uffd;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
@@ -22,21 +22,17 @@ use serde_json::json;
 
 use crate::common;
 use crate::common::{
-    World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming,
-    listen_addr, seconds, send, text,
+    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming, listen_addr,
+    seconds, send, text,
 };
 use crate::running::Process;
 
 /// The disk's slot: nothing else is on the bus.
 const SLOT: u32 = 1;
 
-/// Whether snapshots can be taken here; says loudly when not.
+/// Whether snapshots can be taken here; otherwise the test is skipped.
 fn possible() -> bool {
-    if let Err(fault) = Uffd::open_for_writes() {
-        println!("SKIPPED: {fault}");
-        return false;
-    }
-    common::kvm()
+    require(&[Capability::Kvm, Capability::UserfaultfdWriteProtect])
 }
 
 macro_rules! needs_snapshots {
@@ -314,38 +310,79 @@ fn while_a_snapshot_is_under_way_nothing_is_moved_or_changed_and_after_its_cance
     assert_goes_on(&target);
 }
 
-#[test]
-fn a_guest_frozen_by_its_lease_is_not_taken_to_the_end_before_its_next_one() {
+#[cfg(feature = "chaos")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_frozen_by_its_lease_is_not_taken_to_the_end_before_its_next_one() {
+    use crate::inside::Caged;
+
+    const LEASE: Duration = Duration::from_millis(200);
+
     needs_snapshots!();
     let world = World::new();
-    let (path, folder) = (disk(&world), folder(&world, "s1"));
-    let source = world.machine("host1", 1, |config| busy(config, &path));
-    let lease = Duration::from_millis(200);
-    let give = || grant_for(&source, u64::try_from(lease.as_nanos()).unwrap());
-    let up = |machine: &Machine| !seconds(&text(machine.console()), "t").is_empty();
-    while !up(&source) {
-        give();
-        std::thread::sleep(lease / 10);
+    let (path, points, folder) = (disk(&world), folder(&world, "points"), folder(&world, "s1"));
+    let point = points.join("snapshot.paused");
+    File::create(&point).unwrap();
+    // `snapshot_inside.rs` has the same test with a sandbox.
+    let without_sandbox = |config: &mut serde_json::Value| {
+        busy(config, &path);
+        config.as_object_mut().unwrap().remove("sandbox");
+    };
+    let mut source = Caged::start_with(&world, "host1", 1, without_sandbox, |command| {
+        command.env("DROVER_POINTS_DIR", &points)
+    })
+    .await;
+    let began = Instant::now();
+    let wait = async |what: &str| {
+        assert!(began.elapsed() < common::PATIENCE, "{what}");
+        tokio::time::sleep(LEASE / 10).await;
+    };
+    while seconds(&source.text().await, "t").is_empty() {
+        source.grant_for(LEASE).await;
+        wait("the guest did not boot").await;
     }
-    // The lease ends while memory is copied, or soon after; complete it cannot be before.
-    give();
-    take(&source, "s1", &folder, &[SLOT]).unwrap();
-    let frozen = await_info(&source, "freeze", |info| {
-        info.state() == VmmState::Frozen || told(info).stage() == SnapshotStage::Done
-    });
-    if told(&frozen).stage() == SnapshotStage::Done {
-        return println!("SKIPPED: this host takes a snapshot of 160 MiB within a lease of {lease:?}");
+    // On a busy machine a lease can expire before the request arrives.
+    loop {
+        source.grant_for(LEASE).await;
+        match source.vmm.take_snapshot(request("s1", &folder, &[SLOT])).await {
+            Ok(_) => break,
+            Err(status) => assert_eq!(ApiError::from(&status).code, Code::VmState, "{status}"),
+        }
+        wait("the snapshot was refused").await;
     }
-    await_info(&source, "all copied", |info| {
+    // The last lease expires while the snapshot is held, so the copy continues with a frozen guest.
+    while !points.join("snapshot.paused.reached").exists() {
+        wait("the snapshot did not pause the guest").await;
+    }
+    tokio::time::sleep(LEASE).await;
+    std::fs::remove_file(&point).unwrap();
+    source.state(VmmState::Frozen).await;
+    watch(&mut source.vmm, |info| {
         let told = told(info);
         told.bytes_total > 0 && told.bytes_done == told.bytes_total
-    });
-    assert_eq!(told(&source.info()).stage(), SnapshotStage::Running);
+    })
+    .await;
+    // A VMM that ignored the lease would complete the snapshot in this time.
+    tokio::time::sleep(LEASE).await;
+    let copied = watch(&mut source.vmm, |_| true).await;
+    assert_eq!(told(&copied).stage(), SnapshotStage::Running);
     assert!(!folder.join("manifest").exists());
-    assert_eq!(source.info().state(), VmmState::Frozen);
-    grant(&source);
-    done(&source);
-    assert_goes_on(&source);
+    assert_eq!(copied.state(), VmmState::Frozen);
+
+    source.grant().await;
+    let ended = told(
+        &watch(&mut source.vmm, |info| {
+            told(info).stage() != SnapshotStage::Running
+        })
+        .await,
+    );
+    assert_eq!(ended.stage(), SnapshotStage::Done, "{ended:?}");
+    assert_eq!(ended.bytes_done, ended.bytes_total);
+    source.more_seconds().await;
+    let seen = source.console("lines", has_seconds(1)).await;
+    assert!(
+        seconds(&seen, "disk_lost").iter().all(|&lost| lost == 0),
+        "{seen}"
+    );
 }
 
 /// A folder in a tmpfs of `bytes` that is mounted nowhere, and what holds it.
@@ -361,12 +398,12 @@ fn small_folder(bytes: u64) -> std::io::Result<(std::os::fd::OwnedFd, PathBuf)> 
 #[test]
 fn a_full_disk_fails_the_snapshot_with_its_reason_and_the_guest_and_the_next_one_go_on() {
     needs_snapshots!();
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
     let world = World::new();
     let path = disk(&world);
-    let (_mount, full) = match small_folder(8 << 20) {
-        Ok(small) => small,
-        Err(error) => return println!("SKIPPED: no tmpfs of its own: {error}"),
-    };
+    let (_mount, full) = small_folder(8 << 20).unwrap();
     let source = world.machine("host1", 1, |config| busy(config, &path));
     grant(&source);
     await_console(source.console(), "line", has_seconds(1));
@@ -422,7 +459,11 @@ async fn a_vmm_that_is_killed_in_the_middle_leaves_no_snapshot_and_its_disk_is_t
         config["cmdline"] = "own=448M hot=24M rate=max disk=journal".into();
         config["disks"] = json!([{"path": path}]);
     };
-    let mut process = Process::start(&world.write("host1", 1, config));
+    // With the feature `chaos`, the snapshot waits before its manifest however fast the machine is.
+    File::create(world.path().join("snapshot.written")).unwrap();
+    let mut process = Process::start_with(&world.write("host1", 1, config), |command| {
+        command.env("DROVER_POINTS_DIR", world.path())
+    });
     let mut vmm = process.client().await;
     let lease = GrantRequest {
         epoch: 1,

@@ -5,40 +5,35 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_proto::fd_passing::Kind;
 use drover_proto::v1::{
     CancelSnapshotRequest, SnapshotDisk, SnapshotStage, TakeSnapshotRequest, VmmInfo, VmmSnapshot, VmmState,
 };
 use drover_proto::{ApiError, Code};
-use nix::libc;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
 use serde_json::json;
 
-use crate::cage::{hand_in, hand_snapshot, hand_snapshot_files, stranger};
+use crate::cage::{hand_in, hand_snapshot, hand_snapshot_files};
 use crate::common;
-use crate::common::{PATIENCE, World, has_seconds, seconds};
+use crate::common::{World, has_seconds, seconds};
 use crate::inside::Caged;
 use crate::running::watch;
 
 /// The disk's slot: nothing else is on the bus.
 const SLOT: u32 = 1;
-/// A short lease.
-const LEASE: Duration = Duration::from_secs(1);
 
-/// Whether snapshots can be taken inside here; says loudly when not.
+/// Whether snapshots can be taken in a sandbox here; otherwise the test is skipped.
 fn possible() -> bool {
-    if let Err(error) = File::open("/dev/userfaultfd") {
-        println!("SKIPPED: /dev/userfaultfd: {error}");
-        return false;
-    }
-    common::kvm()
+    require(&[
+        Capability::Kvm,
+        Capability::UserfaultfdDevice,
+        Capability::UserfaultfdWriteProtect,
+    ])
 }
 
 macro_rules! needs_snapshots {
@@ -201,12 +196,17 @@ async fn without_what_it_takes_it_is_refused_by_name_and_the_guest_runs_on() {
     caged.more_seconds().await;
 }
 
+#[cfg(feature = "chaos")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_frozen_by_its_lease_is_not_sealed_before_its_next_one() {
+    use std::time::{Duration, Instant};
+
+    use crate::common::PATIENCE;
+
+    /// A short lease.
+    const LEASE: Duration = Duration::from_secs(1);
+
     needs_snapshots!();
-    if !cfg!(feature = "chaos") {
-        return println!("SKIPPED: only a build with the feature chaos waits before the seal");
-    }
     let world = World::new();
     let (path, points, folder) = (disk(&world), folder(&world, "points"), folder(&world, "s1"));
     let point = points.join("snapshot.written");
@@ -260,11 +260,11 @@ fn small_folder(bytes: u64) -> std::io::Result<(std::os::fd::OwnedFd, PathBuf)> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_or_a_cancel_gives_the_room_back_and_the_guest_goes_on() {
     needs_snapshots!();
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
     let world = World::new();
-    let (_mount, full) = match small_folder(8 << 20) {
-        Ok(small) => small,
-        Err(error) => return println!("SKIPPED: no tmpfs of its own: {error}"),
-    };
+    let (_mount, full) = small_folder(8 << 20).unwrap();
     let mut caged = Caged::start(&world, "host1", 1, large).await;
     caged.grant().await;
     caged.console("line", has_seconds(1)).await;
@@ -300,11 +300,16 @@ async fn a_full_disk_or_a_cancel_gives_the_room_back_and_the_guest_goes_on() {
     caged.more_seconds().await;
 }
 
+#[cfg(feature = "chaos")]
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_leads_out_ends_the_process_whichever_of_a_snapshots_threads_tries_it() {
-    if !cfg!(feature = "chaos") {
-        return println!("SKIPPED: only a build with the feature chaos makes attempts");
-    }
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Stdio;
+
+    use nix::libc;
+
+    use crate::cage::stranger;
+
     needs_snapshots!();
     let world = World::new();
     let (_listener, addr) = stranger();
