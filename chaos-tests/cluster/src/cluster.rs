@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use drover_capabilities::require;
 use drover_pki::{ClusterCa, Credentials, IdentityKind, TlsFiles};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::{HostState, VmState, VmmState};
@@ -18,7 +19,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::at_most_one_runner::AtMostOneRunner;
-use crate::machine::{FOLDER, KEPT, missing_requirement, sweep, target_dir};
+use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, assert_built, can_run_guests, sweep, target_dir};
 use crate::network::Network;
 use crate::process::{Daemon, Spawner, find, kill_all};
 use crate::slowdown::slowdown;
@@ -101,6 +102,24 @@ pub struct Setup {
     pub sandbox: Option<&'static str>,
 }
 
+impl Setup {
+    /// The programs of the chaos build. Fails the test if they have not been built.
+    fn of_test(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Self {
+        let target = target_dir().expect("tests run from a target folder");
+        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
+        assert_built(&binaries, &probe, "cargo xtask test");
+        Self {
+            settings: settings.clone(),
+            binaries,
+            probe,
+            hosts,
+            host_memory_mib: 2048,
+            watched: true,
+            sandbox,
+        }
+    }
+}
+
 struct ClusterProcess {
     dir: PathBuf,
     points: Points,
@@ -133,6 +152,8 @@ pub struct Cluster {
     hosts: Vec<ClusterProcess>,
     spawner: Spawner,
     binaries: PathBuf,
+    /// Whether the agents query KVM. Otherwise no VM can start.
+    uses_kvm: bool,
     ca: ClusterCa,
     root: TempDir,
 }
@@ -162,7 +183,7 @@ pub fn host_ip(index: usize) -> Ipv4Addr {
 }
 
 impl Cluster {
-    /// A cluster whose hosts are all up, or `None` after a line `SKIPPED: why` if this machine cannot run one.
+    /// A cluster whose hosts are all up, or `None` if the test is skipped because this machine cannot run one.
     pub fn or_skip(settings: &Settings) -> Option<Self> {
         Self::of_or_skip(settings, HOSTS, None)
     }
@@ -177,33 +198,30 @@ impl Cluster {
         Self::of_or_skip(settings, HOSTS, Some(sandbox))
     }
 
-    fn of_or_skip(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Option<Self> {
-        let target = target_dir().expect("tests run from a target folder");
-        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
-        if let Some(why) = missing_requirement(&binaries, &probe, "cargo xtask test cluster") {
-            println!("SKIPPED: {why}");
+    /// A cluster for a test that starts no VM. It needs no KVM.
+    pub fn without_guests_or_skip(settings: &Settings) -> Option<Self> {
+        if !require(&CLUSTER_NEEDS) {
             return None;
         }
-        let setup = Setup {
-            settings: settings.clone(),
-            binaries,
-            probe,
-            hosts,
-            host_memory_mib: 2048,
-            watched: true,
-            sandbox,
-        };
-        Some(Self::start(&setup).expect("the cluster starts"))
+        let mut cluster =
+            Self::launch_all(&Setup::of_test(settings, HOSTS, None), false).expect("the cluster starts");
+        cluster.await_ready();
+        Some(cluster)
+    }
+
+    fn of_or_skip(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Option<Self> {
+        can_run_guests()
+            .then(|| Self::start(&Setup::of_test(settings, hosts, sandbox)).expect("the cluster starts"))
     }
 
     /// A cluster whose hosts are all up. The calling thread moves to the network's hub.
     pub fn start(setup: &Setup) -> Result<Self> {
-        let mut cluster = Self::launch_all(setup)?;
+        let mut cluster = Self::launch_all(setup, true)?;
         cluster.await_ready();
         Ok(cluster)
     }
 
-    fn launch_all(setup: &Setup) -> Result<Self> {
+    fn launch_all(setup: &Setup, uses_kvm: bool) -> Result<Self> {
         let Setup {
             settings, binaries, ..
         } = setup;
@@ -282,6 +300,7 @@ impl Cluster {
             hosts,
             spawner,
             binaries: binaries.clone(),
+            uses_kvm,
             ca,
             root,
         };
@@ -327,7 +346,10 @@ impl Cluster {
 
     /// Starts an agent that is not running.
     pub fn start_agent(&mut self, index: usize) {
-        let command = daemon_command(&self.binaries.join("drover-agent"), &self.hosts[index]);
+        let mut command = daemon_command(&self.binaries.join("drover-agent"), &self.hosts[index]);
+        if !self.uses_kvm {
+            command.env("DROVER_WITHOUT_KVM", "1");
+        }
         self.hosts[index].daemon = Some(
             self.launch(command, CONTROLLERS + index)
                 .expect("an agent starts"),

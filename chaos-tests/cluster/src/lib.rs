@@ -11,9 +11,9 @@
 //! file descriptor or a process holds them. All processes are in one PID namespace whose first process dies with the
 //! test, and the kernel kills the rest with it, the VMMs that outlive their agents among them.
 //!
-//! The binaries are those of a chaos build (pause points, seeded bugs), which `cargo xtask test cluster` puts into
-//! `<target>/chaos-bin`. Where the machine cannot run the tests (no root, no KVM, no binaries) they say
-//! `SKIPPED: why` and xtask counts them as skipped.
+//! The binaries are those of a chaos build (pause points, seeded bugs), which `cargo xtask test` puts into
+//! `<target>/chaos-bin`. A test fails if they are missing, and is skipped if the machine lacks a capability such as KVM.
+//! Clusters share no ports, folders or control groups, so several tests can run at the same time.
 //!
 //! Links can be cut and given a rate; they have no delay and no loss. It does not simulate: for that the parts have their
 //! own tests. The migration benchmark runs on it too, with the plain binaries.

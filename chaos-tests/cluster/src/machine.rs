@@ -1,15 +1,25 @@
 //! The machine under the tests: what it lacks to run a cluster, and what killed tests have left on it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use drover_capabilities::{Capability, require};
+
+use crate::slowed;
 
 /// Marks a folder that is kept after the test.
 pub(crate) const KEPT: &str = "kept";
 
 /// How the name of a cluster's folder begins; the pid of its maker and a random part follow.
 pub const FOLDER: &str = "drover-chaos-";
+
+/// What every cluster needs. A cluster with guests also needs KVM.
+pub const CLUSTER_NEEDS: [Capability; 3] = [Capability::Namespaces, Capability::Ip, Capability::Nft];
+
+/// An empty control group of this age is a leftover. A younger one may belong to a VMM that another test is starting.
+const LEFTOVER_AGE: Duration = Duration::from_secs(60);
 
 /// The target folder this test was built into.
 pub fn target_dir() -> Result<PathBuf> {
@@ -21,24 +31,27 @@ pub fn target_dir() -> Result<PathBuf> {
         .context("the test's program is not in a target folder")
 }
 
+/// Whether this machine can run a cluster with guests; otherwise the test is skipped.
+pub fn can_run_guests() -> bool {
+    require(&[Capability::Kvm]) && require(&CLUSTER_NEEDS)
+}
+
 /// What this machine lacks to run a cluster of these programs; `None` if nothing. `made_by` is the command that builds them.
 pub fn missing_requirement(binaries: &Path, probe: &Path, made_by: &str) -> Option<String> {
-    if !nix::unistd::geteuid().is_root() {
-        return Some("network and PID namespaces need root".to_owned());
+    let mut needed = CLUSTER_NEEDS.into_iter().chain([Capability::Kvm]);
+    needed
+        .find_map(Capability::missing)
+        .or_else(|| missing_program(binaries, probe, made_by))
+}
+
+/// Fails the test if a program of a cluster has not been built. `made_by` is the command that builds them.
+pub fn assert_built(binaries: &Path, probe: &Path, made_by: &str) {
+    if let Some(why) = missing_program(binaries, probe, made_by) {
+        panic!("{why}");
     }
-    if let Err(error) = File::options().read(true).write(true).open("/dev/kvm") {
-        return Some(format!("/dev/kvm cannot be opened: {error}"));
-    }
-    for tool in ["ip", "nft"] {
-        let found = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"]
-            .iter()
-            .any(|dir| Path::new(dir).join(tool).exists());
-        if !found {
-            return Some(format!(
-                "the program {tool} is missing (packages iproute2 and nftables)"
-            ));
-        }
-    }
+}
+
+fn missing_program(binaries: &Path, probe: &Path, made_by: &str) -> Option<String> {
     ["drover-controller", "drover-agent", "drover-vmm"]
         .map(|name| binaries.join(name))
         .iter()
@@ -49,6 +62,8 @@ pub fn missing_requirement(binaries: &Path, probe: &Path, made_by: &str) -> Opti
 }
 
 /// Removes the empty control groups of VMMs that ended with their agents; one that is in use stays.
+///
+/// Their parent stays too: the agents of other tests create it only once, when they start.
 fn sweep_groups() {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     for line in own.lines() {
@@ -59,9 +74,11 @@ fn sweep_groups() {
         let mount = Path::new("/sys/fs/cgroup").join(controllers);
         let all = mount.join(group.trim_start_matches('/')).join("drover");
         for entry in fs::read_dir(&all).into_iter().flatten().flatten() {
-            let _ = fs::remove_dir(entry.path());
+            let created = entry.metadata().and_then(|group| group.modified());
+            if created.is_ok_and(|created| created.elapsed().is_ok_and(|age| age > slowed(LEFTOVER_AGE))) {
+                let _ = fs::remove_dir(entry.path());
+            }
         }
-        let _ = fs::remove_dir(all);
     }
 }
 

@@ -22,8 +22,8 @@ impl NbdServer {
         format!("nbd://{HUB_IP}/data")
     }
 
-    /// Serves `file`, made with room for a disk of `bytes` unless it is there; `None`, loudly, where there is no server.
-    pub fn start(cluster: &Cluster, file: &Path, bytes: u64) -> Option<Self> {
+    /// Serves `file`, made with room for a disk of `bytes` unless it is there. Needs `qemu-nbd`.
+    pub fn start(cluster: &Cluster, file: &Path, bytes: u64) -> Self {
         if !file.exists() {
             let made = std::fs::File::create(file).expect("a file can be made");
             made.set_len(bytes + TAIL).expect("it takes no room");
@@ -34,15 +34,10 @@ impl NbdServer {
             .arg(format!("--bind={HUB_IP}"))
             .arg(file)
             .stdin(Stdio::null());
-        match cluster.start_at_hub(command) {
-            Ok(server) => Some(Self {
-                server,
-                file: file.to_owned(),
-            }),
-            Err(error) => {
-                println!("SKIPPED: qemu-nbd (package qemu-utils): {error:#}");
-                None
-            }
+        let server = cluster.start_at_hub(command);
+        Self {
+            server: server.expect("qemu-nbd starts (package qemu-utils)"),
+            file: file.to_owned(),
         }
     }
 
@@ -50,6 +45,6 @@ impl NbdServer {
     pub fn restart(&mut self, cluster: &Cluster) {
         self.server.kill();
         let file = self.file.clone();
-        *self = Self::start(cluster, &file, 0).expect("it could be started before");
+        *self = Self::start(cluster, &file, 0);
     }
 }

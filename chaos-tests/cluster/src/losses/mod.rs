@@ -55,7 +55,6 @@ impl Losses {
     pub fn new(mut cluster: Cluster) -> Self {
         cluster.add_storage_to_last_host();
         let storage = NbdServer::start(&cluster, &cluster.scratch().join("export.raw"), VOLUME_BYTES);
-        let storage = storage.expect("qemu-nbd is there (package qemu-utils)");
         let guests = (0..VMS).map(|number| boot(&cluster, number)).collect();
         let mut losses = Self {
             _storage: storage,

@@ -137,7 +137,9 @@ fn what_makes_no_sense_is_refused_with_its_code_and_changes_nothing() {
 
 #[test]
 fn a_stranger_and_a_host_are_no_users() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+        return;
+    };
     let stranger_ca = ClusterCa::create(CLUSTER_ID).expect("a CA of the same name");
     let files = stranger_ca
         .issue_to(&cluster.scratch().join("stranger"), IdentityKind::User, "mallory")

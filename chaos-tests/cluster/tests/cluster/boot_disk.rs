@@ -11,31 +11,28 @@ use super::*;
 
 const MENU: &str = "menuentry 'Probe' {\n\tlinux /boot/vmlinuz-probe own=16M hot=4M\n}\n";
 
-/// An image of a disk whose boot loader's menu has the probe guest; `false`, loudly, where there is no mke2fs.
-fn make_image(cluster: &Cluster, name: &str) -> bool {
+/// An image of a disk whose boot loader's menu has the probe guest.
+fn make_image(cluster: &Cluster, name: &str) {
     let tree = cluster.scratch().join("tree");
     let boot = tree.join("boot");
     std::fs::create_dir_all(boot.join("grub")).expect("a folder");
     std::fs::copy(cluster.images().join("probe"), boot.join("vmlinuz-probe")).expect("the probe is an image");
     std::fs::write(boot.join("grub/grub.cfg"), MENU).expect("a file");
-    let Some(root) = image::ext4(&tree) else {
-        return false;
-    };
+    let root = image::ext4(&tree);
     // Whole when it gets its name. A volume has whole MiB.
     let mut disk = image::partitioned(&[&root]);
     disk.resize(disk.len().next_multiple_of(1 << 20), 0);
     let staged = cluster.scratch().join(name);
     std::fs::write(&staged, disk).expect("a file");
     std::fs::rename(&staged, cluster.images().join(name)).expect("it is there");
-    true
 }
 
 #[test]
 fn a_vm_without_a_kernel_boots_from_its_disk_moves_and_boots_from_it_again() {
-    let Some(mut cluster) = cluster() else { return };
-    if !make_image(&cluster, "cloud") {
+    let Some(mut cluster) = cluster_with(&[Capability::Mke2fs]) else {
         return;
-    }
+    };
+    make_image(&cluster, "cloud");
     await_image(&cluster, "cloud", |image| image.kind == "disk");
     cluster
         .client
@@ -80,17 +77,15 @@ fn a_vm_without_a_kernel_boots_from_its_disk_moves_and_boots_from_it_again() {
 
 #[test]
 fn images_with_the_layouts_of_debian_ubuntu_and_alpine_are_imported_and_boot_by_their_menus() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = cluster_with(&[Capability::Mke2fs, Capability::Sfdisk, Capability::QemuUtils]) else {
+        return;
+    };
     let made = Command::new("sh")
         .args(["-c", include_str!("cloud-layouts.sh"), "cloud-layouts.sh"])
         .args([cluster.scratch(), &cluster.images().join("probe")])
         .arg("cpus=1 own=12M rate=2000")
         .output()
         .expect("there is a shell");
-    if made.status.code() == Some(127) {
-        println!("SKIPPED: {}", String::from_utf8_lossy(&made.stderr));
-        return;
-    }
     assert!(made.status.success(), "{made:?}");
     let ctl = |line: String| {
         let ended = cluster.ctl().args(line.split(' ')).output().expect("ctl starts");

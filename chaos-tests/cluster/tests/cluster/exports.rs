@@ -30,7 +30,9 @@ fn connections_to_storage(cluster: &Cluster, host: usize) -> String {
 
 #[test]
 fn a_volume_on_an_export_follows_its_vm_and_outlives_its_server_and_its_host() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_with(&[Capability::QemuUtils]) else {
+        return;
+    };
     let file = cluster.scratch().join("export.raw");
     let client = &cluster.client;
     let refused = |name: &str, export: &str, code, what: &str| {
@@ -49,9 +51,7 @@ fn a_volume_on_an_export_follows_its_vm_and_outlives_its_server_and_its_host() {
         "want nbd://HOST[:PORT]/NAME",
     );
     refused("data", &uri("data"), Code::DiskUnusable, "cannot be reached");
-    let Some(mut storage) = NbdServer::start(&cluster, &file, 16 * MIB) else {
-        return;
-    };
+    let mut storage = NbdServer::start(&cluster, &file, 16 * MIB);
     let volume = drover_chaos_cluster::await_some("a volume on the export", || {
         let created = client.create_volume_on("data", &uri("data"));
         created.map_err(|fault| fault.to_string())

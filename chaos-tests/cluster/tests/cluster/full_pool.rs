@@ -99,13 +99,11 @@ fn disk_problem(vm: &Vm) -> Option<&str> {
 
 #[test]
 fn a_full_pool_is_reported_and_its_guest_goes_on_with_a_whole_journal_when_there_is_space() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        return println!("SKIPPED: curl is not installed");
+    if !require(&[Capability::Kvm, Capability::Namespaces, Capability::Curl]) {
+        return;
     }
     // Before the cluster starts, so that its processes see the pool and no others do.
-    if let Err(error) = unshare(CloneFlags::CLONE_NEWNS) {
-        return println!("SKIPPED: a mount namespace (needs root): {error}");
-    }
+    unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace");
     output(Command::new("mount").args(["--make-rprivate", "/"]));
     let Some(mut cluster) = cluster() else { return };
     let pool = SmallPool::mount(&mut cluster);

@@ -6,20 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use drover_capabilities::{Capability, require};
+use drover_chaos_cluster::machine::CLUSTER_NEEDS;
 use drover_chaos_cluster::network::Network;
 use drover_chaos_cluster::process::{Daemon, Spawner, find};
 
 const ONE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 11);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 12);
-
-/// Says why and returns `false` where namespaces cannot be made.
-fn can_run() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        println!("SKIPPED: network and PID namespaces need root");
-    }
-    root
-}
 
 fn send_and_receive(stream: &mut TcpStream, server: &mut TcpStream) -> std::io::Result<u8> {
     let mut byte = [0];
@@ -31,7 +24,7 @@ fn send_and_receive(stream: &mut TcpStream, server: &mut TcpStream) -> std::io::
 
 #[test]
 fn a_cut_link_carries_nothing_until_it_is_healed() {
-    if !can_run() {
+    if !require(&CLUSTER_NEEDS) {
         return;
     }
     let network = Network::new(&[ONE, OTHER]).expect("a network");
@@ -84,7 +77,7 @@ fn a_cut_link_carries_nothing_until_it_is_healed() {
 
 #[test]
 fn a_detached_grandchild_dies_with_the_spawner() {
-    if !can_run() {
+    if !require(&[Capability::Namespaces]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a folder");

@@ -15,22 +15,14 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
+use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::await_some;
-use drover_chaos_cluster::machine::{FOLDER, groups, missing_requirement, remove_group, target_dir};
+use drover_chaos_cluster::machine::{FOLDER, assert_built, can_run_guests, groups, remove_group, target_dir};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
 const PROGRAMS: [&str; 4] = ["drover-controller", "drover-agent", "drover-vmm", "ctl"];
-/// What the machines are made of and by: parts of any Debian that boots.
-const PARTS: [&str; 6] = [
-    "/lib/systemd/systemd",
-    "/usr/bin/setpriv",
-    "/usr/bin/unshare",
-    "/usr/bin/nsenter",
-    "/usr/bin/pgrep",
-    "/usr/sbin/groupadd",
-];
 
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -44,22 +36,14 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Boots machines, given by name and address. `None` after a line `SKIPPED: why` where this machine cannot have others.
+    /// Boots machines, given by name and address. `None` if the test is skipped.
     pub fn or_skip(machines: &[(&str, &str)]) -> Option<Self> {
-        let target = target_dir().expect("tests run from a target folder");
-        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
-        let lacks = |path: &str| (!Path::new(path).exists()).then(|| format!("{path} is missing"));
-        let why = missing_requirement(&binaries, &probe, "cargo xtask test cluster")
-            .or_else(|| PARTS.into_iter().find_map(lacks))
-            .or_else(|| {
-                groups()
-                    .is_none()
-                    .then(|| "no control groups of version 2".to_owned())
-            });
-        if let Some(why) = why {
-            println!("SKIPPED: {why}");
+        if !can_run_guests() || !require(&[Capability::Systemd, Capability::Cgroup2]) {
             return None;
         }
+        let target = target_dir().expect("tests run from a target folder");
+        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
+        assert_built(&binaries, &probe, "cargo xtask test");
         let folder = tempfile::Builder::new()
             // As the clusters' folders are called: what a test that was killed leaves is swept away by the next.
             .prefix(&format!("{FOLDER}{}-lab-", std::process::id()))
@@ -72,7 +56,9 @@ impl Lab {
             fs::copy(binaries.join(program), release.join(program)).expect("a program that was built");
         }
         fs::copy(&probe, release.join("probe")).expect("the probe");
-        let group = groups()?.join(folder.path().file_name()?);
+        let group = groups()
+            .expect("cgroup2 is mounted")
+            .join(folder.path().file_name().expect("a folder has a name"));
         fs::create_dir(&group).expect("a control group");
         let script = repository().join("chaos-tests/cluster/tests/cluster/lab/lab.sh");
         let mut child = Command::new("setpriv")

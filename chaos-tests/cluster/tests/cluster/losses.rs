@@ -11,6 +11,9 @@ const ROUNDS: u64 = 5;
 
 #[test]
 fn vms_survive_hosts_and_controllers_that_are_lost_in_all_ways_and_none_runs_twice() {
+    if !require(&[Capability::Kvm, Capability::QemuUtils]) {
+        return;
+    }
     let Some(cluster) = Cluster::with_hosts_or_skip(&Settings::default(), hosts()) else {
         return;
     };

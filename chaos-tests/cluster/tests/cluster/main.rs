@@ -39,6 +39,7 @@ mod tour;
 mod upgrade;
 mod volumes;
 
+use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::{CONTROLLERS, HOSTS, host_name};
 use drover_chaos_cluster::slowdown::slowdown;
@@ -62,6 +63,11 @@ fn flat_out() -> &'static str {
 /// A cluster with the quick settings, or `None` where it cannot run.
 fn cluster() -> Option<Cluster> {
     Cluster::or_skip(&Settings::default())
+}
+
+/// The same for a test that needs more from the machine than a cluster does.
+fn cluster_with(needed: &[Capability]) -> Option<Cluster> {
+    (require(&[Capability::Kvm]) && require(needed)).then(cluster)?
 }
 
 /// Creates and starts the VM on host1 and waits for the guest's first reports.

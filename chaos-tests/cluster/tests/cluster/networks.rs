@@ -7,6 +7,7 @@ use drover_proto::v1::{
     Network, NetworkKind, RestartPolicy, SnapshotPhase, VmDeviceState, VmNic, VmSpec, VmState,
 };
 
+use super::snapshots::SNAPSHOTS;
 use super::*;
 
 /// What the probe takes its address from; the cluster gives the first that is free.
@@ -301,7 +302,9 @@ fn an_agent_that_dies_while_a_nic_comes_or_goes_leaves_one_tap_or_none() {
 #[test]
 fn a_clone_has_a_nic_of_its_own_and_the_one_that_its_guest_remembers_leads_nowhere() {
     const CLONE: &str = "vm2";
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = cluster_with(&SNAPSHOTS) else {
+        return;
+    };
     let last = HOSTS - 1;
     cluster
         .client

@@ -43,19 +43,16 @@ fn has_ended(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
-/// Whether it ended because the hosts' kernel has no userfaultfd for it; says so loudly.
-fn is_unavailable(migration: &Migration) -> bool {
-    let reason = migration.reason.clone().unwrap_or_default();
-    let unavailable = reason.code == "postcopy_unavailable";
-    if unavailable {
-        println!("SKIPPED: {}", reason.message);
-    }
-    unavailable
+/// A cluster on a machine that supports post-copy.
+fn post_copy_cluster() -> Option<Cluster> {
+    cluster_with(&[Capability::Userfaultfd])
 }
 
 #[test]
 fn a_guest_that_writes_faster_than_its_share_of_the_link_moves_by_post_copy_and_finds_all_its_pages() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = post_copy_cluster() else {
+        return;
+    };
     let mut console = boot(&cluster, 1, flat_out());
     let (source, epoch) = cluster.await_runs_exactly_once(VM);
     let planned = cluster
@@ -63,9 +60,6 @@ fn a_guest_that_writes_faster_than_its_share_of_the_link_moves_by_post_copy_and_
         .migrate_with(VM, &host_name(next(source)), allowed(8, 0))
         .expect("the migration is planned");
     let (phases, ended) = follow(&cluster, &planned.id, has_ended);
-    if is_unavailable(&ended) {
-        return;
-    }
     assert_done(&ended);
     assert!(ended.reason.is_none(), "{ended:?}");
     assert!(
@@ -94,8 +88,8 @@ fn await_serving(cluster: &Cluster, source: usize) {
     });
 }
 
-/// Begins a migration from host `source` and waits until its target runs without its pages; its id. `None` where that cannot be.
-fn await_lacking(cluster: &Cluster, source: usize) -> Option<String> {
+/// Begins a migration from host `source` and waits until its target runs without its pages; its id.
+fn await_lacking(cluster: &Cluster, source: usize) -> String {
     // Seconds too slow for the deadline, so that the switch is in the first round.
     let planned = cluster
         .client
@@ -104,12 +98,9 @@ fn await_lacking(cluster: &Cluster, source: usize) -> Option<String> {
     let (_, lacking) = follow(cluster, &planned.id, |migration| {
         migration.phase() == MigrationPhase::PostCopy || has_ended(migration)
     });
-    if is_unavailable(&lacking) {
-        return None;
-    }
     assert_eq!(lacking.phase(), MigrationPhase::PostCopy, "{lacking:?}");
     await_serving(cluster, source);
-    Some(planned.id)
+    planned.id
 }
 
 /// A VM that is started again when it fails, and that has just begun to run at the target while most of its pages are missing; its
@@ -126,7 +117,7 @@ struct Lacking {
 impl Lacking {
     /// `None` where it cannot be.
     fn begin() -> Option<Self> {
-        let cluster = cluster()?;
+        let cluster = post_copy_cluster()?;
         let mut spec = probe_spec(VM, "", 64, 1, "own=32M hot=4M rate=2000");
         spec.set_restart(RestartPolicy::OnFailure);
         cluster.client.create_vm(&spec, true).expect("the VM is created");
@@ -134,7 +125,7 @@ impl Lacking {
         let mut console = Console::new(VM);
         console.await_more(&cluster.client, 1);
         let (source, epoch) = cluster.await_runs_exactly_once(VM);
-        let id = await_lacking(&cluster, source)?;
+        let id = await_lacking(&cluster, source);
         Some(Self {
             cluster,
             console,
@@ -235,13 +226,13 @@ fn a_link_cut_while_pages_are_missing_ends_the_run_and_the_vm_starts_again_with_
 
 #[test]
 fn a_source_that_hears_of_the_commit_before_it_has_read_ready_serves_all_the_same() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = post_copy_cluster() else {
+        return;
+    };
     let mut console = boot(&cluster, 1, STEADY);
     let (source, epoch) = cluster.await_runs_exactly_once(VM);
     cluster.hold("source.ready_received");
-    let Some(id) = await_lacking(&cluster, source) else {
-        return;
-    };
+    let id = await_lacking(&cluster, source);
     cluster.release("source.ready_received");
     let ended = cluster.client.await_end(&id);
     assert_done(&ended);
@@ -252,7 +243,9 @@ fn a_source_that_hears_of_the_commit_before_it_has_read_ready_serves_all_the_sam
 
 #[test]
 fn a_person_can_ask_for_post_copy_in_mid_run_where_it_was_allowed() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = post_copy_cluster() else {
+        return;
+    };
     let mut console = boot(&cluster, 1, STEADY);
     let (source, epoch) = cluster.await_runs_exactly_once(VM);
     let to = host_name(next(source));
@@ -280,10 +273,7 @@ fn a_person_can_ask_for_post_copy_in_mid_run_where_it_was_allowed() {
     cluster.client.await_end(&id);
 
     let id = begun(true);
-    if let Err(fault) = cluster.client.postcopy(&id) {
-        assert_eq!(fault.code, Code::PostCopyUnavailable, "{fault}");
-        return println!("SKIPPED: {fault}");
-    }
+    cluster.client.postcopy(&id).expect("it was allowed");
     cluster
         .client
         .postcopy(&id)

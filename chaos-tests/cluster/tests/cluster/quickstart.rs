@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::target_dir;
 use serde_json::Value;
 
@@ -352,20 +353,18 @@ fn remove(lab: &Lab, host: &str) {
 
 #[test]
 fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_death() {
-    let xtask = target_dir().expect("a target folder").join("debug/xtask");
-    let tools = [
-        &xtask,
-        Path::new("/usr/bin/apt"),
-        Path::new("/usr/bin/openssl"),
-        Path::new("/usr/bin/dpkg-shlibdeps"),
-    ];
-    if let Some(tool) = tools.iter().find(|tool| !tool.exists()) {
-        println!("SKIPPED: {} is missing", tool.display());
+    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Openssl]) {
         return;
     }
     let Some(lab) = Lab::or_skip(&MACHINES) else {
         return;
     };
+    let xtask = target_dir().expect("a target folder").join("debug/xtask");
+    assert!(
+        xtask.exists(),
+        "{} is missing: run `cargo xtask test`",
+        xtask.display()
+    );
     std::thread::scope(|scope| {
         scope.spawn(|| make_packages(&lab, &xtask, "next", "2"));
         make_packages(&lab, &xtask, ".", "1");

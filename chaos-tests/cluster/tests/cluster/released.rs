@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use drover_chaos_cluster::machine::{missing_requirement, target_dir};
+use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
 use drover_chaos_cluster::{Setup, await_some};
 use drover_proto::v1::{DrainPhase, OnStuck, RestartPolicy, VmSpec};
 
@@ -24,19 +24,19 @@ const REPORTS_BETWEEN_MOVES: usize = 11;
 const SNAPSHOT_EVERY: u64 = 10;
 
 /// The released programs, and those of this build.
-fn programs() -> Option<(PathBuf, PathBuf)> {
+fn programs() -> (PathBuf, PathBuf) {
     let target = target_dir().expect("tests run from a target folder");
     let released =
         std::env::var_os("DROVER_RELEASED").map_or_else(|| target.join("released/bin"), PathBuf::from);
     let own = target.join("chaos-bin");
-    let missing = [&released, &own]
-        .into_iter()
-        .find_map(|folder| missing_requirement(folder, &released.join("probe"), "cargo xtask test upgrade"));
-    if let Some(why) = missing {
-        println!("SKIPPED: {why}");
-        return None;
+    for folder in [&released, &own] {
+        assert_built(
+            folder,
+            &released.join("probe"),
+            "cargo xtask test a_released_cluster",
+        );
     }
-    Some((released, own))
+    (released, own)
 }
 
 fn start(released: &Path) -> Cluster {
@@ -95,7 +95,10 @@ fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&m
 
 #[test]
 fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move() {
-    let Some((released, own)) = programs() else { return };
+    if !can_run_guests() {
+        return;
+    }
+    let (released, own) = programs();
     let mut cluster = start(&released);
     let mut consoles = vec![boot(&cluster, 1, STEADY), Console::new(OTHER)];
     let spec = VmSpec {

@@ -16,6 +16,9 @@ fn sandbox(cluster: &Cluster, host: usize) -> String {
 
 #[test]
 fn vmms_run_as_nobody_within_limits_wherever_they_come_to() {
+    if !require(&[Capability::Kvm, Capability::Cgroups]) {
+        return;
+    }
     let Some(cluster) = Cluster::with_sandbox_or_skip(&Settings::default(), "required") else {
         return;
     };

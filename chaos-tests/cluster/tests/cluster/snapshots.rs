@@ -14,6 +14,9 @@ const BYTES: u64 = 16 << 20;
 const JOURNAL: &str = "own=16M hot=4M rate=2000 disk=journal";
 const CLONE: &str = "vm2";
 
+/// What a VMM in its sandbox needs to take a snapshot.
+pub const SNAPSHOTS: [Capability; 2] = [Capability::UserfaultfdWriteProtect, Capability::UserfaultfdDevice];
+
 /// The VM with its journal on the volume `data`, on host1.
 fn boot_with_journal(cluster: &Cluster) -> Console {
     cluster
@@ -80,13 +83,16 @@ fn await_folders(cluster: &Cluster, want: usize) {
 
 #[test]
 fn a_writing_guest_goes_back_to_one_instant_and_runs_beside_itself() {
-    if let Some(cluster) = cluster() {
+    if let Some(cluster) = cluster_with(&SNAPSHOTS) {
         goes_back_and_runs_beside_itself(&cluster);
     }
 }
 
 #[test]
 fn a_writing_guest_outside_of_a_sandbox_goes_back_to_one_instant_and_runs_beside_itself() {
+    if !require(&[Capability::Kvm, Capability::UserfaultfdWriteProtect]) {
+        return;
+    }
     if let Some(cluster) = Cluster::with_sandbox_or_skip(&Settings::default(), "off") {
         goes_back_and_runs_beside_itself(&cluster);
     }
@@ -167,7 +173,9 @@ fn goes_back_and_runs_beside_itself(cluster: &Cluster) {
 
 #[test]
 fn whoever_dies_while_a_snapshot_is_taken_leaves_a_whole_one_or_nothing() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_with(&SNAPSHOTS) else {
+        return;
+    };
     let mut console = boot_with_journal(&cluster);
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
     // The agent, before and after the VMM takes the snapshot, and before and after it names the sealed manifest.
@@ -229,7 +237,9 @@ fn whoever_dies_while_a_snapshot_is_taken_leaves_a_whole_one_or_nothing() {
 #[test]
 fn whoever_dies_while_a_vm_is_restored_leaves_it_as_it_was_until_it_begins_and_as_the_snapshot_from_then_on()
 {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_with(&SNAPSHOTS) else {
+        return;
+    };
     let mut console = boot_with_journal(&cluster);
     let before = acknowledged(&cluster, &mut console, 1);
     cluster.client.create_snapshot(VM, "nightly").expect("it runs");

@@ -198,7 +198,9 @@ fn qemu_img(words: &[&str], files: [&Path; 2]) {
 
 #[test]
 fn a_volume_made_of_an_image_holds_it_whole_whoever_dies_meanwhile_and_goes_when_it_is_deleted() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_with(&[Capability::QemuUtils]) else {
+        return;
+    };
     cluster
         .client
         .create_volume("data", BYTES)
