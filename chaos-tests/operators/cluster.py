@@ -1,11 +1,12 @@
 """Clusters of real processes: that of `ctl dev up`, and a controller alone."""
 
 import json
+import shutil
 import subprocess
 import tempfile
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -116,3 +117,42 @@ def single_controller(folder: Path, oidc: dict[str, Any] | None = None) -> Itera
     (folder / "client.json").write_text(json.dumps(context))
     with daemon(CTL.with_name("drover-controller"), "--config", folder / "c1/config.json"):
         yield Cluster(folder)
+
+
+@contextmanager
+def hosts_without_kvm(cluster: Cluster) -> Iterator[None]:
+    """Adds three hosts with the probe and a pool to the cluster of `single_controller`. They run no guest."""
+    images, pool = cluster.folder / "images", cluster.folder / "pool"
+    images.mkdir()
+    shutil.copy(TARGET / "guest/probe", images)
+    pool.mkdir()
+    (pool / ".drover-pool").write_text(json.dumps({"cluster_id": "single", "pool": "default"}))
+    names = ["host1", "host2", "host3"]
+    with ExitStack() as agents:
+        for name in names:
+            address = f"127.0.0.1:{next(PORTS)}"
+            config = {
+                "cluster_id": "single",
+                "name": name,
+                "data_dir": "data",
+                "listen": address,
+                "advertise": address,
+                "migration_ip": "127.0.0.1",
+                "controllers": cluster.controllers,
+                "images_dir": str(images),
+                "vmm": str(CTL.with_name("drover-vmm")),
+                "tls": issue(cluster.folder, "host", name),
+                "memory_mib": 1024,
+                "pools": {"default": str(pool)},
+            }
+            file = cluster.folder / name / "config.json"
+            file.write_text(json.dumps(config))
+            agent = ("env", "DROVER_WITHOUT_KVM=1", CTL.with_name("drover-agent"), "--config", file)
+            agents.enter_context(daemon(*agent))
+
+        def offering() -> list[str]:
+            hosts = cluster.ctl("host", "list")
+            return sorted(host["name"] for host in hosts if host["state"] == "up" and host["images"])
+
+        until("all hosts to offer the probe", lambda: offering() == names)
+        yield

@@ -11,12 +11,13 @@ import os
 import resource
 import subprocess
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
-from cluster import PROBE, Cluster, development_cluster, single_controller
-from machine import TARGET, find_prometheus, has_kvm, leave_network
+from cluster import PROBE, Cluster, development_cluster, hosts_without_kvm, single_controller
+from machine import TARGET, find_prometheus, has_kvm, leave_network, skip
 
 os.environ["HYPOTHESIS_STORAGE_DIRECTORY"] = str(TARGET / "python/hypothesis")
 
@@ -39,20 +40,21 @@ def pytest_sessionfinish() -> None:
 
 
 @pytest.fixture(scope="session")
-def prometheus_or_problem() -> Path | str:
+def prometheus_or_problem() -> Path | Exception | None:
+    """The result of `find_prometheus`. A failed download fails only the tests that need Prometheus."""
     try:
         return find_prometheus()
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"Prometheus is not installed and cannot be fetched: {error}"
+        return error
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_network(prometheus_or_problem: Path | str) -> None:
+def own_network(prometheus_or_problem: Path | Exception | None) -> None:
     """Comes after the download, for which there is no network later."""
     try:
         leave_network()
     except OSError as error:
-        pytest.skip(f"no network namespace can be made ({error}); run the tests as root")
+        skip("private-network", f"cannot create a network namespace ({error}); run the tests as root")
     # Controllers inherit it; on real machines their systemd unit raises it.
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65536), hard))
@@ -65,10 +67,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield started
 
 
+@pytest.fixture(scope="module")
+def hosts(cluster: Cluster) -> Iterator[None]:
+    """Gives the cluster three hosts on any machine, for tests that need no running guest."""
+    with nullcontext() if has_kvm() else hosts_without_kvm(cluster):
+        yield
+
+
 @pytest.fixture(scope="session")
 def kvm() -> None:
     if not has_kvm():
-        pytest.skip("/dev/kvm cannot be opened")
+        skip("kvm", "cannot open /dev/kvm")
 
 
 @pytest.fixture

@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import NoReturn, TypeVar
+
+import pytest
 
 T = TypeVar("T")
 
@@ -31,6 +33,11 @@ CLONE_NEWUSER = 0x1000_0000
 CLONE_NEWNET = 0x4000_0000
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
+
+
+def skip(capability: str, reason: str) -> NoReturn:
+    """Skips a test. The runner fails it unless `capability` (chaos-tests/capabilities) is missing."""
+    pytest.skip(f"{capability}: {reason}")
 
 
 def leave_network() -> None:
@@ -88,12 +95,25 @@ def until(what: str, look: Callable[[], T | None]) -> T:
     raise AssertionError(f"waited in vain for {what}") from problem
 
 
-def find_prometheus() -> Path:
-    """The folder of prometheus and promtool. Debian's package is only unpacked, so that no service starts."""
+def apt_has(package: str) -> bool:
+    """Whether apt's package lists have this package."""
+    try:
+        return "\nFilename:" in run("apt-cache", "show", package)
+    except OSError:
+        return False
+
+
+def find_prometheus() -> Path | None:
+    """The folder of prometheus and promtool, or None if they are neither installed nor available through apt.
+
+    Debian's package is only unpacked, so that no service starts.
+    """
     if (installed := shutil.which("prometheus")) and Path(installed).with_name("promtool").exists():
         return Path(installed).parent
     home = TARGET / "prometheus"
     if not home.exists():
+        if not apt_has("prometheus"):
+            return None
         with tempfile.TemporaryDirectory(dir=TARGET) as name:
             folder = Path(name)
             # From Debian 13 on, promtool is a package of its own.

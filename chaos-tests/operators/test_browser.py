@@ -8,15 +8,20 @@ from pathlib import Path
 import pytest
 
 from cluster import PASSWORD, USER, Cluster, single_controller
-from machine import PORTS, ROOT, TIED
+from machine import PORTS, ROOT, TIED, run, skip
+
+OLDEST_NODE = 18
 
 
 @pytest.fixture(scope="module", autouse=True)
 def browser() -> None:
-    if problem := os.environ.get("DROVER_NO_NODE"):
-        pytest.skip(problem)
+    if not (shutil.which("node") and shutil.which("npm")):
+        skip("node", "Node.js with npm is not installed")
+    version = run("node", "--version").strip()
+    if int(version.removeprefix("v").split(".")[0]) < OLDEST_NODE:
+        skip("node", f"Node.js {version} is older than {OLDEST_NODE}")
     if not shutil.which(os.environ.get("CHROMIUM", "chromium")):
-        pytest.skip("there is no chromium")
+        skip("chromium", "chromium is not installed")
 
 
 def playwright(cluster: Cluster, *files: str, **variables: str) -> None:

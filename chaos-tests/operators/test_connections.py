@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from cluster import Cluster, issue, single_controller
-from machine import PATIENCE_S, run, until
+from machine import PATIENCE_S, run, skip, until
 
 IDLE = 5000
 # `API_CONNECTIONS` of the controller.
@@ -59,7 +59,7 @@ def open_beside_a_user(cluster: Cluster, sources: list[str]) -> int:
 
 def test_a_user_is_served_beside_5000_idle_connections(cluster: Cluster) -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < IDLE + 1000:
-        pytest.skip("a process may not open that many files (ulimit -Hn)")
+        skip("many-files", "the hard limit of open files is too low (ulimit -Hn)")
     sources = [f"127.0.1.{1 + index // BATCH}" for index in range(IDLE)]
     # On a busy machine the first may time out before the last is open.
     until("an answer while all are open", lambda: open_beside_a_user(cluster, sources) == IDLE)
@@ -99,7 +99,7 @@ def test_silent_and_slow_clients_are_cut_off(cluster: Cluster) -> None:
             assert client.result()[:12] in (b"HTTP/1.1 408", b"")
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="there is no openssl")
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl: openssl is not installed")
 def test_an_expired_certificate_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     files = issue(cluster.folder, "monitor", "short-lived")
     x509 = ("openssl", "x509", "-copy_extensions", "copy")

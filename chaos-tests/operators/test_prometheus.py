@@ -12,7 +12,7 @@ import requests
 import yaml
 
 from cluster import Cluster, issue
-from machine import PATIENCE_S, PORTS, ROOT, daemon, run, until
+from machine import PATIENCE_S, PORTS, ROOT, daemon, run, skip, until
 
 FILES = ROOT / "deploy/prometheus"
 # What Grafana puts into queries.
@@ -20,9 +20,11 @@ VARIABLES = {"cluster": "prod", "__range": "6h", "__rate_interval": "5m"}
 
 
 @pytest.fixture(scope="module")
-def programs(prometheus_or_problem: Path | str) -> Path:
-    if isinstance(prometheus_or_problem, str):
-        pytest.skip(prometheus_or_problem)
+def programs(prometheus_or_problem: Path | Exception | None) -> Path:
+    if prometheus_or_problem is None:
+        skip("prometheus", "prometheus is neither installed nor available through apt")
+    if isinstance(prometheus_or_problem, Exception):
+        raise prometheus_or_problem
     return prometheus_or_problem
 
 

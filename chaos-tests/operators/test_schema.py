@@ -54,7 +54,7 @@ SCHEMA = schemathesis.openapi.from_path(
 
 
 @pytest.fixture(scope="module", autouse=True)
-def objects(kvm: None, cluster: Cluster) -> None:
+def objects(hosts: None, cluster: Cluster) -> None:
     cluster.call("POST", "/vms", {"name": "known", **PROBE})
     cluster.call("POST", "/users", {"name": "known", "roles": [{"role": "viewer"}]})
     cluster.call("POST", "/networks", {"name": "known", "kind": "bridge", "subnet": "192.0.2.0/24"})

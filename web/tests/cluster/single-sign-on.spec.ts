@@ -12,9 +12,8 @@ const issuer = process.env.DROVER_ISSUER ?? "";
 const people = new Map<string, Person>();
 let provider: Server;
 
-test.skip(issuer === "", "DROVER_ISSUER is not set");
-
 test.beforeAll(async () => {
+  expect(issuer, "DROVER_ISSUER must be set").not.toBe("");
   provider = await startProvider(issuer, process.env.DROVER_URL ?? "", people);
 });
 
