@@ -2,9 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
 
+#[path = "../../guest/tests/common/qemu_program.rs"]
+mod qemu_program;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use drover_capabilities::{Capability, require};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -15,8 +19,18 @@ struct Done {
     dir: TempDir,
 }
 
-/// Runs the benchmark `words`; none, and it says so, where this machine cannot.
+/// Runs the benchmark `words`. `None` if the test is skipped.
 fn bench(words: &[&str]) -> Option<Done> {
+    if !require(&[
+        Capability::Kvm,
+        Capability::Namespaces,
+        Capability::Tun,
+        Capability::Ip,
+        Capability::Nft,
+        Capability::Qemu,
+    ]) {
+        return None;
+    }
     let program = Path::new(env!("CARGO_BIN_EXE_drover-bench"));
     let target: PathBuf = program
         .ancestors()
@@ -33,14 +47,11 @@ fn bench(words: &[&str]) -> Option<Done> {
         .arg(target.join("guest/probe"))
         .arg("--json")
         .arg(&json)
+        .envs(qemu_program::environment())
         .current_dir(&dir)
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    if let Some(why) = said.strip_prefix("no benchmark on this machine: ") {
-        println!("SKIPPED: {}", why.trim());
-        return None;
-    }
     assert!(output.status.success(), "{said}");
     Some(Done {
         table: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -114,6 +114,8 @@ mod tests {
     use std::io::Write;
     use std::process::{Command, Stdio};
 
+    use drover_capabilities::{Capability, require};
+
     use super::*;
 
     #[test]
@@ -124,15 +126,15 @@ mod tests {
             .file("a/empty", b"")
             .link("a/link", "b/hello")
             .folder("proc");
-        let Ok(mut cpio) = Command::new("cpio")
+        if !require(&[Capability::Cpio]) {
+            return;
+        }
+        let mut cpio = Command::new("cpio")
             .args(["-tv", "--quiet"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-        else {
-            println!("SKIPPED: cpio is not installed");
-            return;
-        };
+            .unwrap();
         cpio.stdin.take().unwrap().write_all(&archive.finish()).unwrap();
         let listing = String::from_utf8(cpio.wait_with_output().unwrap().stdout).unwrap();
         assert_eq!(listing.lines().count(), 8, "{listing}");

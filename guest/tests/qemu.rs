@@ -1,9 +1,12 @@
 //! The probe guest under QEMU: it boots, reports, answers, survives QEMU's own migration, and notices a page changed behind its back.
 //!
-//! The guest is built first, by the cargo that runs the test. Needs qemu-system-x86_64; the tests of hardware virtualization need
-//! /dev/kvm as well.
+//! The guest is built first, by the cargo that runs the test. QEMU is unpacked from its package if it is not installed.
+//! The tests of hardware virtualization need /dev/kvm.
 
 #![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
+
+#[path = "common/qemu_program.rs"]
+mod qemu_program;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,45 +15,11 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use drover_capabilities::{Capability, require};
 use drover_probe::report::{ClockSource, Second, Up};
 
 /// On a host that emulates ring 0, QEMU's firmware alone takes half a minute when all processors are busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// Why a test cannot run here.
-fn missing(kvm: bool) -> Option<&'static str> {
-    if Command::new("qemu-system-x86_64")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_err()
-    {
-        return Some("qemu-system-x86_64 is not installed");
-    }
-    let usable = || {
-        std::fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open("/dev/kvm")
-            .is_ok()
-    };
-    (kvm && !usable()).then_some("/dev/kvm cannot be opened")
-}
-
-macro_rules! skip_unless {
-    (qemu) => {
-        skip_unless!(@ false)
-    };
-    (qemu with kvm) => {
-        skip_unless!(@ true)
-    };
-    (@ $kvm:expr) => {
-        if let Some(why) = missing($kvm) {
-            println!("SKIPPED: {why}");
-            return;
-        }
-    };
-}
 
 fn probe() -> PathBuf {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
@@ -76,6 +45,7 @@ struct Qemu {
 impl Qemu {
     fn start(accelerator: &str, cpus: u32, line: &str, more: &[&str]) -> Qemu {
         let mut child = Command::new("qemu-system-x86_64")
+            .envs(qemu_program::environment())
             .args([
                 "-accel",
                 accelerator,
@@ -212,7 +182,9 @@ fn clean_second(qemu: &Qemu, after: u64) -> Second {
 
 #[test]
 fn two_processors_boot_under_kvm_report_and_answer() {
-    skip_unless!(qemu with kvm);
+    if !require(&[Capability::Qemu, Capability::Kvm]) {
+        return;
+    }
     let mut qemu = Qemu::start("kvm", 2, "own=32M hot=8M cpus=2 pattern=zipf", &[]);
     let up = qemu.wait("up", Up::parse);
     assert_eq!((up.cpus, up.own_pages, up.hot_pages), (2, 8192, 2048));
@@ -226,7 +198,9 @@ fn two_processors_boot_under_kvm_report_and_answer() {
 
 #[test]
 fn qemus_own_migration_under_kvm_loses_nothing() {
-    skip_unless!(qemu with kvm);
+    if !require(&[Capability::Qemu, Capability::Kvm]) {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let control = |name: &str| format!("unix:{},server=on,wait=off", path(name).display());
@@ -267,7 +241,9 @@ fn qemus_own_migration_under_kvm_loses_nothing() {
 
 #[test]
 fn the_8254_serves_where_there_is_no_kvmclock() {
-    skip_unless!(qemu);
+    if !require(&[Capability::Qemu]) {
+        return;
+    }
     let mut qemu = Qemu::start("tcg", 1, "own=4M hz=100 content=zero hot=1M", &[]);
     let up = qemu.wait("up", Up::parse);
     assert_eq!((up.cpus, up.clock), (1, ClockSource::Pit));
@@ -278,7 +254,9 @@ fn the_8254_serves_where_there_is_no_kvmclock() {
 
 #[test]
 fn bad_parameters_are_named_and_nothing_runs() {
-    skip_unless!(qemu);
+    if !require(&[Capability::Qemu]) {
+        return;
+    }
     for (line, part) in [
         ("own=1G", "\"own=1G\": does not fit"),
         ("patern=zipf", "\"patern=zipf\": unknown name"),
@@ -294,7 +272,9 @@ fn bad_parameters_are_named_and_nothing_runs() {
 
 #[test]
 fn a_shutdown_and_a_triple_fault_end_the_machine() {
-    skip_unless!(qemu);
+    if !require(&[Capability::Qemu]) {
+        return;
+    }
     for fault in ["shutdown", "triple"] {
         let qemu = Qemu::start("tcg", 1, &format!("own=4M fault={fault} fault_after=1"), &[]);
         clean_second(&qemu, 0);
@@ -304,7 +284,9 @@ fn a_shutdown_and_a_triple_fault_end_the_machine() {
 
 #[test]
 fn a_page_changed_behind_its_back_is_lost_at_once_and_for_ever() {
-    skip_unless!(qemu);
+    if !require(&[Capability::Qemu]) {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("gdb");
     let server = format!("unix:{},server=on,wait=off", socket.display());
@@ -355,7 +337,9 @@ fn flags_in_ring_3(qmp: &mut Qmp) -> Vec<u64> {
 
 #[test]
 fn ring_3_may_use_ports_whatever_becomes_of_the_task_state() {
-    skip_unless!(qemu);
+    if !require(&[Capability::Qemu]) {
+        return;
+    }
     const IO_PRIVILEGE: u64 = 0x3000;
     const RIP: std::ops::Range<usize> = 256..272; // after 16 registers of 16 digits
     let folder = tempfile::tempdir().unwrap();

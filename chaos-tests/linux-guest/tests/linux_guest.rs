@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use drover_capabilities::{Capability, require};
 use drover_emulated_host::{Kernel, Tools, cache_dir};
 use drover_linux_guest::cloud;
 use drover_linux_guest::host::{self, Programs};
@@ -194,13 +195,10 @@ fn assert_wrote(reports: &[Report]) {
 
 #[test]
 fn a_linux_guest_answers_before_and_after_its_migration_linux_guest() {
-    let reports = match reports(false) {
-        Ok(reports) => reports,
-        Err(why) => {
-            println!("SKIPPED: {why}");
-            return;
-        }
-    };
+    if !require(&[Capability::EmulatedHost]) {
+        return;
+    }
+    let reports = reports(false).unwrap_or_else(|why| panic!("{why}"));
     if let Some(Report::Failed { why }) = reports.last() {
         panic!("{why}");
     }
@@ -352,13 +350,16 @@ fn a_linux_guest_answers_before_and_after_its_migration_linux_guest() {
 
 #[test]
 fn a_debian_cloud_image_boots_from_its_disk_and_does_as_its_seed_disk_tells_cloud_image() {
-    let reports = match reports(true) {
-        Ok(reports) => reports,
-        Err(why) => {
-            println!("SKIPPED: {why}");
-            return;
-        }
-    };
+    if !require(&[
+        Capability::EmulatedHost,
+        Capability::Root,
+        Capability::Mmdebstrap,
+        Capability::Sfdisk,
+        Capability::Mke2fs,
+    ]) {
+        return;
+    }
+    let reports = reports(true).unwrap_or_else(|why| panic!("{why}"));
     println!("{reports:#?}");
     let facts = reports.iter().find_map(|report| match report {
         Report::Cloud { facts, .. } => Some(facts),

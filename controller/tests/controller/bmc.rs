@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::support::callers::{agent, beat, create, desired, fault, host_spec, report, user};
 use crate::support::{Cluster, soon, until, usual};
+use drover_capabilities::{Capability, require};
 use drover_controller::bmc::{Power, Redfish};
 use drover_pki::{IdentityKind, IssuedCert};
 use drover_proto::Code;
@@ -14,27 +15,23 @@ use tokio::process::Child;
 
 const SUSHY: &str = "sushy-tools==2.2.0";
 
-/// Installs the emulator once a target folder; else why it cannot be.
-fn emulator() -> Result<PathBuf, String> {
+/// Installs the emulator, once per target folder. Returns the folder of its programs.
+fn emulator() -> PathBuf {
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sushy-2.2.0");
     let run = |program: &Path, words: &[&str]| {
-        let done = Command::new(program).args(words).output();
-        let done = done.map_err(|error| format!("{}: {error}", program.display()))?;
-        if done.status.success() {
-            return Ok(());
-        }
-        let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();
-        Err(format!("{} {}: {said}", program.display(), words.join(" ")))
+        let done = Command::new(program).args(words).output().unwrap();
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.success(), "cannot install {SUSHY}: {said}");
     };
     if !home.join("installed").exists() {
         run(
             Path::new("python3"),
             &["-m", "venv", "--clear", &home.to_string_lossy()],
-        )?;
-        run(&home.join("bin/pip"), &["install", "--quiet", SUSHY])?;
-        std::fs::write(home.join("installed"), "").map_err(|error| error.to_string())?;
+        );
+        run(&home.join("bin/pip"), &["install", "--quiet", SUSHY]);
+        std::fs::write(home.join("installed"), "").unwrap();
     }
-    Ok(home.join("bin"))
+    home.join("bin")
 }
 
 struct Bmc {
@@ -99,10 +96,10 @@ async fn join(cluster: &Cluster, host: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewhere() {
-    let programs = match emulator() {
-        Ok(programs) => programs,
-        Err(why) => return println!("SKIPPED: the Redfish emulator cannot be installed: {why}"),
-    };
+    if !require(&[Capability::Python]) {
+        return;
+    }
+    let programs = emulator();
     let cluster = Cluster::start(1, &usual()).await;
     cluster.leader().await;
     let folder = tempfile::tempdir().unwrap();

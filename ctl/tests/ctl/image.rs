@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::process::Command;
 
+use drover_capabilities::{Capability, require};
 use drover_proto::{ApiError, Code, v1};
 use serde_json::json;
 
@@ -116,8 +116,7 @@ fn serve_once(found: bool) -> String {
 
 #[test]
 fn a_download_is_passed_on_and_a_broken_or_wrong_one_is_not() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        println!("SKIPPED: curl is not installed");
+    if !require(&[Capability::Curl]) {
         return;
     }
     let fake = Fake::start();

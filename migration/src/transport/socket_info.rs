@@ -69,6 +69,8 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
+    use drover_capabilities::{Capability, require};
+
     use super::*;
 
     #[test]
@@ -110,11 +112,11 @@ mod tests {
 
     #[test]
     fn a_host_that_is_cut_off_stops_answering_and_one_with_an_idle_process_does_not() {
-        // A network of this test's thread alone, to be cut.
-        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-            println!("SKIPPED: a network namespace needs root");
+        if !require(&[Capability::Namespaces, Capability::Ip]) {
             return;
         }
+        // A network of this test's thread alone, to be cut.
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         ip("link set lo up");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let idle = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
