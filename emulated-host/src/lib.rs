@@ -13,11 +13,12 @@
 //! machine's speed and less; everything else is as on a real host, and so are the guests, which run under KVM.
 //!
 //! Nothing is installed here: kernel and, where there is none, QEMU come from the distribution's packages, unpacked into a
-//! cache folder.
+//! cache folder. The same kernel also makes a small Linux guest: see [`guest`].
 
 pub mod archive;
 pub mod command;
 mod connection;
+pub mod guest;
 mod host;
 mod image;
 pub mod inside;
@@ -34,7 +35,7 @@ pub use host::{Host, HostSpec, Lifetime, tail, wait_ready};
 pub use image::{Copied, add_modules, add_programs};
 pub use kernel::{Kernel, Module};
 pub use packages::unpacked;
-pub use qemu::Tools;
+pub use qemu::{Tools, busybox};
 pub use wire::Token;
 
 /// Why there is no emulated host, or what went wrong with it.
@@ -66,8 +67,8 @@ pub enum Error {
         /// What apt said.
         why: String,
     },
-    /// There is no kernel for the host.
-    #[error("no kernel for the emulated host: {why}. Debian's package is linux-image-cloud-amd64")]
+    /// There is no kernel for the host or for a guest.
+    #[error("no Linux kernel found: {why}. Debian's package is linux-image-cloud-amd64")]
     NoKernel {
         /// What was tried.
         why: String,

@@ -30,22 +30,7 @@ impl Tools {
     /// # Errors
     /// One is neither installed nor can it be fetched.
     pub fn get(cache: &Path) -> Result<Self, Error> {
-        let busybox = match find("busybox").filter(|busybox| is_static(busybox)) {
-            Some(busybox) => busybox,
-            None => {
-                let root = unpack(cache, "busybox", "busybox-static")?;
-                // In /usr/bin since Debian 13.
-                let places = ["usr/bin/busybox", "bin/busybox"].map(|path| root.join(path));
-                places
-                    .into_iter()
-                    .find(|path| path.exists())
-                    .ok_or(Error::NoProgram {
-                        program: "busybox",
-                        package: "busybox-static",
-                        why: "the package holds no busybox".to_owned(),
-                    })?
-            }
-        };
+        let busybox = busybox(cache)?;
         if let Some(qemu) = find(QEMU) {
             return Ok(Self {
                 busybox,
@@ -116,6 +101,27 @@ impl Tools {
             .args(["-append", "console=ttyS0 quiet panic=-1"]);
         command
     }
+}
+
+/// A static busybox: the installed one, else that of its package, unpacked into `cache`.
+///
+/// # Errors
+/// It is not installed and cannot be fetched.
+pub fn busybox(cache: &Path) -> Result<PathBuf, Error> {
+    if let Some(busybox) = find("busybox").filter(|busybox| is_static(busybox)) {
+        return Ok(busybox);
+    }
+    let root = unpack(cache, "busybox", "busybox-static")?;
+    // In /usr/bin since Debian 13.
+    let places = ["usr/bin/busybox", "bin/busybox"].map(|path| root.join(path));
+    places
+        .into_iter()
+        .find(|path| path.exists())
+        .ok_or(Error::NoProgram {
+            program: "busybox",
+            package: "busybox-static",
+            why: "the package holds no busybox".to_owned(),
+        })
 }
 
 fn unpack(cache: &Path, program: &'static str, package: &'static str) -> Result<PathBuf, Error> {

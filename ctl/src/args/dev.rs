@@ -19,6 +19,9 @@ pub enum DevCommand {
         /// Copy an image to all hosts; can be repeated
         #[arg(long = "image", value_name = "NAME=PATH", value_parser = parse_image)]
         images: Vec<NamedImage>,
+        /// Do not add the Linux guest, whose kernel is downloaded once
+        #[arg(long)]
+        no_linux: bool,
         /// Emulate the hosts even if /dev/kvm works; without it, they are always emulated
         #[arg(long)]
         emulate: bool,

@@ -20,8 +20,12 @@ const MEMORY_SHARE: u64 = 4;
 const MEMORY_MIB_MIN: u64 = 512;
 /// An emulated processor encrypts one or two megabytes a second: no guest could be moved within the usual tenth of a second, and some write to 16 MiB.
 const EMULATED_MAX_DOWNTIME_MS: u32 = 20_000;
-/// What a switchover may take there in all.
-const EMULATED_SWITCHOVER_TIMEOUT_MS: u32 = 60_000;
+/// Limit there for each step of a migration: the target's start, a stall, the switchover.
+const EMULATED_STEP_TIMEOUT_MS: u32 = 60_000;
+/// Agents and guests share one emulated processor. On a busy machine, a migration delays heartbeats beyond the default lease.
+const EMULATED_LEASE_MS: u32 = 30_000;
+/// Fewer heartbeats leave more of that processor to the guests.
+const EMULATED_HEARTBEAT_MS: u32 = 2_000;
 /// This machine as an emulated one reaches it.
 const GATEWAY: &str = "10.0.2.2";
 
@@ -112,7 +116,11 @@ impl Folder {
         if self.plan.emulated {
             config["settings"] = json!({
                 "max_downtime_ms": EMULATED_MAX_DOWNTIME_MS,
-                "switchover_timeout_ms": EMULATED_SWITCHOVER_TIMEOUT_MS,
+                "prepare_timeout_ms": EMULATED_STEP_TIMEOUT_MS,
+                "stall_timeout_ms": EMULATED_STEP_TIMEOUT_MS,
+                "switchover_timeout_ms": EMULATED_STEP_TIMEOUT_MS,
+                "lease_ms": EMULATED_LEASE_MS,
+                "heartbeat_ms": EMULATED_HEARTBEAT_MS,
             });
         }
         config

@@ -18,8 +18,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_emulated_host::{
-    Address, Connection, Copied, Error, Host, HostSpec, Kernel, Lifetime, Tools, cache_dir, command,
-    wait_ready,
+    Address, Connection, Copied, Error, Host, HostSpec, Lifetime, Tools, cache_dir, command, wait_ready,
 };
 use drover_proto::pool_mark::MARK_FILE;
 use serde::de::DeserializeOwned;
@@ -30,8 +29,8 @@ use super::answers::{Ended, ProcessView};
 use super::daemons::{Kind, Programs};
 use super::folder::{Folder, dev, make_dir, write_json};
 use super::memory::mem_total_mib;
-use super::network;
 use super::process::{self, ProcessId, not_ending};
+use super::{linux, network};
 use crate::failure::{CliError, Result};
 use crate::output::Output;
 
@@ -116,13 +115,7 @@ impl<'a> EmulatedHosts<'a> {
 
     fn boot(&self, programs: &Programs, out: Output) -> Result<Running> {
         let cache = cache_dir().map_err(failed)?;
-        if !cache.join("kernel").exists() {
-            out.note("downloading a kernel for the emulated hosts");
-        }
-        let (kernel, tools) = (
-            Kernel::get(&cache).map_err(failed)?,
-            Tools::get(&cache).map_err(failed)?,
-        );
+        let (kernel, tools) = (linux::kernel(out)?, Tools::get(&cache).map_err(failed)?);
         let nft = command::find(network::NFT).map(|nft| Copied::new(nft, "/usr/sbin/nft"));
         let copied = [
             Copied::new(programs.daemon(Kind::Agent)?, "/bin/drover-agent"),
@@ -319,7 +312,8 @@ fn text(path: &Path) -> Result<&str> {
     })
 }
 
-fn failed(error: Error) -> CliError {
+/// An error of the emulated host or its parts, as one about the development cluster.
+pub fn failed(error: Error) -> CliError {
     dev(error.to_string())
 }
 

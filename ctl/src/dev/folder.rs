@@ -5,6 +5,7 @@
 //! lock                   held while `ctl dev up` or `down` works
 //! pki/                   the cluster's CA
 //! client.json, client/   the context of ctl and its identity
+//! login.json             user and password for the web console
 //! images/                for all hosts
 //! c1/ c2/ c3/            config.json, certificates, data/, daemon.log, daemon.json (who runs)
 //! host1/ host2/ host3/   the same; VMMs live in data/vms/
@@ -14,9 +15,9 @@
 //! `config` writes what the programs start with.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use drover_proto::v1;
@@ -178,15 +179,20 @@ impl Folder {
             CliError::io(format!("image {} ({})", image.name, image.path.display()), &error)
         };
         let content = fs::read(&image.path).map_err(failed)?;
-        let target = self.images().join(&image.name);
+        self.write_image(&image.name, &content)
+    }
+
+    /// Writes an image, unless it has this content already; returns whether it was written.
+    pub fn write_image(&self, name: &str, content: &[u8]) -> Result<bool> {
+        let target = self.images().join(name);
         if fs::read(&target).is_ok_and(|present| present == content) {
             return Ok(false);
         }
         // Not beside the target: the hosts would report the half of it.
-        let staged = self.root.join(format!(".{}.new", image.name));
-        fs::write(&staged, &content)
+        let staged = self.root.join(format!(".{name}.new"));
+        fs::write(&staged, content)
             .and_then(|()| fs::rename(&staged, &target))
-            .map_err(failed)?;
+            .map_err(|error| CliError::io(target.display(), &error))?;
         Ok(true)
     }
 
@@ -261,13 +267,15 @@ pub fn make_dir(path: &Path) -> Result<()> {
         .map_err(|error| CliError::io(format!("cannot create folder {}", path.display()), &error))
 }
 
-/// Writes a file whole or not at all.
+/// Writes a file whole or not at all. Only its owner can read it.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let staged = path.with_file_name(format!(
         ".{}.new",
         path.file_name().unwrap_or_default().to_string_lossy()
     ));
-    fs::write(&staged, content)?;
+    let mut options = fs::File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(&staged)?.write_all(content)?;
     fs::rename(&staged, path)
 }
 

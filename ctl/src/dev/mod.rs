@@ -13,9 +13,12 @@ mod daemons;
 mod emulated;
 mod folder;
 mod hosts;
+mod linux;
+mod login;
 mod memory;
 mod network;
 pub mod process;
+mod retry;
 mod spawn;
 mod status;
 mod vmms;
@@ -57,11 +60,12 @@ pub async fn run(command: &DevCommand, out: Output) -> Result<()> {
         DevCommand::Up {
             dir,
             images,
+            no_linux,
             emulate,
             timeout,
-        } => up(&root(dir)?, images, *emulate, *timeout, out).await,
+        } => up(&root(dir)?, images, !no_linux, *emulate, *timeout, out).await,
         DevCommand::Down { dir, purge } => down(&root(dir)?, *purge, out).await,
-        DevCommand::Status { dir } => status::show(&existing(&root(dir)?)?, out).await,
+        DevCommand::Status { dir } => status::show(&existing(&root(dir)?)?, None, out).await,
         DevCommand::Exec { dir, program } => exec(&existing(&root(dir)?)?, program),
         DevCommand::Hosts { dir, command } => hosts::run(&existing(&root(dir)?)?, *command),
     }
@@ -98,7 +102,14 @@ fn existing(root: &Path) -> Result<Folder> {
     })
 }
 
-async fn up(root: &Path, images: &[NamedImage], emulate: bool, timeout: Duration, out: Output) -> Result<()> {
+async fn up(
+    root: &Path,
+    images: &[NamedImage],
+    with_linux: bool,
+    emulate: bool,
+    timeout: Duration,
+    out: Output,
+) -> Result<()> {
     let programs = Programs::new();
     let vmm = programs.vmm()?;
     let lock = Folder::lock(root)?;
@@ -108,17 +119,9 @@ async fn up(root: &Path, images: &[NamedImage], emulate: bool, timeout: Duration
     } else {
         &vmm
     })?;
-    let built = probe_image().filter(|probe| images.iter().all(|image| image.name != probe.name));
-    let images: Vec<_> = images.iter().cloned().chain(built).collect();
-    for image in &images {
-        if folder.install_image(image)? {
-            out.note(&format!(
-                "copied image {} from {}",
-                image.name,
-                image.path.display()
-            ));
-        }
-    }
+    let mut images = install_images(&folder, images, out)?;
+    let linux = with_linux.then(|| linux::offer(&folder, out));
+    images.extend(linux.iter().flatten().flatten().cloned());
     let mut started = start_missing(&folder, &programs, Kind::Controller)?;
     if folder.plan.emulated {
         EmulatedHosts::new(&folder).up(&programs, out)?;
@@ -130,14 +133,30 @@ async fn up(root: &Path, images: &[NamedImage], emulate: bool, timeout: Duration
         out.note(&format!("started {}", names.join(" ")));
     }
     ready(&folder, &images, &mut started, timeout, out).await?;
-    if network::is_possible(folder.plan.emulated) {
-        let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
-        if let Err(failure) = network::create(&client).await {
-            out.note(&format!("warning: no network {}: {failure}", network::NETWORK));
-        }
-    }
+    let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
+    let network = network::create(&folder, &client).await;
+    let login = login::ensure(&folder, &client).await;
     drop(lock);
-    status::show(&folder, out).await?;
+
+    status::show(&folder, login.as_ref().ok().cloned(), out).await?;
+    if let Err(failure) = &login {
+        out.note(&format!(
+            "\nwarning: no log-in for the web console: {}",
+            failure.message
+        ));
+    }
+    if let Err(failure) = &network {
+        out.note(&format!(
+            "\nwarning: no network {}: {}",
+            network::NETWORK,
+            failure.message
+        ));
+    }
+    match linux {
+        Some(Ok(_)) => out.note(&format!("\nTo start Linux: {}", linux::usage(network.is_ok()))),
+        Some(Err(failure)) => out.note(&format!("\nwarning: no Linux guest: {}", failure.message)),
+        None => {}
+    }
     if context::default_dev_dir(context::env_path).ok().as_deref() != Some(&folder.root) {
         let hint = format!(
             "\nTo use it: export {}={}",
@@ -149,11 +168,28 @@ async fn up(root: &Path, images: &[NamedImage], emulate: bool, timeout: Duration
     Ok(())
 }
 
+/// Copies the given images and the probe guest into the folder; returns their names.
+fn install_images(folder: &Folder, given: &[NamedImage], out: Output) -> Result<Vec<String>> {
+    let built = probe_image().filter(|probe| given.iter().all(|image| image.name != probe.name));
+    let mut names = Vec::new();
+    for image in given.iter().chain(&built) {
+        if folder.install_image(image)? {
+            out.note(&format!(
+                "copied image {} from {}",
+                image.name,
+                image.path.display()
+            ));
+        }
+        names.push(image.name.clone());
+    }
+    Ok(names)
+}
+
 /// The cluster's folder. Whether its hosts are emulated is decided when it is made: what they hold lies in another place then.
 fn open_for_up(root: &Path, emulate: bool, out: Output) -> Result<Folder> {
     let kvm = fs::File::options().read(true).write(true).open("/dev/kvm");
     let folder = Folder::open_or_create(root, emulate || kvm.is_err())?;
-    let again = "for emulated hosts, run `ctl dev down --purge` and `ctl dev up`";
+    let again = "for emulated hosts, run `ctl dev down --purge` and `ctl dev up --emulate`";
     match (folder.plan.emulated, kvm) {
         (false, _) if emulate => Err(dev(format!(
             "the hosts of the cluster in {} are not emulated; {again}",
@@ -178,7 +214,7 @@ fn open_for_up(root: &Path, emulate: bool, out: Output) -> Result<Folder> {
 /// Waits until the cluster has a leader and every host is up and has the images; fails at once when a daemon ends.
 async fn ready(
     folder: &Folder,
-    images: &[NamedImage],
+    images: &[String],
     started: &mut [Started],
     timeout: Duration,
     out: Output,
@@ -204,7 +240,7 @@ async fn death(started: &mut [Started]) -> CliError {
 }
 
 /// Tells how far the cluster is until it is ready.
-async fn watch(folder: &Folder, images: &[NamedImage], timeout: Duration, out: Output) -> Result<()> {
+async fn watch(folder: &Folder, images: &[String], timeout: Duration, out: Output) -> Result<()> {
     let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
     let wait = Wait {
         timeout: Some(timeout),
@@ -228,14 +264,14 @@ async fn watch(folder: &Folder, images: &[NamedImage], timeout: Duration, out: O
 }
 
 /// Whether the cluster is ready, and where it stands.
-async fn probe(client: &Client, folder: &Folder, images: &[NamedImage]) -> (bool, String) {
+async fn probe(client: &Client, folder: &Folder, images: &[String]) -> (bool, String) {
     let leader = match client.cluster(false, RetryPolicy::ONE_ROUND).await {
         Ok(cluster) if !cluster.leader.is_empty() => cluster.leader,
         _ => return (false, "waiting for a leader".to_owned()),
     };
     let hosts = client.hosts(RetryPolicy::ONE_ROUND).await.unwrap_or_default();
     let up = hosts.iter().filter(|host| host.state() == v1::HostState::Up);
-    let equipped = |host: &&v1::Host| images.iter().all(|image| folder.has_image(host, &image.name));
+    let equipped = |host: &&v1::Host| images.iter().all(|name| folder.has_image(host, name));
     let (up, equipped, want) = (
         up.clone().count(),
         up.filter(equipped).count(),
@@ -326,10 +362,13 @@ async fn stop_vms(folder: &Folder, out: Output) -> Result<()> {
     wait.until(ask, status).await.map(drop)
 }
 
-/// The probe guest, where the build puts it: `target/guest/probe`, seen from `target/<profile>/ctl`.
+/// The probe guest: `target/guest/probe` in a build, `bin/probe` after `cargo install`. Both are relative to the parent of
+/// `ctl`'s folder, because `target/debug/probe` is not a kernel.
 fn probe_image() -> Option<NamedImage> {
-    let path = own_folder()?.parent()?.join("guest/probe");
-    path.is_file().then(|| NamedImage {
+    let root = own_folder()?.parent()?.to_owned();
+    let places = ["guest/probe", "bin/probe"].map(|place| root.join(place));
+    let path = places.into_iter().find(|path| path.is_file())?;
+    Some(NamedImage {
         name: "probe".to_owned(),
         path,
     })

@@ -5,12 +5,12 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use drover_emulated_host::command;
 use drover_proto::v1;
 
-use super::folder::Folder;
+use super::folder::{Folder, dev};
+use super::retry::while_cluster_is_new;
 use crate::client::Client;
 use crate::failure::Result;
 
@@ -18,14 +18,26 @@ use crate::failure::Result;
 pub const NETWORK: &str = "nat0";
 /// The program that writes agents' rules.
 pub const NFT: &str = "nft";
-/// How long a new cluster may take until all of its members know networks with NAT.
-const TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether the cluster's hosts can have networks: those that are emulated are root's, and get this machine's programs.
+/// Whether the cluster's hosts can have networks.
 pub fn is_possible(emulated: bool) -> bool {
-    let is_root = emulated || nix::unistd::geteuid().is_root();
-    is_root && command::find(NFT).is_some() && (emulated || command::find("ip").is_some())
+    missing_here(emulated).is_empty()
+}
+
+fn missing_here(emulated: bool) -> Vec<&'static str> {
+    let is_installed = |program: &str| command::find(program).is_some();
+    missing(emulated, nix::unistd::geteuid().is_root(), is_installed)
+}
+
+/// The requirements of networks that are not met. Emulated hosts run as root, have busybox's `ip`, and get this machine's `nft`.
+fn missing(emulated: bool, is_root: bool, is_installed: impl Fn(&str) -> bool) -> Vec<&'static str> {
+    let requirements = [
+        (is_installed(NFT), "the package nftables"),
+        (emulated || is_installed("ip"), "the package iproute2"),
+        (emulated || is_root, "root privileges"),
+    ];
+    let unmet = requirements.into_iter().filter(|(is_met, _)| !is_met);
+    unmet.map(|(_, requirement)| requirement).collect()
 }
 
 /// The hosts' bridge.
@@ -65,20 +77,22 @@ pub fn delete_bridge(folder: &Folder) {
 }
 
 /// Creates the network unless the cluster has it. An error says why it has none.
-pub async fn create(client: &Client) -> Result<()> {
-    let until = Instant::now() + TIMEOUT;
-    loop {
-        let created = match client.networks().await {
-            Ok(networks) if networks.iter().any(|network| network.name == NETWORK) => return Ok(()),
-            Ok(_) => client.create_network(network()).await.map(drop),
-            Err(failure) => Err(failure),
-        };
-        // A new cluster agrees on what all of its members know some moments after it has a leader.
-        if created.is_ok() || Instant::now() >= until {
-            return created;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+pub async fn create(folder: &Folder, client: &Client) -> Result<()> {
+    let missing = missing_here(folder.plan.emulated);
+    if !missing.is_empty() {
+        return Err(dev(format!(
+            "it needs {}; the hosts get it at their next start (`ctl dev down`, `ctl dev up`)",
+            missing.join(" and ")
+        )));
     }
+    while_cluster_is_new(async || {
+        let networks = client.networks().await?;
+        if networks.iter().any(|network| network.name == NETWORK) {
+            return Ok(());
+        }
+        client.create_network(network()).await.map(drop)
+    })
+    .await
 }
 
 fn network() -> v1::Network {
@@ -103,4 +117,27 @@ fn run(program: &str, arguments: &[&str]) {
     let mut command = Command::new(program);
     let quiet = command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null());
     let _ = quiet.stderr(Stdio::null()).status();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_missing_requirement_is_named() {
+        assert!(missing(false, true, |_| true).is_empty());
+        assert_eq!(
+            missing(false, true, |program| program != NFT),
+            ["the package nftables"]
+        );
+        assert_eq!(
+            missing(false, false, |program| program == NFT),
+            ["the package iproute2", "root privileges"]
+        );
+    }
+
+    #[test]
+    fn emulated_hosts_need_only_nftables() {
+        assert_eq!(missing(true, false, |_| false), ["the package nftables"]);
+    }
 }

@@ -6,6 +6,7 @@ use super::answers::ProcessView;
 use super::daemons::{Daemon, Kind, daemons};
 use super::emulated::EmulatedHosts;
 use super::folder::Folder;
+use super::login::Login;
 use super::vmms;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
@@ -21,6 +22,8 @@ struct StatusView {
     leader: Option<String>,
     /// The web console and the REST interface of a controller that is up.
     api: Option<String>,
+    /// User and password for the web console; only `ctl dev up` shows them.
+    login: Option<Login>,
     /// Whether the hosts run in an emulated machine.
     emulated: bool,
     processes: Vec<ProcessView>,
@@ -81,7 +84,7 @@ fn inside(folder: &Folder, log: &str) -> String {
 }
 
 /// Prints the status of the cluster in `folder`.
-pub async fn show(folder: &Folder, out: Output) -> Result<()> {
+pub async fn show(folder: &Folder, login: Option<Login>, out: Output) -> Result<()> {
     let daemons = daemons(folder);
     let controllers = daemons.iter().filter(|daemon| daemon.kind == Kind::Controller);
     let mut processes: Vec<_> = controllers.map(process).collect();
@@ -96,6 +99,7 @@ pub async fn show(folder: &Folder, out: Output) -> Result<()> {
         cluster_id: folder.plan.cluster_id.clone(),
         leader: leader(folder, &processes).await,
         api: api(folder, &processes),
+        login,
         emulated: folder.plan.emulated,
         processes,
     };
@@ -116,6 +120,9 @@ pub async fn show(folder: &Folder, out: Output) -> Result<()> {
     out.list(&view.processes)?;
     if let Some(api) = &view.api {
         print(&format!("\nweb console and REST interface: {api}"))?;
+    }
+    if let Some(Login { user, password }) = &view.login {
+        print(&format!("user {user}, password {password}"))?;
     }
     if view.emulated {
         print("\nThe hosts are emulated and much slower than real ones. To see a log: ctl dev exec cat LOG")?;

@@ -1,9 +1,10 @@
-//! `ctl dev` with the real daemons, where they have been built: up, mended, down, and nothing left behind; and with emulated hosts.
+//! `ctl dev` with the real daemons: up, mended, down, and nothing left behind; and with emulated hosts.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use drover_capabilities::{Capability, require};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -12,28 +13,25 @@ use crate::fake::{Ended, ctl};
 
 const PROGRAMS: [&str; 3] = ["drover-controller", "drover-agent", "drover-vmm"];
 
-/// Why this cannot run here, if it cannot.
-fn obstacle() -> Option<String> {
-    if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/kvm") {
-        return Some(format!("/dev/kvm cannot be opened: {error}"));
-    }
-    not_built()
-}
-
-/// The daemon that has not been built, if any has not.
-fn not_built() -> Option<String> {
+/// The daemons are not dependencies of this test, so cargo does not build them for it.
+fn assert_built() {
     let folder = Path::new(env!("CARGO_BIN_EXE_ctl")).parent().unwrap();
-    let missing = PROGRAMS.into_iter().find(|name| !folder.join(name).is_file())?;
-    Some(format!("{missing} is not built in {}", folder.display()))
+    for program in PROGRAMS
+        .map(|name| folder.join(name))
+        .into_iter()
+        .chain([probe()])
+    {
+        assert!(
+            program.is_file(),
+            "{} is not built; `cargo xtask test` builds it",
+            program.display()
+        );
+    }
 }
 
 fn probe() -> PathBuf {
     let built = Path::new(env!("CARGO_BIN_EXE_ctl")).ancestors().nth(2).unwrap();
     built.join("guest/probe")
-}
-
-fn probe_not_built() -> Option<String> {
-    (!probe().is_file()).then(|| format!("{} is not built", probe().display()))
 }
 
 /// What ends the cluster: when it reads a line, or when the test was killed and its end of the pipe is closed. A `ctl dev up` may go on for a while then.
@@ -49,6 +47,7 @@ struct Dev {
 
 impl Dev {
     fn new() -> Self {
+        assert_built();
         // Long: the paths of sockets in it do not fit their addresses.
         let parent = tempfile::Builder::new()
             .prefix("drover-")
@@ -75,15 +74,16 @@ impl Dev {
         }
     }
 
-    fn run(&self, line: &str) -> Ended {
+    fn command(&self, line: &str) -> Command {
         let mut command = ctl(Path::new(""), line);
-        Ended::new(
-            command
-                .env_remove("DROVER_CONTEXT")
-                .env("DROVER_DEV_DIR", &self.dir)
-                .output()
-                .unwrap(),
-        )
+        command
+            .env_remove("DROVER_CONTEXT")
+            .env("DROVER_DEV_DIR", &self.dir);
+        command
+    }
+
+    fn run(&self, line: &str) -> Ended {
+        Ended::new(self.command(line).output().unwrap())
     }
 
     fn done(&self, line: &str) -> Value {
@@ -127,12 +127,11 @@ impl Drop for Dev {
 
 #[test]
 fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
-    if let Some(why) = obstacle() {
-        println!("SKIPPED: {why}");
+    if !require(&[Capability::Kvm]) {
         return;
     }
     let dev = Dev::new();
-    let up = dev.done("dev up");
+    let up = dev.done("dev up --no-linux");
     assert!(up["leader"].is_string(), "{up}");
     let before = dev.pids();
     assert_eq!(before.len(), 6, "{before:?}");
@@ -144,13 +143,13 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
     );
 
     // Up again changes nothing; what was killed is started again, and only that.
-    dev.done("dev up");
+    dev.done("dev up --no-linux");
     assert_eq!(dev.pids(), before);
     let victims = ["c2", "host3"];
     for (_, pid) in before.iter().filter(|(name, _)| victims.contains(&name.as_str())) {
         kill(Pid::from_raw(pid.unwrap()), Signal::SIGKILL).unwrap();
     }
-    dev.done("dev up");
+    dev.done("dev up --no-linux");
     let after = dev.pids();
     for ((name, old), (_, new)) in before.iter().zip(&after) {
         assert_eq!(
@@ -168,11 +167,102 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
     assert_eq!(dev.run("vm list").code, Some(5));
 
     // The same cluster comes up again: ports, identities and state are kept.
-    let again = dev.done("dev up");
+    let again = dev.done("dev up --no-linux");
     assert_eq!(again["cluster_id"], up["cluster_id"]);
     dev.done("dev down --purge");
     assert!(!dev.dir.exists());
     assert_eq!(dev.running(), Vec::<String>::new());
+}
+
+/// Whether the web console accepts `login`. `up` is the output of `ctl dev up`.
+fn logs_in(up: &Value, login: &Value) -> bool {
+    let url = up["api"].as_str().unwrap();
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--fail", "--insecure", "--noproxy", "*"])
+        .args(["--header", "Content-Type: application/json"])
+        .args(["--header", &format!("Origin: {url}")])
+        .args(["--data", &login.to_string(), &format!("{url}/api/v1/session")]);
+    curl.output().unwrap().status.success()
+}
+
+#[test]
+fn every_up_prints_the_same_working_login() {
+    if !require(&[Capability::Kvm, Capability::Curl]) {
+        return;
+    }
+    let dev = Dev::new();
+    let first = dev.done("dev up --no-linux");
+    let login = &first["login"];
+    assert!(logs_in(&first, login), "{first}");
+    assert!(!logs_in(
+        &first,
+        &json!({"user": "admin", "password": "not the password"})
+    ));
+
+    let line = format!("user admin, password {}", login["password"].as_str().unwrap());
+    let running = dev.run("dev up --no-linux");
+    assert!(running.stdout.contains(&line), "{running:?}");
+    assert_eq!(dev.done("dev status")["login"], Value::Null);
+
+    dev.done("user delete admin");
+    dev.done("dev down");
+    let restarted = dev.done("dev up --no-linux");
+    assert_eq!(&restarted["login"], login);
+    assert!(logs_in(&restarted, login));
+
+    dev.done("user set admin --disable");
+    let disabled = dev.run("dev up --no-linux");
+    assert_eq!(disabled.code, Some(0), "{disabled:?}");
+    assert!(
+        disabled.stderr.contains("admin is disabled") && !disabled.stdout.contains(&line),
+        "{disabled:?}"
+    );
+}
+
+#[test]
+fn a_folder_of_an_older_version_gets_a_login_and_keeps_its_users() {
+    if !require(&[Capability::Kvm, Capability::Curl]) {
+        return;
+    }
+    let dev = Dev::new();
+    let own_admin = dev.done("dev up --no-linux")["login"].clone();
+    dev.done("dev down");
+    // Older versions wrote neither the log-in nor the console's ports.
+    std::fs::remove_file(dev.dir.join("login.json")).unwrap();
+    let path = dev.dir.join("dev.json");
+    let mut plan: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    plan.as_object_mut().unwrap().remove("api_ports").unwrap();
+    std::fs::write(&path, plan.to_string()).unwrap();
+
+    let up = dev.done("dev up --no-linux");
+    assert_eq!(up["login"]["user"], "admin2", "{up}");
+    assert!(logs_in(&up, &up["login"]));
+    assert!(logs_in(&up, &own_admin));
+}
+
+#[test]
+fn a_cluster_without_a_linux_guest_starts_and_says_why() {
+    if !require(&[Capability::Kvm]) {
+        return;
+    }
+    let dev = Dev::new();
+    // Without a cache folder no kernel can be unpacked.
+    let mut up = dev.command("dev up");
+    let ended = Ended::new(
+        up.env_remove("HOME")
+            .env_remove("XDG_CACHE_HOME")
+            .output()
+            .unwrap(),
+    );
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    let advice = if drover_emulated_host::guest::kvm_is_pvm() {
+        "ctl dev up --emulate"
+    } else {
+        "XDG_CACHE_HOME"
+    };
+    let warning = ended.stderr.lines().find(|line| line.contains("no Linux guest"));
+    assert!(warning.is_some_and(|line| line.contains(advice)), "{ended:?}");
+    assert!(!dev.dir.join("images/linux").exists());
 }
 
 /// The control groups below `folder` that agents have made for VMMs of `vm`.
@@ -188,34 +278,29 @@ fn control_groups(folder: &Path, vm: &str) -> Vec<PathBuf> {
 
 #[test]
 fn the_control_groups_of_running_vms_go_with_their_cluster() {
-    if let Some(why) = obstacle().or_else(probe_not_built) {
-        println!("SKIPPED: {why}");
+    if !require(&[Capability::Kvm, Capability::Cgroups]) {
         return;
     }
     let dev = Dev::new();
-    dev.done("dev up");
+    dev.done("dev up --no-linux");
     // Other tests have VMs on this machine too.
     let vm = format!("purged-{}", std::process::id());
     dev.done(&format!(
         "vm create {vm} --image probe --memory 64MiB --cmdline own=8M --start --wait"
     ));
     let groups = || control_groups(Path::new("/sys/fs/cgroup"), &vm);
-    if groups().is_empty() {
-        println!("SKIPPED: agents may not create control groups here");
-        return;
-    }
+    assert!(!groups().is_empty());
     dev.done("dev down --purge");
     assert_eq!(groups(), Vec::<PathBuf>::new());
 }
 
 #[test]
 fn a_cluster_whose_daemon_cannot_start_says_why() {
-    if let Some(why) = obstacle() {
-        println!("SKIPPED: {why}");
+    if !require(&[Capability::Kvm]) {
         return;
     }
     let dev = Dev::new();
-    dev.done("dev up");
+    dev.done("dev up --no-linux");
     dev.done("dev down");
     let config = std::fs::read_to_string(dev.dir.join("c1/config.json")).unwrap();
     let addr = serde_json::from_str::<Value>(&config).unwrap()["listen"]
@@ -223,7 +308,7 @@ fn a_cluster_whose_daemon_cannot_start_says_why() {
         .unwrap()
         .to_owned();
     let _taken = std::net::TcpListener::bind(&addr).unwrap();
-    let ended = dev.run("dev up");
+    let ended = dev.run("dev up --no-linux");
     assert_eq!(ended.code, Some(1), "{ended:?}");
     assert!(
         ended.stderr.contains("c1 exited") && ended.stderr.contains(&addr),
@@ -243,18 +328,20 @@ fn last_report(dev: &Dev) -> Option<drover_probe::report::Second> {
 #[test]
 fn emulated_hosts_take_images_run_a_vm_move_it_and_leave_nothing() {
     let probe = probe();
-    if let Some(why) = not_built().or_else(probe_not_built) {
-        println!("SKIPPED: {why}");
+    if !require(&[Capability::EmulatedHost, Capability::Mke2fs]) {
         return;
     }
     let dev = Dev::new();
     let up = dev.done("dev up --emulate --timeout 5m");
     assert_eq!(up["emulated"], true, "{up}");
+    assert_eq!(up["login"]["user"], "admin", "{up}");
     dev.done("vm create vm1 --image probe --memory 64MiB --cmdline own=8M --host host1 --start --wait");
     // An image that comes later is there when `up` has ended.
     dev.done(&format!("dev up --image later={}", probe.display()));
     let images = dev.done("image list").to_string();
-    assert!(images.contains("\"later\""), "{images}");
+    for image in ["later", "linux", "linux-initrd"] {
+        assert!(images.contains(&format!("\"{image}\"")), "{images}");
+    }
 
     let moved = dev.done("migrate vm1 host2");
     assert_eq!(moved["phase"], "done", "{moved}");

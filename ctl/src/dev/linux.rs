@@ -1,0 +1,116 @@
+//! The Linux guest of a development cluster: the distribution's kernel and a small initramfs, as two images.
+//!
+//! Both are made once, so they always match, and an image that the user has given one of these names is never replaced.
+
+use std::fs;
+
+use drover_emulated_host::{Kernel, busybox, cache_dir, guest};
+
+use super::emulated::failed;
+use super::folder::{Folder, dev};
+use crate::args::NamedImage;
+use crate::failure::Result;
+use crate::output::Output;
+
+/// Name of the kernel's image.
+const KERNEL: &str = "linux";
+/// Name of the initramfs's image.
+const INITRD: &str = "linux-initrd";
+
+/// Why Linux does not boot on hosts with `kvm_pvm`, and what to do.
+const PVM: &str = "this machine's KVM (kvm_pvm) has no hardware virtualization and cannot boot a stock Linux kernel; \
+                   use emulated hosts: `ctl dev down --purge`, then `ctl dev up --emulate`";
+
+/// Adds the images unless the folder has them, and returns their names. An error says why the cluster has no Linux guest.
+pub fn offer(folder: &Folder, out: Output) -> Result<Vec<String>> {
+    if !folder.plan.emulated && guest::kvm_is_pvm() {
+        return Err(dev(PVM));
+    }
+    if !folder.images().join(KERNEL).exists() {
+        let cache = cache_dir().map_err(failed)?;
+        let kernel = kernel(out)?;
+        let initrd = busybox(&cache).and_then(|busybox| guest::interactive(&kernel, &busybox));
+        let image = NamedImage {
+            name: KERNEL.to_owned(),
+            path: kernel.image,
+        };
+        install(folder, &image, &initrd.map_err(failed)?)?;
+    }
+    if !folder.images().join(INITRD).exists() {
+        return Err(name_taken(KERNEL));
+    }
+    Ok(vec![KERNEL.to_owned(), INITRD.to_owned()])
+}
+
+/// The distribution's kernel, which is downloaded the first time.
+pub fn kernel(out: Output) -> Result<Kernel> {
+    let cache = cache_dir().map_err(failed)?;
+    if !cache.join("kernel").exists() {
+        out.note("downloading the distribution's Linux kernel");
+    }
+    Kernel::get(&cache).map_err(failed)
+}
+
+/// Writes the kernel last: it marks the pair as complete.
+fn install(folder: &Folder, kernel: &NamedImage, initrd: &[u8]) -> Result<()> {
+    if fs::read(folder.images().join(INITRD)).is_ok_and(|present| present != initrd) {
+        return Err(name_taken(INITRD));
+    }
+    folder.write_image(INITRD, initrd)?;
+    folder.install_image(kernel).map(drop)
+}
+
+fn name_taken(name: &str) -> crate::failure::CliError {
+    dev(format!("the cluster already has another image named {name}"))
+}
+
+/// How to start the guest.
+pub fn usage(has_network: bool) -> String {
+    let nic = if has_network { " --nic nat0" } else { "" };
+    format!("ctl vm create NAME --image {KERNEL} --initrd {INITRD} --memory 160MiB{nic} --start")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::args::Format;
+
+    const QUIET: Output = Output {
+        format: Format::Table,
+        quiet: true,
+    };
+
+    fn folder(dir: &Path) -> Folder {
+        let folder = Folder::open_or_create(&dir.join("dev"), true).unwrap();
+        fs::create_dir(folder.images()).unwrap();
+        folder
+    }
+
+    #[test]
+    fn a_users_own_kernel_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder(dir.path());
+        folder.write_image(KERNEL, b"mine").unwrap();
+        let failure = offer(&folder, QUIET).unwrap_err();
+        assert!(failure.message.ends_with("named linux"), "{}", failure.message);
+        assert_eq!(fs::read(folder.images().join(KERNEL)).unwrap(), b"mine");
+    }
+
+    #[test]
+    fn an_interrupted_installation_is_completed_but_another_initrd_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder(dir.path());
+        let kernel = NamedImage {
+            name: KERNEL.to_owned(),
+            path: dir.path().join("vmlinuz"),
+        };
+        fs::write(&kernel.path, "kernel").unwrap();
+        folder.write_image(INITRD, b"first").unwrap();
+        install(&folder, &kernel, b"second").unwrap_err();
+        assert!(!folder.images().join(KERNEL).exists());
+        install(&folder, &kernel, b"first").unwrap();
+        assert_eq!(offer(&folder, QUIET).unwrap(), [KERNEL, INITRD]);
+    }
+}
