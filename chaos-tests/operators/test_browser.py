@@ -10,16 +10,16 @@ import pytest
 from cluster import PASSWORD, USER, Cluster, single_controller
 from machine import PORTS, ROOT, TIED, run, skip
 
-OLDEST_NODE = 18
+OLDEST_NODE = (20, 19)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def browser() -> None:
     if not (shutil.which("node") and shutil.which("npm")):
-        skip("node", "Node.js with npm is not installed")
+        skip("new-node", "Node.js with npm is not installed")
     version = run("node", "--version").strip()
-    if int(version.removeprefix("v").split(".")[0]) < OLDEST_NODE:
-        skip("node", f"Node.js {version} is older than {OLDEST_NODE}")
+    if tuple(map(int, version.removeprefix("v").split(".")[:2])) < OLDEST_NODE:
+        skip("new-node", f"Node.js {version} is too old for the browser tests")
     if not shutil.which(os.environ.get("CHROMIUM", "chromium")):
         skip("chromium", "chromium is not installed")
 
