@@ -22,7 +22,7 @@ use crate::support::callers::{
     agent, channel, create, credentials, desired, fault, host_spec, register, user,
 };
 use crate::support::http::Http;
-use crate::support::{Cluster, name, soon, until, usual};
+use crate::support::{Cluster, name, patient, soon, until};
 
 const PASSWORD: &str = "correct horse battery";
 /// Where programs with a token call from; controllers forward from 127.0.0.1.
@@ -41,7 +41,7 @@ type Program = ControllerClient<InterceptedService<Channel, Bearer>>;
 
 /// A cluster that knows users, and its leader.
 async fn start(count: usize) -> (Cluster, usize) {
-    let cluster = Cluster::start(count, &usual()).await;
+    let cluster = Cluster::start(count, &patient()).await;
     let leader = cluster.leader().await;
     let knows = || cluster.node(leader).read(|state| state.feature_level() >= ACCESS);
     until("all controllers know users", || knows().then_some(())).await;

@@ -5,14 +5,14 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::support::callers::{create, user};
-use crate::support::{Cluster, Files, register, small_log, soon, until, usual};
+use crate::support::{Cluster, Files, patient, register, small_log, soon, until};
 use drover_proto::v1::{self, StateSnapshot};
 use drover_storage::{LogStore, RocksStore};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use prost::Message;
 
-/// So long a leader may be silent, with [`usual`] settings, and far more.
+/// So long a leader may be silent, with [`patient`] settings, and far more.
 const CUT_OFF: Duration = Duration::from_secs(2);
 
 /// Several heartbeats.
@@ -35,7 +35,7 @@ impl Drop for Process {
 
 #[tokio::test]
 async fn a_member_that_was_cut_off_follows_the_leader_that_there_is() {
-    let (files, listeners) = Files::new(3, &usual()).await;
+    let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let start = |at: usize| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_drover-controller"));

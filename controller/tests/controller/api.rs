@@ -7,7 +7,7 @@ use crate::support::callers::{
     WAIT_MS, agent, beat, channel, create, credentials, desired, fault, granted, host_spec, register, report,
     user,
 };
-use crate::support::{CLUSTER, Cluster, soon, usual};
+use crate::support::{CLUSTER, Cluster, PATIENT_MS, patient, soon, usual};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::agent_server::{Agent, AgentServer};
 use drover_proto::v1::controller_client::ControllerClient;
@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (near, far) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut client = user(&cluster, near);
@@ -37,7 +37,10 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
     let wanted = desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
     assert_eq!((wanted.vms[0].role(), wanted.vms[0].epoch), (VmRole::Run, 1));
     let answer = beat(&mut host1, "host1").await;
-    assert_eq!((granted(&answer), answer.lease_ms), (vec![("vm1", 1)], 4_000));
+    assert_eq!(
+        (granted(&answer), answer.lease_ms),
+        (vec![("vm1", 1)], PATIENT_MS)
+    );
     assert_eq!(answer.revision, wanted.revision);
     assert!(report(&mut host1, "host1", "vm1", 1, VmState::Running).await);
     let read = v1::GetVmRequest {
@@ -139,7 +142,7 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
     assert_eq!(fault(host2.commit_handover(stale).await).code, Code::StaleEpoch);
     for _ in 0..2 {
         let outcome = host2.commit_handover(commit.clone()).await.unwrap().into_inner();
-        assert_eq!((outcome.committed, outcome.lease_ms), (true, 4_000));
+        assert_eq!((outcome.committed, outcome.lease_ms), (true, PATIENT_MS));
     }
     assert!(granted(&beat(&mut host1, "host1").await).is_empty());
     assert_eq!(granted(&beat(&mut host2, "host2").await), [("vm1", 2)]);
@@ -205,7 +208,7 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_are_kept_apart_and_a_host_speaks_for_itself() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let host1 = credentials(&cluster, IdentityKind::Host, "host1");
     let mut as_user = ControllerClient::new(channel(&cluster, 0, &host1));
@@ -273,7 +276,7 @@ async fn roles_are_kept_apart_and_a_host_speaks_for_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_requests_get_a_code_and_a_field_and_change_nothing() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
     register(&mut agent(&cluster, leader, "host1"), "host1", "127.0.0.1:1").await;
@@ -313,7 +316,7 @@ async fn bad_requests_get_a_code_and_a_field_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_outlives_the_leader_and_its_id_gets_the_first_answer() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
     register(&mut agent(&cluster, leader, "host1"), "host1", "127.0.0.1:1").await;
@@ -523,7 +526,7 @@ pub async fn serve_console(cluster: &Cluster, host: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_an_export_is_a_hosts_agent_says_before_it_is_a_volume() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, leader);
     let create = |export: &str| v1::CreateVolumeRequest {
@@ -557,7 +560,7 @@ async fn what_an_export_is_a_hosts_agent_says_before_it_is_a_volume() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_console_is_read_through_the_agent_of_the_vms_host() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
     // Where host2 says it is, somebody answers as host3.
@@ -602,7 +605,7 @@ async fn a_console_is_read_through_the_agent_of_the_vms_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_controller_connects_a_user_to_a_guest_through_the_agent_of_its_host() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let addr = serve_console(&cluster, "host1").await;
     let mut host1 = agent(&cluster, leader, "host1");
@@ -669,7 +672,7 @@ async fn any_controller_connects_a_user_to_a_guest_through_the_agent_of_its_host
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migration() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
     let addr = serve_console(&cluster, "host1").await;
@@ -751,7 +754,7 @@ async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_may_not_call_is_refused_before_the_message_has_come() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     for (role, path) in [
         (IdentityKind::Monitor, "/drover.v1.Controller/ListVms"),
         (IdentityKind::Monitor, "/drover.v1.Fleet/Heartbeat"),
@@ -769,7 +772,7 @@ async fn who_may_not_call_is_refused_before_the_message_has_come() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_removed_is_believed_of_the_host_that_was_to_remove_it() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let mut client = user(&cluster, 0);
     let mut agents = Vec::new();
     for host in ["host1", "host2"] {

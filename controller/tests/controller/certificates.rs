@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::support::callers::{agent, beat, credentials, fault, register, user};
-use crate::support::{CLUSTER, Cluster, name, soon, until, usual};
+use crate::support::{CLUSTER, Cluster, name, patient, soon, until};
 use drover_pki::{ClusterCa, Credentials, IdentityKind, SigningRequest, controller_dns, dial};
 use drover_proto::Code;
 use drover_proto::v1::controller_client::ControllerClient;
@@ -30,7 +30,7 @@ fn own(cluster: &Cluster, at: usize) -> Credentials {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_without_a_restart() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut admin = user(&cluster, (leader + 1) % 3);
     let mut host1 = agent(&cluster, leader, "host1");
@@ -125,7 +125,7 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_member_gets_a_certificate_of_admin() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     until("all is in use", || {
         (cluster.node(0).read(drover_state::State::feature_level) > 0).then_some(())
@@ -170,7 +170,7 @@ async fn only_a_member_gets_a_certificate_of_admin() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authority_that_nobody_believes_is_refused_and_a_host_cannot_entrust_any() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut admin = user(&cluster, 0);
     let stranger = ClusterCa::create(CLUSTER).unwrap();

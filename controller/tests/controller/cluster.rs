@@ -1,6 +1,6 @@
 //! Three controllers agree: through elections, restarts, snapshots, and the loss of a majority.
 
-use crate::support::{Cluster, Files, name, no_leader, register, small_log, until, usual};
+use crate::support::{Cluster, Files, name, no_leader, patient, register, small_log, until};
 use drover_controller::server::Controller;
 use drover_pki::{ClusterCa, Credentials, IdentityKind, controller_dns};
 use drover_proto::v1::raft_client::RaftClient;
@@ -9,7 +9,7 @@ use tonic::transport::Endpoint;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_controllers_elect_one_and_replicate() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let answer = cluster.propose(register("host1")).await;
     assert_eq!(answer.host.unwrap().spec.unwrap().name, "host1");
@@ -20,7 +20,7 @@ async fn three_controllers_elect_one_and_replicate() {
             .read(|state| (state.cluster_id().to_owned(), state.settings().lease_ms));
         assert_eq!(
             (id.as_str(), lease_ms),
-            (crate::support::CLUSTER, 4000),
+            (crate::support::CLUSTER, crate::support::PATIENT_MS),
             "formed as configured"
         );
     }
@@ -40,7 +40,7 @@ async fn three_controllers_elect_one_and_replicate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_neither_writes_nor_confirms_reads_and_names_the_leader() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     cluster.node(leader).linearize().await.unwrap();
@@ -57,7 +57,7 @@ async fn a_follower_neither_writes_nor_confirms_reads_and_names_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_of_apply_comes_back_with_code_and_field() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let nobody = v1::Command {
         kind: Some(v1::command::Kind::StartVm(v1::StartVm {
@@ -77,7 +77,7 @@ async fn a_refusal_of_apply_comes_back_with_code_and_field() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_survives_its_leader_and_takes_it_back() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let first = cluster.leader().await;
     cluster.stop(first).await;
@@ -94,7 +94,7 @@ async fn the_cluster_survives_its_leader_and_takes_it_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_cluster_remembers_everything() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     for number in 0..10 {
         cluster.propose(register(&format!("host{number}"))).await;
     }
@@ -149,7 +149,7 @@ async fn a_member_that_missed_more_than_the_log_holds_catches_up_by_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_neither_commits_nor_confirms_reads() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     for at in (0..3).filter(|&at| at != leader) {
@@ -184,7 +184,7 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     for at in (0..3).filter(|&at| at != leader) {
@@ -201,7 +201,7 @@ async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_controllers_survive_two() {
-    let mut cluster = Cluster::start(5, &usual()).await;
+    let mut cluster = Cluster::start(5, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
@@ -214,7 +214,7 @@ async fn five_controllers_survive_two() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_another_clusters_certificate_stays_outside() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let outside = (cluster.leader().await + 1) % 3;
     cluster.stop(outside).await;
     // Another CA, the same cluster id and names: only the chain gives it away.
@@ -263,7 +263,7 @@ async fn ask_for_a_vote(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_members_may_speak_raft() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let term = cluster.node(0).status().term;
     let folder = tempfile::tempdir().unwrap();
@@ -293,7 +293,7 @@ async fn only_members_may_speak_raft() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_refuses_to_start_with_what_is_not_its_own() {
-    let (files, listeners) = Files::new(3, &usual()).await;
+    let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let refusal = async |config: &drover_controller::config::Config| {
         format!(

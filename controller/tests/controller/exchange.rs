@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::callers::{agent, fault, host_spec, user};
-use crate::support::{Cluster, name, register, soon, until, usual};
+use crate::support::{Cluster, name, patient, register, soon, until};
 use drover_proto::Code;
 use drover_proto::v1::{
     AddControllerRequest, Cluster as Shown, HeartbeatRequest, MoveControllerRequest, RemoveControllerRequest,
@@ -47,7 +47,7 @@ async fn settled(cluster: &Cluster, voters: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_that_has_lost_its_disk_votes_again_once_somebody_lets_it_in() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let lost = (cluster.leader().await + 1) % 3;
     cluster.stop(lost).await;
@@ -83,7 +83,7 @@ async fn a_controller_that_has_lost_its_disk_votes_again_once_somebody_lets_it_i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_replaced_by_one_of_its_name_and_address_does_not_answer_in_its_place() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let replaced = (cluster.leader().await + 1) % 3;
     cluster.knows(replaced, "host1").await;
@@ -112,7 +112,7 @@ async fn who_was_replaced_by_one_of_its_name_and_address_does_not_answer_in_its_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_machine_takes_the_leaders_place_and_agents_hear_of_it() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut host = agent(&cluster, (leader + 1) % 3, "host1");
     let spec = Some(host_spec("host1", "127.0.0.1:1"));
@@ -122,7 +122,7 @@ async fn a_new_machine_takes_the_leaders_place_and_agents_hear_of_it() {
     })
     .await
     .unwrap();
-    let new = cluster.files.add(&usual(), leader).await;
+    let new = cluster.files.add(&patient(), leader).await;
     cluster.start_again(new).await;
     let_in(&cluster, new, &name(new), &name(leader)).await;
     cluster.join(new).await;
@@ -155,7 +155,7 @@ async fn a_new_machine_takes_the_leaders_place_and_agents_hear_of_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn controllers_are_taken_out_down_to_the_last_and_not_while_a_majority_would_be_missing() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     let (second, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -188,7 +188,7 @@ async fn controllers_are_taken_out_down_to_the_last_and_not_while_a_majority_wou
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let shown = user(&cluster, (leader + 1) % 3)
         .step_down(StepDownRequest::default())
@@ -222,7 +222,7 @@ async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_let_in_is_checked() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut admin = user(&cluster, 0);
     let taken = cluster.files.addrs[0];

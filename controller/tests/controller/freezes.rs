@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::callers::{agent, beat, create, desired, host_spec, register, report, user};
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon, usual};
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::{self, HostCapacity, RegisterHostRequest, RestartPolicy, VmState};
@@ -17,7 +17,7 @@ const VMS_OF_HOST: usize = 8;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, leader);
     let (mut vms, mut lives) = (Vec::new(), JoinSet::new());

@@ -7,7 +7,7 @@ use tokio_stream::iter;
 
 use crate::api::serve_console;
 use crate::support::callers::{agent, create, fault, host_spec, register, user};
-use crate::support::{Cluster, usual};
+use crate::support::{Cluster, patient};
 
 pub fn pieces(name: &str, finished: bool) -> Vec<v1::ImportImageRequest> {
     let first = v1::ImportImageRequest {
@@ -40,7 +40,7 @@ fn outcomes(hosts: &[v1::ImageOnHost]) -> Vec<(&str, &str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_reaches_every_host_that_answers_and_the_others_are_named() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     // Where host2 says it is, somebody answers as host3.
     for (host, answers_as) in [("host1", "host1"), ("host2", "host3")] {
@@ -73,7 +73,7 @@ async fn an_image_reaches_every_host_that_answers_and_the_others_are_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_has_the_file_gets_nothing_and_another_file_is_not_replaced_unasked() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let image = |name: &str, kind: &str, blake3: &str| v1::Image {
         name: name.into(),
@@ -122,7 +122,7 @@ async fn a_host_that_has_the_file_gets_nothing_and_another_file_is_not_replaced_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_volume_waits_for_the_digest_of_its_image_but_not_for_ever() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let registration = |digest_of_small: &str| {
         let disk = |name: &str, blake3: &str| v1::Image {

@@ -7,11 +7,11 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::certificates::entrusted;
 use crate::support::callers::{fault, user};
-use crate::support::{CLUSTER, Cluster, name, until, usual};
+use crate::support::{CLUSTER, Cluster, name, patient, until};
 
 /// A cluster, and a token that leads to one of its followers.
 async fn cluster_and_token(controller: bool) -> (Cluster, JoinText) {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     until("the feature level is raised", || {
         (cluster.node(leader).read(drover_state::State::feature_level) > 0).then_some(())

@@ -6,11 +6,11 @@ use drover_proto::{Code, v1};
 use drover_state::State;
 
 use crate::support::callers::{agent, beat, create, desired, fault, register, report, user};
-use crate::support::{self, Cluster, until, usual};
+use crate::support::{self, Cluster, patient, until};
 
 /// One controller, with all commands available.
 async fn single() -> Cluster {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     until("the feature level", || {
         (cluster.node(0).read(State::feature_level) > 0).then_some(())
     })
@@ -93,7 +93,7 @@ async fn a_removed_host_returns_only_with_a_new_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_without_a_leader_gives_a_stale_backup() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(support::register("host1")).await;
     let leader = cluster.leader().await;
     let left = (leader + 1) % 3;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::callers::{
     agent, beat, channel, create, credentials, desired, fault, register, report, user,
 };
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon};
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use drover_pki::{IdentityKind, controller_dns};
@@ -124,7 +124,7 @@ fn progress() -> v1::ReportMigrationRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_measures_hosts_and_counts_a_frozen_vm_as_paused() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let mut host1 = agent(&cluster, leader, "host1");
     register(&mut host1, "host1", "127.0.0.1:1").await;
@@ -151,7 +151,7 @@ async fn the_leader_measures_hosts_and_counts_a_frozen_vm_as_paused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_is_watched_and_measured_through_a_change_of_leader_to_its_end() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let far = (leader + 1) % 3;
     migration_in_pre_copy(&cluster, far).await;
@@ -275,7 +275,7 @@ async fn a_migration_is_watched_and_measured_through_a_change_of_leader_to_its_e
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_are_for_those_with_a_certificate_that_may_read_them_and_a_monitor_may_nothing_else() {
-    let mut cluster = Cluster::start(1, &usual()).await;
+    let mut cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     for role in [
         IdentityKind::Monitor,

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::callers::{beat, channel_to, credentials_by, half_a_call, register};
-use crate::support::{Files, PATIENCE, soon, usual};
+use crate::support::{Files, PATIENCE, patient, soon};
 use drover_pki::IdentityKind;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::fleet_client::FleetClient;
@@ -105,7 +105,7 @@ fn next_leader(processes: &[Option<Process>]) -> usize {
 
 #[tokio::test]
 async fn three_processes_survive_kill_9_of_their_leader_and_end_on_sigterm() {
-    let (files, listeners) = Files::new(3, &usual()).await;
+    let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let start = |at: usize| Some(Process::start(&files.config_file(at)));
     let mut processes: Vec<_> = (0..3).map(start).collect();
@@ -142,7 +142,7 @@ fn never_end(channel: &Channel, calls: &mut JoinSet<Code>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end() {
-    let (files, listeners) = Files::new(3, &usual()).await;
+    let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let start = |at: usize| Some(Process::start_small(&files.config_file(at)));
     let mut processes: Vec<_> = (0..3).map(start).collect();
@@ -150,6 +150,7 @@ async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end
     let channel = |role, name| channel_to(&files, leader, &credentials_by(&files, role, name));
     let mut host = FleetClient::new(channel(IdentityKind::Host, "host1"));
     register(&mut host, "host1", "127.0.0.1:1").await;
+    let mut same_host = host.clone();
     let beats = tokio::spawn(async move {
         let mut period = tokio::time::interval(Duration::from_millis(400));
         loop {
@@ -165,6 +166,13 @@ async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end
     assert_eq!(refused, Code::PermissionDenied);
     let refused = soon("a refusal", held.join_next()).await.unwrap().unwrap();
     assert_eq!(refused, Code::ResourceExhausted);
+    // A heartbeat does not wait for the held calls: it is answered while they are still open.
+    soon("a heartbeat", beat(&mut same_host, "host1")).await;
+    while held.try_join_next().is_some() {}
+    assert!(
+        !held.is_empty(),
+        "the heartbeat was answered only after the calls"
+    );
     let mut admin = ControllerClient::new(channel(IdentityKind::User, "admin"));
     let mut took = Vec::new();
     for _ in 0..READS {
@@ -196,7 +204,7 @@ async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end
 
 #[tokio::test]
 async fn a_process_says_why_it_does_not_start() {
-    let (files, listeners) = Files::new(1, &usual()).await;
+    let (files, listeners) = Files::new(1, &patient()).await;
     let fails = |config: &Path| {
         let (status, said) = Process::start(config).end();
         assert_eq!(status.code(), Some(1), "{said}");

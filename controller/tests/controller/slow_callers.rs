@@ -1,7 +1,7 @@
 //! Callers that begin many calls and do not end them: nobody else waits for them.
 
 use crate::support::callers::{agent, beat, channel, credentials, half_a_call, register, user};
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon};
 use drover_pki::IdentityKind;
 use drover_proto::v1::ListVmsRequest;
 use drover_proto::v1::controller_client::ControllerClient;
@@ -13,7 +13,7 @@ const CALLS: usize = 1100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_calls_that_never_end_keep_nobody_else_from_answers() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut host = agent(&cluster, leader, "host1");
     register(&mut host, "host1", "127.0.0.1:1").await;

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use crate::support::http::{Http, PASSWORD, token_of};
-use crate::support::{Cluster, name, soon, usual};
+use crate::support::{Cluster, name, patient, soon};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_logs_in_and_other_pages_cannot_use_its_session() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
     token_of(&cluster, near, Role::Operator).await;
@@ -70,7 +70,7 @@ async fn a_browser_logs_in_and_other_pages_cannot_use_its_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_service_of_ctl_takes_a_token_at_the_same_port() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let token = token_of(&cluster, 0, Role::Viewer).await;
     let http = Http::with_token(&cluster, 0, &token).await;
     let certificate = std::fs::read(cluster.files.home(0).join("data/api/cert.pem")).unwrap();

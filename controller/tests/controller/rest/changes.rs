@@ -18,7 +18,7 @@ use crate::api::serve_console;
 use crate::images::pieces;
 use crate::support::callers::{agent, channel, create, credentials, desired, fault, report, user};
 use crate::support::http::Http;
-use crate::support::{Cluster, name, usual};
+use crate::support::{Cluster, name, patient};
 
 async fn with_vms(cluster: &Cluster, at: usize, names: &[&str]) -> Http {
     host(cluster, at, "host1", "127.0.0.1:1").await;
@@ -40,7 +40,7 @@ async fn member_of_web(cluster: &Cluster, admin: &Http) -> Http {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let program = with_vms(&cluster, near, &["web"]).await;
     let shown = program.get("/vms/web").await;
@@ -72,7 +72,7 @@ async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_networks_and_the_policy_are_changed_only_as_they_were_read() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     let ada = json!({"name": "ada", "roles": [{"role": "viewer"}]});
     admin.post("/users", ada).await.done();
@@ -126,7 +126,7 @@ async fn audited(cluster: &Cluster, action: &str) -> Vec<(String, String, String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_outside_the_replicated_state_are_audited_and_made_once() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
     host(&cluster, near, "host1", &serve_console(&cluster, "host1").await).await;
@@ -188,7 +188,7 @@ async fn changes_outside_the_replicated_state_are_audited_and_made_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_down_that_has_failed_is_audited_so_and_refused_again() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;
     let keyed = admin.and("idempotency-key", "alone");
     for _ in 0..2 {
@@ -202,7 +202,7 @@ async fn a_step_down_that_has_failed_is_audited_so_and_refused_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_is_sent_again_is_made_once() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &[]).await;
     let keyed = program.and("idempotency-key", "6f1c");
     let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64});
@@ -220,7 +220,7 @@ async fn a_change_that_is_sent_again_is_made_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_that_is_sent_again_gets_the_first_answer() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     for (name, start) in [("web", true), ("old", false)] {
         let new = json!({"name": name, "kernel": "probe", "memory_mib": 64, "labels": ["team=web"], "start": start});
@@ -259,7 +259,7 @@ async fn a_deletion_that_is_sent_again_gets_the_first_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_has_roles_for_some_vms_lists_their_volumes() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     let shared = json!({"name": "shared", "size_bytes": 1 << 20});
     admin.post("/volumes", shared).await.done();
@@ -277,7 +277,7 @@ async fn who_has_roles_for_some_vms_lists_their_volumes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_read_in_pages_at_any_controller() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let program = with_vms(&cluster, (leader + 1) % 3, &["a", "b", "c", "d", "e"]).await;
     let first = program.get("/vms?consistent=true&limit=2").await.done();
@@ -348,7 +348,7 @@ async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came()
         .with_writer(log.clone());
     // Each test has a process of its own.
     subscriber.init();
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let program = with_vms(&cluster, near, &[]).await;
     let reply = program.get("/vms/none").await;

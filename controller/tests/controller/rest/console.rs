@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::host;
 use crate::support::callers::{agent, credentials, desired, report, user};
 use crate::support::http::Http;
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon};
 
 /// How long the guest is waited for.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -197,7 +197,7 @@ async fn running_vm(cluster: &Cluster, at: usize) -> (Guest, Http) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_console_is_resumed_at_another_controller_after_the_serving_one_has_ended() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (serving, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let (guest, elsewhere) = running_vm(&cluster, other).await;
@@ -219,7 +219,7 @@ async fn a_console_is_resumed_at_another_controller_after_the_serving_one_has_en
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_is_called_under_the_id_of_the_request() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let (_, program) = running_vm(&cluster, 0).await;
     let reply = program.delete("/images/a.raw").await;
     let id = reply.headers["x-request-id"].to_str().unwrap();
@@ -228,7 +228,7 @@ async fn an_agent_is_called_under_the_id_of_the_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_console_outlives_the_leader_and_ends_with_the_vm_or_the_token() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
     let (guest, program) = running_vm(&cluster, near).await;
@@ -279,7 +279,7 @@ async fn a_console_outlives_the_leader_and_ends_with_the_vm_or_the_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_may_not_read_a_console_is_refused_before_it_opens() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;
     let Err(Error::Http(refused)) = open(&viewer, "/vms/none/console").await else {
         panic!("there is no such VM");

@@ -9,7 +9,7 @@ use tokio_stream::StreamExt;
 use super::host;
 use crate::support::callers::user;
 use crate::support::http::Http;
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon};
 
 /// Reads a stream until it has a complete event of this kind; its number.
 async fn until_kind(stream: &mut axum::body::BodyDataStream, kind: &str) -> u64 {
@@ -40,7 +40,7 @@ async fn follow(program: &Http, path: &str) -> Response<Body> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_goes_on_behind_the_last_event_also_at_another_controller_and_without_the_leader() {
-    let mut cluster = Cluster::start(3, &usual()).await;
+    let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (near, far) = ((leader + 1) % 3, (leader + 2) % 3);
     host(&cluster, near, "host1", "127.0.0.1:1").await;
@@ -74,7 +74,7 @@ async fn a_stream_goes_on_behind_the_last_event_also_at_another_controller_and_w
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_with_its_token() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Viewer).await;
     let mut stream = follow(&program, "").await.into_body().into_data_stream();
     let token = program.get("/session").await.done()["token"]["id"].clone();

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::http::Http;
-use crate::support::{Cluster, soon, usual};
+use crate::support::{Cluster, patient, soon};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_route_answers_without_a_token() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Viewer).await;
     let document = program.get("/openapi.json").await.done();
     let anonymous = Http::anonymous(&cluster, 0).and("content-type", "application/json");
@@ -37,7 +37,7 @@ async fn no_route_answers_without_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_request_is_told_what_is_wrong() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Admin).await;
     let json = program.and("content-type", "application/json");
     let vms = "/api/v1/vms";
@@ -125,7 +125,7 @@ async fn a_wrong_request_is_told_what_is_wrong() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_no_http_ends_the_connection_and_nothing_else() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let anonymous = Http::anonymous(&cluster, 0);
     for garbage in [
         &b"\x16\x03\x01\0\0 not http\r\n\r\n"[..],
@@ -149,7 +149,7 @@ async fn what_is_no_http_ends_the_connection_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_may_load_nothing_from_elsewhere_and_not_be_framed() {
-    let cluster = Cluster::start(1, &usual()).await;
+    let cluster = Cluster::start(1, &patient()).await;
     let anonymous = Http::anonymous(&cluster, 0);
     for path in ["/", "/vms/web"] {
         let page = anonymous.call(Method::GET, path, "").await;

@@ -10,7 +10,7 @@ use super::host;
 use crate::api::serve_console;
 use crate::support::callers::{agent, desired, report};
 use crate::support::http::{Http, Reply};
-use crate::support::{Cluster, usual};
+use crate::support::{Cluster, patient};
 
 /// Routes that other tests of this folder use, because they are no exchange of JSON.
 const ELSEWHERE: [&str; 1] = ["GET /vms/{vm}/console"];
@@ -54,7 +54,7 @@ impl Program {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_does_what_its_description_says() {
-    let cluster = Cluster::start(3, &usual()).await;
+    let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
     for name in ["host1", "host2"] {

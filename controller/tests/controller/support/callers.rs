@@ -12,7 +12,7 @@ use tonic::codegen::http::Request;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::{CLUSTER, Cluster, Files, soon};
+use super::{CLUSTER, Cluster, Files, LEASE_MS, PATIENT_MS, soon};
 
 /// How long a poll is held: longer than anything awaited takes.
 pub const WAIT_MS: u32 = 30_000;
@@ -105,10 +105,9 @@ pub async fn register(agent: &mut FleetClient<Channel>, host: &str, agent_addr: 
         ..v1::RegisterHostRequest::default()
     };
     let answer = agent.register_host(request).await.unwrap().into_inner();
-    assert_eq!(
-        (answer.cluster_id.as_str(), answer.settings.unwrap().lease_ms),
-        (CLUSTER, 4_000)
-    );
+    assert_eq!(answer.cluster_id, CLUSTER);
+    let lease_ms = answer.settings.unwrap().lease_ms;
+    assert!([LEASE_MS, PATIENT_MS].contains(&lease_ms), "{lease_ms}");
 }
 
 pub fn create(name: &str) -> v1::CreateVmRequest {

@@ -48,13 +48,35 @@ pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     .await
 }
 
-/// Settings that let a snapshot come early.
-pub fn small_log() -> Value {
-    json!({"heartbeat_ms": 100, "election_min_ms": 500, "election_max_ms": 1000, "snapshot_every": 20, "entries_kept": 5})
+/// The lease with [`usual`] timing.
+pub const LEASE_MS: u64 = 4_000;
+/// The lease and the timeouts of migrations with [`patient`] timing: longer than any test.
+pub const PATIENT_MS: u64 = 1_800_000;
+
+/// Timing for tests of leases: a host without heartbeats is declared down within seconds.
+pub fn usual() -> Value {
+    json!({
+        "raft": {"heartbeat_ms": 100, "election_min_ms": 500, "election_max_ms": 1000},
+        "settings": {"lease_ms": LEASE_MS},
+    })
 }
 
-pub fn usual() -> Value {
-    json!({"heartbeat_ms": 100, "election_min_ms": 500, "election_max_ms": 1000})
+/// Timing for all other tests: no host is declared down and no migration times out, however slow the machine is.
+pub fn patient() -> Value {
+    let mut timing = usual();
+    timing["settings"] = json!({
+        "lease_ms": PATIENT_MS, "drift_margin_ms": PATIENT_MS / 10, "prepare_timeout_ms": PATIENT_MS,
+        "stall_timeout_ms": PATIENT_MS, "switchover_timeout_ms": PATIENT_MS,
+    });
+    timing
+}
+
+/// Like [`patient`], with early snapshots.
+pub fn small_log() -> Value {
+    let mut timing = patient();
+    timing["raft"]["snapshot_every"] = 20.into();
+    timing["raft"]["entries_kept"] = 5.into();
+    timing
 }
 
 /// The files of `count` controllers: certificates and configurations; and their addresses.
@@ -66,7 +88,7 @@ pub struct Files {
 
 impl Files {
     /// `listeners` keep the ports until the controllers take them.
-    pub async fn new(count: usize, raft: &Value) -> (Self, Vec<TcpListener>) {
+    pub async fn new(count: usize, timing: &Value) -> (Self, Vec<TcpListener>) {
         let folder = tempfile::tempdir().unwrap();
         let ca = ClusterCa::create(CLUSTER).unwrap();
         let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
@@ -81,7 +103,7 @@ impl Files {
                 .ca
                 .issue_to(&files.home(at), IdentityKind::Controller, &name(at))
                 .unwrap();
-            files.write_config(at, raft);
+            files.write_config(at, timing);
         }
         (files, listeners)
     }
@@ -99,7 +121,7 @@ impl Files {
     }
 
     /// The files of one more controller, whose configuration names all others but one.
-    pub async fn add(&mut self, raft: &Value, without: usize) -> usize {
+    pub async fn add(&mut self, timing: &Value, without: usize) -> usize {
         let at = self.addrs.len();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.addrs.push(listener.local_addr().unwrap());
@@ -107,24 +129,24 @@ impl Files {
             .issue_to(&self.home(at), IdentityKind::Controller, &name(at))
             .unwrap();
         let named = (0..=at).filter(|other| *other != without).collect::<Vec<_>>();
-        self.write_config_naming(at, &named, raft);
+        self.write_config_naming(at, &named, timing);
         at
     }
 
-    fn write_config(&self, at: usize, raft: &Value) {
+    fn write_config(&self, at: usize, timing: &Value) {
         let all: Vec<usize> = (0..self.addrs.len()).collect();
-        self.write_config_naming(at, &all, raft);
+        self.write_config_naming(at, &all, timing);
     }
 
-    fn write_config_naming(&self, at: usize, named: &[usize], raft: &Value) {
+    fn write_config_naming(&self, at: usize, named: &[usize], timing: &Value) {
         let member = |at: usize| json!({"id": at + 1, "name": name(at), "addr": self.addrs[at]});
         let config = json!({
             "cluster_id": CLUSTER, "id": at + 1, "name": name(at), "data_dir": "data",
             "listen": self.addrs[at], "advertise": self.addrs[at], "api_listen": "127.0.0.1:0",
             "members": named.iter().copied().map(member).collect::<Vec<_>>(),
             "tls": {"ca": "ca.pem", "cert": format!("{}.pem", name(at)), "key": format!("{}.key", name(at))},
-            "settings": {"lease_ms": 4000},
-            "raft": raft,
+            "settings": timing["settings"],
+            "raft": timing["raft"],
         });
         std::fs::write(self.config_file(at), config.to_string()).unwrap();
     }
@@ -141,8 +163,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub async fn start(count: usize, raft: &Value) -> Self {
-        let (files, listeners) = Files::new(count, raft).await;
+    pub async fn start(count: usize, timing: &Value) -> Self {
+        let (files, listeners) = Files::new(count, timing).await;
         let mut nodes = Vec::new();
         for (at, listener) in listeners.into_iter().enumerate() {
             nodes.push(Some(
