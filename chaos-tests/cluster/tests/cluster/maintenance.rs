@@ -8,13 +8,18 @@ use std::process::Stdio;
 
 use super::*;
 
-/// A run of `ctl` that is killed at the first word that none before it was killed at; whether it came to its end.
+/// The command for each host. It ends only after a run was killed while it waited for the command, so that a kill which
+/// comes late on a busy machine does not let `ctl` skip steps.
+const EXEC: &str = r#"until [ -e "$FOLDER/$DROVER_HOST" ]; do kill -0 $PPID || exit 1; sleep 0.1; done
+echo "$DROVER_HOST" >> "$FOLDER/done""#;
+
+/// Runs `ctl` and kills it at the first line that no earlier run was killed at. Returns whether it came to its end.
 fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>) -> bool {
     let mut child = cluster
         .ctl()
         .args(["maintenance", "run", "--settle", "1s", "--exec"])
-        .arg(r#"echo "$DROVER_HOST" >> "$DONE""#)
-        .env("DONE", folder.join("done"))
+        .arg(EXEC)
+        .env("FOLDER", folder)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
@@ -23,10 +28,15 @@ fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>
     for line in said.lines() {
         let line = line.expect("ctl writes text");
         assert!(!line.starts_with("error"), "{line}");
-        if states.insert(line) {
+        if states.insert(line.clone()) {
             child.kill().expect("it is this test's");
-            child.wait().expect("it was killed");
-            return false;
+            let status = child.wait().expect("it was killed");
+            println!("{status} after: {line}");
+            if let Some(host) = line.strip_suffix(" is drained; running the command") {
+                fs::write(folder.join(host), "").expect("it can be written");
+            }
+            // After its last line it may have ended before the kill. Another run would begin anew.
+            return status.success();
         }
     }
     child.wait().expect("it ends").success()
@@ -35,7 +45,13 @@ fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>
 #[test]
 fn a_maintenance_run_that_is_killed_at_each_step_goes_on_and_ends_with_all_hosts_done() {
     let Some(cluster) = cluster() else { return };
-    let mut console = boot(&cluster, 1, STEADY);
+    // A drain fails if its migrations do not converge, and a busy emulated host sends less than 1 MiB a second.
+    let guest = if slowdown() == 1 {
+        STEADY
+    } else {
+        "own=4M hot=256K rate=2000"
+    };
+    let mut console = boot(&cluster, 1, guest);
     let home = cluster.await_runs_exactly_once(VM).0;
     let folder = cluster.scratch().join("maintenance");
     fs::create_dir(&folder).expect("a folder");
