@@ -151,6 +151,11 @@ fn is_hand_over(point: &str) -> bool {
     stage(point) != Stage::BeforePause
 }
 
+/// The last step before the commit and the first after it.
+fn is_beside_commit(point: &str) -> bool {
+    ["controller.before_commit_propose", "controller.after_commit"].contains(&point)
+}
+
 fn kill_at_points_of(upgrades: bool, process: FaultTarget, wanted: impl Fn(&str) -> bool) {
     let Some(cluster) = cluster() else { return };
     let console = boot(&cluster, 1, STEADY);
@@ -191,6 +196,16 @@ fn a_new_vmm_killed_at_any_step_of_an_upgrade_leaves_the_old_one_running_until_t
 #[test]
 fn an_agent_killed_at_any_step_of_an_upgrade_finds_both_vmms_again() {
     kill_at_each_point_of_an_upgrade(FaultTarget::SourceAgent);
+}
+
+#[test]
+fn a_source_vmm_killed_just_before_or_after_the_commit_never_leaves_two_runs() {
+    kill_at_points_of(false, FaultTarget::SourceVmm, is_beside_commit);
+}
+
+#[test]
+fn a_target_vmm_killed_just_before_or_after_the_commit_never_leaves_two_runs() {
+    kill_at_points_of(false, FaultTarget::TargetVmm, is_beside_commit);
 }
 
 #[test]

@@ -303,8 +303,14 @@ fn the_first_of_commit_and_abort_wins_and_the_other_learns_it() {
 fn a_commit_for_a_stale_epoch_is_refused() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
-    assert_eq!(c.refused(commit(&id, "host2", "vm1", 1)), Code::StaleEpoch);
-    assert_eq!(c.refused(commit(&id, "host2", "vm1", 3)), Code::StaleEpoch);
+    for epoch in [1, 3] {
+        let stale = || commit(&id, "host2", "vm1", epoch);
+        assert!(
+            c.apply(stale()).is_err(),
+            "a commit for a stale epoch was accepted"
+        );
+        assert_eq!(c.refused(stale()), Code::StaleEpoch);
+    }
     assert_eq!(c.granted("host1"), ["vm1@1"]);
 }
 

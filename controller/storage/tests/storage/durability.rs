@@ -60,7 +60,8 @@ fn a_saved_vote_survives_a_crash() {
 
     assert_eq!(
         RocksStore::open(first.path()).unwrap().vote().unwrap().as_deref(),
-        Some(&b"term 1"[..])
+        Some(&b"term 1"[..]),
+        "a saved vote was lost"
     );
     assert_eq!(
         RocksStore::open(second.path())
@@ -68,7 +69,8 @@ fn a_saved_vote_survives_a_crash() {
             .vote()
             .unwrap()
             .as_deref(),
-        Some(&b"term 2"[..])
+        Some(&b"term 2"[..]),
+        "a saved vote was lost"
     );
 }
 
