@@ -1,16 +1,17 @@
 //! Building the binaries, and where they lie.
 //!
-//! A chaos build and a plain one go to the same file names, so the chaos binaries are copied to `<target>/chaos-bin` right
-//! after they were built. All tests are compiled with the chaos features: one graph of crates serves them and the binaries.
+//! The demo and the tests are compiled with the same features, `chaos` included, so that each crate is compiled once for both.
+//! Any other `cargo build` writes to the same file names, so the tests' programs are copied to `<target>/chaos-bin`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::Outcome;
 use crate::setup::rocksdb_feature;
 use crate::tool::{ask, cargo, show};
+use crate::{Outcome, web};
 
 /// The packages that have the feature `chaos`: pause points and seeded bugs.
 const CHAOS_PACKAGES: [&str; 5] = [
@@ -32,11 +33,27 @@ const DAEMONS: [Daemon; 3] = [
     VMM,
 ];
 
-/// Cargo's words for the chaos features of the whole workspace, and for the RocksDB that this machine takes.
-pub fn chaos_features() -> String {
-    let chaos = CHAOS_PACKAGES.iter().map(|package| format!("{package}/chaos"));
-    let features: Vec<String> = chaos.chain(rocksdb_feature().map(str::to_owned)).collect();
-    features.join(",")
+/// The smallest test binary. Building any test gives all dependencies the features that they have for the tests.
+const ANY_TEST: [&str; 2] = ["--test", "points"];
+
+/// A cargo command for the whole workspace, with the chaos features and the RocksDB that this machine takes.
+pub fn workspace(subcommand: &str) -> Command {
+    let chaos = CHAOS_PACKAGES.map(|package| format!("{package}/chaos"));
+    let mut cargo = cargo();
+    cargo.args([subcommand, "--workspace", "--features", &chaos.join(",")]);
+    cargo.args(plain_features());
+    cargo
+}
+
+/// Builds only these programs, as the tests build them.
+fn build_programs(names: impl IntoIterator<Item = &'static str>) -> Outcome<()> {
+    let programs = names.into_iter().flat_map(|name| ["--bin", name]);
+    show(workspace("build").args(programs).args(ANY_TEST))
+}
+
+/// The names of the daemons and of `ctl`.
+fn product() -> impl Iterator<Item = &'static str> {
+    DAEMONS.into_iter().chain([CTL]).map(|(_, name)| name)
 }
 
 /// Cargo's arguments for a build as users have it, with the RocksDB that this machine takes.
@@ -56,7 +73,7 @@ pub fn target_dir() -> Outcome<PathBuf> {
         .ok_or_else(|| "cargo metadata names no target folder".into())
 }
 
-/// The plain binaries and the probe, as a user runs them.
+/// The programs that the demo starts; `ctl` finds the daemons beside itself.
 pub struct Plain {
     /// The command line.
     pub ctl: PathBuf,
@@ -66,12 +83,8 @@ pub struct Plain {
 
 /// Builds what the demo runs.
 pub fn build_plain() -> Outcome<Plain> {
-    // The whole workspace, as the tests are built: so that both share every dependency's build.
-    show(
-        cargo()
-            .args(["build", "--workspace", "--bins"])
-            .args(plain_features()),
-    )?;
+    web::build()?;
+    build_programs(product())?;
     let target = target_dir()?;
     Ok(Plain {
         ctl: target.join("debug/ctl"),
@@ -81,18 +94,7 @@ pub fn build_plain() -> Outcome<Plain> {
 
 /// Builds the program that measures, as the tests build it, and the probe.
 pub fn build_bench() -> Outcome<(PathBuf, PathBuf)> {
-    // With a test, dependencies have the features that they have for the tests.
-    let what = [
-        "build",
-        "--workspace",
-        "--test",
-        "smoke",
-        "--bin",
-        "drover-bench",
-        "--features",
-        &chaos_features(),
-    ];
-    show(cargo().args(what))?;
+    build_programs(["drover-bench"])?;
     let target = target_dir()?;
     Ok((target.join("debug/drover-bench"), build_probe(&target)?))
 }
@@ -103,22 +105,17 @@ pub fn build_probe(target: &Path) -> Outcome<PathBuf> {
     Ok(target.join("guest/probe"))
 }
 
-/// Builds the chaos binaries, puts them aside, and builds the probe.
+/// Builds the programs of the runs with random failures.
 pub fn build_chaos() -> Outcome<()> {
-    let target = target_dir()?;
-    // With the tests: what they need of dependencies is then built in once, not a second time without it.
-    let what = [
-        "build",
-        "--workspace",
-        "--bins",
-        "--tests",
-        "--features",
-        &chaos_features(),
-    ];
-    show(cargo().args(what))?;
+    build_programs(product().chain(["drover-soak", "drover-losses"]))?;
+    finish_chaos_build(&target_dir()?)
+}
+
+/// Puts the chaos binaries aside that were just built, and builds the probe.
+pub fn finish_chaos_build(target: &Path) -> Outcome<()> {
     let programs = [&DAEMONS[..], &[CTL]].concat();
     put_aside(&target.join("debug"), &target.join("chaos-bin"), &programs)?;
-    build_probe(&target).map(|_| ())
+    build_probe(target).map(drop)
 }
 
 /// Builds the programs as they are installed, or the VMM alone, and puts them aside; the folder where they are.

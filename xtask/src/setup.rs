@@ -8,6 +8,8 @@ use std::fs::File;
 use std::process::Command;
 use std::sync::Once;
 
+use drover_capabilities::Capability;
+
 use crate::Outcome;
 use crate::tool::{ask, command, show, succeeds};
 
@@ -34,31 +36,46 @@ const TO_BUILD_ROCKSDB: [Package; 3] = [
     ["libclang-dev", "clang-devel", "clang"],
 ];
 
-/// Without these no host with KVM can be emulated where there is none; the last two unpack its kernel's modules.
-const TO_EMULATE: [Package; 5] = [
+/// Without these, and those to demonstrate, no host with KVM can be emulated.
+const TO_EMULATE: [Package; 2] = [
     ["qemu-system-x86", "qemu-system-x86", "qemu-system-x86"],
     ["e2fsprogs", "e2fsprogs", "e2fsprogs"],
-    ["busybox-static", "busybox", "busybox"],
-    ["xz-utils", "xz", "xz"],
-    ["zstd", "zstd", "zstd"],
 ];
 
 /// Finds the libraries that a Debian package depends on.
 const DPKG_DEV: Package = ["dpkg-dev", "", ""];
 
-/// Without these, and those to emulate, some tests are skipped.
-const TO_TEST: [Package; 10] = [
-    DPKG_DEV,
-    ["chromium", "chromium", "chromium"],
+/// These build the web console, unless the machine has a Node.js from elsewhere.
+const NODE: [Package; 2] = [["nodejs", "nodejs", "nodejs"], ["npm", "npm", "npm"]];
+
+/// A development cluster needs these for its networks and its Linux guest; the last two unpack the kernel's modules.
+const TO_DEMONSTRATE: [Package; 5] = [
     ["iproute2", "iproute", "iproute2"],
     ["nftables", "nftables", "nftables"],
+    ["busybox-static", "busybox", "busybox"],
+    ["xz-utils", "xz", "xz"],
+    ["zstd", "zstd", "zstd"],
+];
+
+/// Without these some tests of the default tier are skipped.
+const TO_TEST: [Package; 5] = [
     ["qemu-utils", "qemu-img", "qemu-img"],
     ["cpio", "cpio", "cpio"],
-    ["fdisk", "util-linux", "util-linux"],
-    ["mmdebstrap", "", ""],
+    ["curl", "curl", "curl"],
     ["ca-certificates", "", ""],
     ["python3-venv", "", ""],
 ];
+
+/// Without these some tests of the other tiers are skipped.
+const TO_TEST_ALL: [Package; 4] = [
+    DPKG_DEV,
+    ["chromium", "chromium", "chromium"],
+    ["fdisk", "util-linux", "util-linux"],
+    ["mmdebstrap", "", ""],
+];
+
+/// Compiles libFuzzer.
+const TO_FUZZ: [Package; 1] = [["g++", "gcc-c++", "gcc"]];
 
 /// An emulated host boots the first of these that apt knows: Debian's and Ubuntu's. On a fresh machine it knows none before its
 /// lists are there.
@@ -67,26 +84,35 @@ const KERNELS: [&str; 2] = ["linux-image-cloud-amd64", "linux-image-virtual"];
 /// What a command needs of the machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// To build, and to run on this machine.
-    Build,
-    /// Also to make Debian packages.
+    /// To build and run the fuzz targets.
+    Fuzzing,
+    /// To make Debian packages.
     Packages,
+    /// To run a development cluster with the web console.
+    Demo,
     /// Also to emulate a host with KVM on a machine that has none.
     Emulation,
-    /// Also to run every test.
+    /// Also to run the default tier of the tests.
     Tests,
+    /// Also to run every test.
+    AllTests,
 }
 
 impl Need {
-    /// What can be done without, if need be.
-    fn optional(self) -> impl Iterator<Item = Package> {
-        let (emulate, more): (&[Package], &[Package]) = match self {
-            Need::Build => (&[], &[]),
-            Need::Packages => (&[], &[DPKG_DEV]),
-            Need::Emulation => (&TO_EMULATE, &[]),
-            Need::Tests => (&TO_EMULATE, &TO_TEST),
+    /// The packages beyond those of the Rust build. A command goes on without those that cannot be installed.
+    fn optional(self) -> Vec<Package> {
+        let mut packages = match self {
+            Need::Fuzzing => return TO_FUZZ.to_vec(),
+            Need::Packages => vec![DPKG_DEV],
+            Need::Demo => TO_DEMONSTRATE.to_vec(),
+            Need::Emulation => [&TO_DEMONSTRATE[..], &TO_EMULATE].concat(),
+            Need::Tests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST].concat(),
+            Need::AllTests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST, &TO_TEST_ALL, &TO_FUZZ].concat(),
         };
-        emulate.iter().chain(more).copied()
+        if Capability::Node.missing().is_some() {
+            packages.extend(NODE);
+        }
+        packages
     }
 }
 
@@ -232,7 +258,7 @@ fn name_what_is_missing(here: Distribution, need: Need) {
         to_build.extend(here.missing(TO_BUILD_ROCKSDB));
     }
     let optional = here.missing(need.optional());
-    for (missing, what) in [(to_build, "the build"), (optional, "emulated hosts and tests")] {
+    for (missing, what) in [(to_build, "the build"), (optional, "this command")] {
         if !missing.is_empty() {
             eprintln!(
                 "Missing for {what}. Install by: sudo {install} {}",
@@ -268,9 +294,6 @@ fn install_to_build() -> Outcome<()> {
 
 /// What cannot be had is named, and no obstacle.
 fn install_optional(need: Need) {
-    if need == Need::Build {
-        return;
-    }
     let missing = Distribution::Debian.missing(need.optional());
     for (package, why) in install(&missing) {
         eprintln!("Not installed: {package}. What needs it does without, or is skipped. apt: {why}");

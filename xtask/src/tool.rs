@@ -7,22 +7,13 @@ use std::process::{Command, Stdio};
 
 use crate::Outcome;
 
+/// The root of the repository.
+pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
 /// The cargo that runs us, as if typed by hand: what it told us of our own package is not for what it builds now, and some
 /// build scripts run again, with all that depends on them, where these variables differ.
 pub fn cargo() -> Command {
-    as_typed(Command::new(
-        std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()),
-    ))
-}
-
-/// [`cargo`] with the lowest priority.
-pub fn idle_cargo() -> Command {
-    let mut nice = command("nice", &["-n", "19"]);
-    nice.arg(cargo().get_program());
-    as_typed(nice)
-}
-
-fn as_typed(mut command: Command) -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {
         let told = name
             .to_str()
@@ -32,6 +23,13 @@ fn as_typed(mut command: Command) -> Command {
         }
     }
     command
+}
+
+/// git in the repository.
+pub fn git(words: &[&str]) -> Command {
+    let mut git = command("git", &["-C", ROOT]);
+    git.args(words);
+    git
 }
 
 /// `program` with arguments.

@@ -71,7 +71,7 @@ mod tests {
         assert!(
             differs.is_none() && texts == file,
             "{}:{} is {:?}, but the help text is {:?}. If it is meant to change:\n\
-             DROVER_WRITE_HELP=1 cargo nextest run -E 'test(the_help_texts_are_those_of_the_file)'",
+             DROVER_WRITE_HELP=1 cargo xtask test --only the_help_texts_are_those_of_the_file",
             path.display(),
             differs.unwrap_or(lines) + 1,
             differs.and_then(|line| file.lines().nth(line)),

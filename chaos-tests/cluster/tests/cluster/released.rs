@@ -33,7 +33,7 @@ fn programs() -> (PathBuf, PathBuf) {
         assert_built(
             folder,
             &released.join("probe"),
-            "cargo xtask test a_released_cluster",
+            "cargo xtask test upgrade",
         );
     }
     (released, own)

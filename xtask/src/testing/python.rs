@@ -4,13 +4,19 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
-use crate::artifacts::target_dir;
-use crate::summary::TestSummary;
-use crate::tool::{ask, command, show};
+use drover_capabilities::Capability;
+
+use super::Context;
+use super::job::{Job, Load, Results};
+use super::process::{Exited, Slot};
+use super::suites::minutes;
+use super::summary::TestResult;
+use crate::tool::{ROOT, ask, command};
 use crate::{Outcome, web};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const SUITE: &str = "operators";
 const TESTS: &str = "chaos-tests/operators";
 const SETTINGS: &str = "chaos-tests/operators/pyproject.toml";
 
@@ -38,11 +44,12 @@ struct Environment {
 
 impl Environment {
     /// Makes it, unless it has these very packages.
-    fn prepare() -> Outcome<Self> {
-        let target = target_dir()?;
+    fn prepare(target: &Path) -> Outcome<Self> {
+        static PREPARING: Mutex<()> = Mutex::new(());
+        let _guard = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
         let environment = Self {
             home: target.join("python"),
-            target,
+            target: target.to_owned(),
         };
         let list = Path::new(ROOT).join(TESTS).join("requirements.txt");
         let wanted = read(&list)?;
@@ -51,11 +58,9 @@ impl Environment {
         // The interpreter is a link, which an upgrade of the system may have broken.
         if !is_current || ask(&mut environment.module(&["pytest", "--version"])).is_err() {
             ask(command("python3", &["-m", "venv", "--clear"]).arg(&environment.home))?;
-            show(
-                environment
-                    .module(&["pip", "install", "--quiet", "--requirement"])
-                    .arg(list),
-            )?;
+            ask(environment
+                .module(&["pip", "install", "--quiet", "--requirement"])
+                .arg(list))?;
             fs::write(&installed, wanted).map_err(|error| format!("{}: {error}", installed.display()))?;
         }
         Ok(environment)
@@ -77,54 +82,45 @@ fn read(path: &Path) -> Outcome<String> {
 }
 
 /// Checks all Python of the repository.
-pub fn lint(total: &mut TestSummary) {
-    let environment = Environment::prepare();
-    for (name, words) in LINTS {
-        match &environment {
-            Ok(environment) => total.check(name, show(&mut environment.module(words))),
-            Err(why) => total.skip(name, why),
-        }
-    }
+pub fn lints(context: &Context) -> impl Iterator<Item = Job<'_>> {
+    LINTS.into_iter().map(move |(id, words)| {
+        let lint = move || Ok(Environment::prepare(&context.target)?.module(words));
+        Job::command(id, Load::Light, minutes(10), lint).needing(&[Capability::Python])
+    })
 }
 
-/// Runs the suite `operators` with the binaries that have been built.
-pub fn operators() -> TestSummary {
-    let mut total = TestSummary::default();
-    match Environment::prepare() {
-        Ok(environment) => {
-            if let Err(why) = pytest(&environment, &mut total) {
-                total.check("operators", Err(why));
-            }
-        }
-        Err(why) => total.skip("operators", &why),
-    }
-    total
+/// The suite `operators`, with the programs that have been built.
+pub fn operators(context: &Context) -> Vec<Job<'_>> {
+    let job = Job::of_several(SUITE, Load::Guest, |slot| {
+        pytest(context, slot).unwrap_or_else(|why| vec![(SUITE.to_owned(), TestResult::Failed(why))])
+    });
+    vec![job.needing(&[Capability::Python])]
 }
 
 /// An error is a failure that is no test's.
-fn pytest(environment: &Environment, total: &mut TestSummary) -> Outcome<()> {
+fn pytest(context: &Context, slot: &Slot) -> Outcome<Results> {
+    let environment = Environment::prepare(&context.target)?;
+    if Capability::NewNode.missing().is_none() {
+        web::install_all()?;
+    }
     let file = environment.home.join("results.json");
     // Those of an earlier run must not count.
     fs::write(&file, "{}").map_err(|error| format!("{}: {error}", file.display()))?;
     let mut pytest = environment.module(&["pytest", TESTS]);
-    pytest
-        .env("DROVER_RESULTS", &file)
-        .envs(web::node_problem().map(|why| ("DROVER_NO_NODE", why)));
-    let ended = show(&mut pytest);
-    let results: BTreeMap<String, (String, String)> =
+    pytest.env("DROVER_RESULTS", &file);
+    let ended = slot.run(&pytest, minutes(30)).and_then(Exited::success);
+    let reported: BTreeMap<String, (String, String)> =
         serde_json::from_str(&read(&file)?).map_err(|error| format!("{}: {error}", file.display()))?;
-    let failed_before = total.failed().len();
-    for (test, (outcome, why)) in results {
-        let name = format!("operators {test}");
-        match outcome.as_str() {
-            "passed" => total.check(&name, Ok(())),
-            "skipped" => total.skip(&name, &why),
-            _ => total.check(&name, Err(why)),
-        }
+    if reported.values().all(|(outcome, _)| outcome != "failed") {
+        ended?;
     }
-    if total.failed().len() > failed_before {
-        Ok(())
-    } else {
-        ended
-    }
+    let results = reported.into_iter().map(|(test, (outcome, why))| {
+        let result = match outcome.as_str() {
+            "passed" => TestResult::Passed,
+            "skipped" => TestResult::of_skip(&why, |capability| capability.missing().is_some()),
+            _ => TestResult::Failed(why),
+        };
+        (format!("{SUITE} {test}"), result)
+    });
+    Ok(results.collect())
 }

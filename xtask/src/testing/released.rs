@@ -6,10 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::Outcome;
 use crate::artifacts::target_dir;
-use crate::tool::{cargo, command, show};
+use crate::tool::{cargo, command, git, show};
 
-/// The test that needs them.
-pub const TEST: &str = "a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move";
 const COMMIT: &str = "3565a7c";
 /// Names a tar archive with the programs in `bin/`.
 const ARCHIVE_VAR: &str = "DROVER_RELEASED_ARCHIVE";
@@ -35,27 +33,14 @@ fn extract(archive: &Path, folder: &Path) -> Outcome<()> {
     show(command("tar", &["-xf"]).arg(archive).arg("-C").arg(folder))
 }
 
-/// Unpacks them if there is an archive.
-pub fn unpack() -> Outcome<()> {
-    match (std::env::var_os(ARCHIVE_VAR), missing()?) {
-        (Some(archive), Some(folder)) => extract(Path::new(&archive), &folder),
-        _ => Ok(()),
-    }
-}
-
-/// Unpacks them, or else builds them from their commit, which takes too long for each run of the tests.
+/// Unpacks them if there is an archive, or else builds them from their commit, once.
 pub fn provide() -> Outcome<()> {
-    unpack()?;
     let Some(folder) = missing()? else { return Ok(()) };
+    if let Some(archive) = std::env::var_os(ARCHIVE_VAR) {
+        return extract(Path::new(&archive), &folder);
+    }
     let (archive, source) = (folder.join("source.tar"), folder.join("source"));
-    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    show(
-        command(
-            "git",
-            &["-C", repository, "archive", "--prefix=source/", COMMIT, "-o"],
-        )
-        .arg(&archive),
-    )?;
+    show(git(&["archive", "--prefix=source/", COMMIT, "-o"]).arg(&archive))?;
     extract(&archive, &folder)?;
     for what in [
         "-p drover-controller -p drover-node-agent -p drover-vmm",

@@ -1,23 +1,75 @@
-//! Test binaries without cargo-nextest: all of the workspace are built in one go, and those that are wanted are run.
+//! The workspace's Rust tests: built in one go, listed, and run one process a test.
 //!
-//! `cargo test -p` would do both, but each choice of packages gives their dependencies other features, and cargo would build
-//! most of them again. So the choice is made here, after one build with the features that everything else is built with.
+//! `cargo test -p` gives dependencies other features for each choice of packages, and so builds most of them again.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use serde_json::Value;
 
+use super::job::Job;
+use super::suites::Entry;
+use super::summary::TestResult;
 use crate::Outcome;
-use crate::artifacts::chaos_features;
-use crate::tool::{ask, cargo, typed};
+use crate::artifacts::workspace;
+use crate::tool::{ask, typed};
+
+/// The variable and value of the property tests' seed. It is fixed unless the environment sets it, so that a commit has the
+/// same result each time.
+pub fn property_seed() -> (&'static str, String) {
+    let name = "PROPTEST_RNG_SEED";
+    (name, std::env::var(name).unwrap_or_else(|_| "1".to_owned()))
+}
+
+/// One Rust test.
+#[derive(Clone, Debug)]
+pub struct Test {
+    /// The id of its binary, a space, and its name.
+    pub id: String,
+    pub binary: Arc<TestBinary>,
+    pub name: String,
+}
+
+impl Test {
+    pub fn new(binary: &Arc<TestBinary>, name: &str) -> Self {
+        Self {
+            id: format!("{} {name}", binary.id),
+            binary: Arc::clone(binary),
+            name: name.to_owned(),
+        }
+    }
+
+    /// The command that runs only this test.
+    pub fn command(&self) -> Command {
+        let mut command = self.binary.command();
+        command.args(["--exact", &self.name, "--nocapture"]);
+        // Tests that have cargo build the probe guest would wait for the linters' lock. The probe is built already.
+        command.env("CARGO", "/bin/true");
+        command.envs([property_seed()]);
+        command
+    }
+
+    /// The job that runs it on this machine.
+    pub fn job(&self, entry: Entry) -> Job<'_> {
+        Job::new(&self.id, entry.load, move |slot| {
+            match slot
+                .run(&self.command(), entry.timeout)
+                .and_then(|exited| exited.success())
+            {
+                Ok(output) => TestResult::of_output(&output, |capability| capability.missing().is_some()),
+                Err(why) => TestResult::Failed(why),
+            }
+        })
+    }
+}
 
 /// A program that libtest made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestBinary {
     /// The package it tests.
     pub package: String,
-    /// The name that nextest gives it: `package`, `package::test`, `package::bin/program`.
+    /// Its id: `package`, `package::test`, `package::bin/program`.
     pub id: String,
     /// The file.
     pub program: PathBuf,
@@ -27,7 +79,7 @@ pub struct TestBinary {
 
 impl TestBinary {
     /// The program, to be run as cargo runs it.
-    pub fn command(&self) -> Command {
+    fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
             .current_dir(&self.folder)
@@ -36,7 +88,7 @@ impl TestBinary {
     }
 
     /// The names of its tests.
-    pub fn tests(&self) -> Outcome<Vec<String>> {
+    fn tests(&self) -> Outcome<Vec<String>> {
         let listed = ask(self.command().args(["--list", "--format", "terse"]))?;
         let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
         Ok(names.map(str::to_owned).collect())
@@ -75,12 +127,11 @@ fn package_name(id: &str) -> Option<&str> {
     }
 }
 
-/// Builds the workspace's tests.
-pub fn build() -> Outcome<Vec<TestBinary>> {
-    let mut command = cargo();
-    command.args(["test", "--workspace", "--tests", "--no-run", "--quiet"]);
-    command.args(["--features", &chaos_features()]);
-    command.args(["--message-format", "json-render-diagnostics"]);
+/// Builds the workspace's programs and tests, and lists the tests.
+pub fn build() -> Outcome<Vec<Test>> {
+    let mut command = workspace("build");
+    command.args(["--bins", "--tests", "--message-format", "json-render-diagnostics"]);
+    eprintln!("+ {}", typed(&command));
     let output = command
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
@@ -90,20 +141,12 @@ pub fn build() -> Outcome<Vec<TestBinary>> {
         return Err(format!("`{}` failed: {}", typed(&command), output.status));
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    Ok(text.lines().filter_map(TestBinary::parse).collect())
-}
-
-#[cfg(test)]
-impl TestBinary {
-    /// One of which only the name matters.
-    pub fn named(id: &str) -> Self {
-        Self {
-            package: id.split("::").next().unwrap_or(id).to_owned(),
-            id: id.to_owned(),
-            program: PathBuf::new(),
-            folder: PathBuf::new(),
-        }
+    let mut tests = Vec::new();
+    for binary in text.lines().filter_map(TestBinary::parse).map(Arc::new) {
+        tests.extend(binary.tests()?.iter().map(|name| Test::new(&binary, name)));
     }
+    tests.sort_by(|one, other| one.id.cmp(&other.id));
+    Ok(tests)
 }
 
 #[cfg(test)]

@@ -1,0 +1,113 @@
+//! The jobs that are one command: formatters, linters, the console's pages, the demo, fuzzing and packages.
+
+use std::process::Command;
+
+use drover_capabilities::Capability;
+
+use super::job::{Job, Load};
+use super::suites::minutes;
+use super::{Context, python};
+use crate::artifacts::{plain_features, workspace};
+use crate::tool::{ROOT, cargo, command};
+use crate::web;
+
+/// The lock of jobs that build in cargo's target folder, where they would wait for each other.
+const CARGO: &str = "cargo";
+
+pub fn format(_: &Context) -> Vec<Job<'_>> {
+    vec![Job::command(
+        "formatting (cargo fmt)",
+        Load::Light,
+        minutes(10),
+        || {
+            let mut fmt = cargo();
+            fmt.args(["fmt", "--all", "--check"]);
+            Ok(fmt)
+        },
+    )]
+}
+
+pub fn lint(context: &Context) -> Vec<Job<'_>> {
+    let compiler = |id, mut command: Command, words: &[&str]| {
+        command
+            .arg("--quiet")
+            .args(words)
+            .env("RUSTDOCFLAGS", "-D warnings");
+        Job::command(id, Load::Background, minutes(45), || Ok(command)).locking(CARGO)
+    };
+    let mut plain = cargo();
+    plain.args(["clippy", "--workspace"]).args(plain_features());
+    let strict = ["--all-targets", "--", "-D", "warnings"];
+    let metrics = command("python3", &[format!("{ROOT}/deploy/grafana/check.py")]);
+    let mut jobs = vec![
+        compiler(
+            "lints with the feature chaos (clippy)",
+            workspace("clippy"),
+            &strict,
+        ),
+        compiler("lints without the feature chaos (clippy)", plain, &strict),
+        compiler(
+            "links in doc comments (cargo doc)",
+            workspace("doc"),
+            &["--no-deps"],
+        ),
+        Job::command(
+            "metrics of the dashboard and the alerts",
+            Load::Light,
+            minutes(5),
+            || Ok(metrics),
+        )
+        .needing(&[Capability::Python]),
+        npm("web: types, lints, formatting, units", Load::Guest, &["check"]).needing(&[Capability::NewNode]),
+    ];
+    jobs.extend(python::lints(context));
+    jobs
+}
+
+pub fn web_pages(_: &Context) -> Vec<Job<'_>> {
+    let pages = npm("web: pages in a browser", Load::Guest, &["browser"]);
+    vec![pages.needing(&[Capability::NewNode, Capability::Chromium])]
+}
+
+fn npm(id: &str, load: Load, script: &'static [&'static str]) -> Job<'static> {
+    Job::command(id, load, minutes(20), move || {
+        web::install_all()?;
+        let mut npm = web::npm();
+        npm.arg("run").args(script);
+        Ok(npm)
+    })
+}
+
+pub fn demo(context: &Context) -> Vec<Job<'_>> {
+    let load = match Capability::Kvm.missing() {
+        Some(_) => Load::Processor,
+        None => Load::Guest,
+    };
+    vec![
+        xtask(context, &["demo", "--linux"], Load::Processor, 30).needing(&[Capability::EmulatedHost]),
+        xtask(context, &["demo"], load, 30),
+    ]
+}
+
+pub fn fuzz(context: &Context) -> Vec<Job<'_>> {
+    vec![xtask(context, &["fuzz", "--short"], Load::Guest, 60)]
+}
+
+pub fn dist(context: &Context) -> Vec<Job<'_>> {
+    let needs = &[Capability::Root, Capability::Dpkg, Capability::Mmdebstrap];
+    vec![xtask(context, &["dist", "--verify"], Load::Background, 180).needing(needs)]
+}
+
+/// Another command of this program.
+fn xtask(context: &Context, words: &[&str], load: Load, timeout_minutes: u64) -> Job<'static> {
+    let mut xtask = command(context.target.join("debug/xtask"), words);
+    xtask.current_dir(ROOT);
+    let id = format!("cargo xtask {}", words.join(" "));
+    let job = Job::command(&id, load, minutes(timeout_minutes), || Ok(xtask));
+    // The demo builds in the folder that the linters use.
+    if words[0] == "demo" {
+        job.locking(CARGO)
+    } else {
+        job
+    }
+}

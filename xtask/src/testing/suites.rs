@@ -1,0 +1,412 @@
+//! The table of all suites: their tier, their tests, and the paths whose changes concern them.
+//!
+//! A Rust test has the id `package::binary module::name`, or `package module::name` in a library. It belongs to the entry
+//! with the longest prefix of its id. A test that no entry matches fails the run, and so does an entry that matches no test.
+
+use std::time::Duration;
+
+use super::job::{Job, Load};
+use super::{Context, checks, python, seeded};
+
+/// When a suite runs. Each tier includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tier {
+    /// In `cargo xtask test`.
+    Default,
+    /// In every run of CI.
+    Ci,
+    /// In CI as far as its time allows.
+    Rotating,
+    /// Only in `cargo xtask test --all`.
+    All,
+}
+
+/// A group of tests that is selected as a whole.
+pub struct Suite {
+    /// Its name in `cargo xtask test NAME`, which also accepts the part before a hyphen.
+    pub name: &'static str,
+    pub tier: Tier,
+    /// Its approximate duration on two cores, without the workspace's build.
+    pub minutes: u64,
+    /// Prefixes of the paths that it covers; CI runs it first after a change there.
+    pub paths: &'static [&'static str],
+    pub content: Content,
+}
+
+/// The tests of a suite.
+pub enum Content {
+    /// Rust tests.
+    Tests(&'static [Entry]),
+    /// Rust tests that run in emulated hosts if this machine cannot run a cluster.
+    TestsOrEmulated(&'static [Entry]),
+    /// Prefixes of tests of other suites, which run again in emulated hosts if this machine has no KVM.
+    WithoutKvm(&'static [&'static str]),
+    /// Anything else.
+    Jobs(fn(&Context) -> Vec<Job<'_>>),
+}
+
+/// The Rust tests whose ids have a prefix, and how they are run.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    pub prefix: &'static str,
+    pub load: Load,
+    /// A test that takes longer is killed and fails. It detects hangs and measures nothing.
+    pub timeout: Duration,
+}
+
+impl Entry {
+    pub const fn new(prefix: &'static str, load: Load) -> Self {
+        Self {
+            prefix,
+            load,
+            timeout: minutes(6),
+        }
+    }
+
+    const fn timeout_minutes(mut self, count: u64) -> Self {
+        self.timeout = minutes(count);
+        self
+    }
+}
+
+pub const fn minutes(count: u64) -> Duration {
+    Duration::from_secs(count * 60)
+}
+
+const fn light(prefix: &'static str) -> Entry {
+    Entry::new(prefix, Load::Light)
+}
+
+const fn alone(prefix: &'static str) -> Entry {
+    Entry::new(prefix, Load::Alone)
+}
+
+const fn emulating(prefix: &'static str) -> Entry {
+    Entry::new(prefix, Load::Processor).timeout_minutes(25)
+}
+
+/// An entry for cluster tests, by the prefix of their names.
+macro_rules! cluster {
+    ($name:literal) => {
+        cluster!($name, Cluster)
+    };
+    ($name:literal, $load:ident) => {
+        Entry::new(concat!("drover-chaos-cluster::cluster ", $name), Load::$load)
+    };
+}
+
+/// The functions with `#[ignore]`, which are not tests. Any other ignored function fails.
+pub const IGNORED: [&str; 2] = [
+    // The second process of the test beside it.
+    "drover-migration::footprint the_target",
+    // Prints a measurement.
+    "drover-vmm::guests snapshot::what_a_snapshot_costs",
+];
+
+/// The test that needs the programs of a released version.
+pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(120);
+
+/// All suites, in the order in which they run.
+pub const SUITES: &[Suite] = &[
+    Suite {
+        name: "format",
+        tier: Tier::Default,
+        minutes: 0,
+        paths: &[],
+        content: Content::Jobs(checks::format),
+    },
+    Suite {
+        name: "cluster-core",
+        tier: Tier::Default,
+        minutes: 2,
+        paths: &[],
+        content: Content::TestsOrEmulated(&[
+            cluster!("kills::a_source_vmm_killed_just_before"),
+            cluster!("kills::a_target_vmm_killed_just_before"),
+            cluster!("drains::a_host_is_emptied"),
+            cluster!("failover::a_vm_of_a_host_that_dies"),
+            cluster!("tour::a_vm_tours_three_hosts", Guest),
+        ]),
+    },
+    Suite {
+        name: "unit",
+        tier: Tier::Default,
+        minutes: 6,
+        paths: &[],
+        content: Content::Tests(&[
+            light("drover-bench::bin/"),
+            light("drover-capabilities"),
+            light("drover-chaos-cluster "),
+            light("drover-controller"),
+            light("drover-ctl"),
+            light("drover-emulated-host"),
+            light("drover-failpoints"),
+            light("drover-linux-guest "),
+            light("drover-migration"),
+            light("drover-node-agent"),
+            light("drover-oidc"),
+            light("drover-pki"),
+            light("drover-probe "),
+            light("drover-proto"),
+            light("drover-state"),
+            light("drover-storage"),
+            light("drover-telemetry"),
+            light("drover-views"),
+            light("drover-vmm"),
+            Entry::new("drover-vmm::guests ", Load::Cluster),
+            alone("drover-vmm::guests forecast::a_dry_run_tells"),
+            light("xtask"),
+            cluster!("bad_input::"),
+            cluster!("harness::"),
+        ]),
+    },
+    Suite {
+        name: "lint",
+        tier: Tier::Ci,
+        minutes: 5,
+        paths: &[],
+        content: Content::Jobs(checks::lint),
+    },
+    Suite {
+        name: "seeded-bugs",
+        tier: Tier::Rotating,
+        minutes: 1,
+        paths: &[
+            "failpoints/",
+            "migration/",
+            "controller/state/",
+            "controller/storage/",
+        ],
+        content: Content::Jobs(seeded::jobs),
+    },
+    Suite {
+        name: "cluster-kills",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["migration/", "vmm/", "node-agent/", "controller/"],
+        content: Content::Tests(&[cluster!("kills::"), cluster!("soak::")]),
+    },
+    Suite {
+        name: "cluster-migration",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["migration/", "vmm/", "node-agent/"],
+        content: Content::Tests(&[
+            cluster!("cancel::"),
+            cluster!("dry_run::", Alone),
+            cluster!("follow::"),
+            cluster!("links::"),
+            cluster!("migration_port::"),
+            cluster!("post_copy::", Guest),
+            cluster!("switchover::"),
+            cluster!("tour::", Guest),
+            cluster!("upgrade::", Guest),
+        ]),
+    },
+    Suite {
+        name: "cluster-hosts",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["controller/", "node-agent/", "ctl/"],
+        content: Content::Tests(&[
+            cluster!("drains::"),
+            cluster!("failover::"),
+            cluster!("lifecycle::"),
+            cluster!("losses::", Guest),
+            cluster!("maintenance::"),
+            cluster!("recovery::"),
+            cluster!("restarts::"),
+        ]),
+    },
+    Suite {
+        name: "cluster-devices",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["vmm/", "node-agent/", "guest/", "controller/state/"],
+        content: Content::Tests(&[
+            cluster!("balloon::"),
+            cluster!("boot_disk::"),
+            cluster!("cloud::"),
+            cluster!("exports::"),
+            cluster!("full_pool::"),
+            cluster!("hotplug::"),
+            cluster!("networks::"),
+            cluster!("resize::"),
+            cluster!("sandbox::"),
+            cluster!("snapshots::"),
+            cluster!("volumes::"),
+        ]),
+    },
+    Suite {
+        name: "scale",
+        tier: Tier::Rotating,
+        minutes: 1,
+        paths: &["controller/"],
+        content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
+    },
+    Suite {
+        name: "upgrade",
+        tier: Tier::Rotating,
+        minutes: 2,
+        paths: &["proto/", "controller/", "node-agent/", "vmm/", "migration/"],
+        content: Content::Tests(&[UPGRADE]),
+    },
+    Suite {
+        name: "packages",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &[
+            "deploy/",
+            "ctl/src/setup/",
+            "pki/",
+            "xtask/src/dist",
+            "docs/quickstart.md",
+        ],
+        content: Content::Tests(&[
+            cluster!("installed::", Guest),
+            cluster!("quickstart::", Guest).timeout_minutes(16),
+        ]),
+    },
+    Suite {
+        name: "web",
+        tier: Tier::Rotating,
+        minutes: 2,
+        paths: &["web/"],
+        content: Content::Jobs(checks::web_pages),
+    },
+    Suite {
+        name: "operators",
+        tier: Tier::Rotating,
+        minutes: 6,
+        paths: &[
+            "web/",
+            "controller/src/",
+            "controller/oidc/",
+            "views/",
+            "deploy/",
+            "chaos-tests/operators/",
+        ],
+        content: Content::Jobs(python::operators),
+    },
+    Suite {
+        name: "qemu",
+        tier: Tier::Rotating,
+        minutes: 2,
+        paths: &["bench/", "guest/"],
+        content: Content::Tests(&[
+            Entry::new("drover-probe::qemu ", Load::Guest),
+            alone("drover-bench::smoke "),
+        ]),
+    },
+    Suite {
+        name: "linux-guest",
+        tier: Tier::Rotating,
+        minutes: 8,
+        paths: &["vmm/", "emulated-host/", "chaos-tests/linux-guest/"],
+        content: Content::Tests(&[emulating("drover-linux-guest::linux_guest ")]),
+    },
+    Suite {
+        name: "demo",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["ctl/src/dev/", "emulated-host/", "xtask/src/demo"],
+        content: Content::Jobs(checks::demo),
+    },
+    Suite {
+        name: "emulated-dev",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["ctl/src/dev/", "emulated-host/"],
+        content: Content::Tests(&[emulating("drover-ctl::ctl dev::emulated_hosts")]),
+    },
+    Suite {
+        name: "emulated-cluster",
+        tier: Tier::Rotating,
+        minutes: 8,
+        paths: &["controller/", "node-agent/", "ctl/"],
+        content: Content::WithoutKvm(&[
+            "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
+            "drover-chaos-cluster::cluster switchover::",
+            // Not every kernel without KVM has VLANs.
+            "drover-node-agent::network a_vlan_of_a_trunk",
+        ]),
+    },
+    Suite {
+        name: "emulated-vmm",
+        tier: Tier::Rotating,
+        minutes: 10,
+        paths: &["vmm/", "migration/", "guest/"],
+        content: Content::WithoutKvm(&[
+            "drover-vmm::guests snapshot::a_guest_that_writes_flat_out_loses_nothing",
+            "drover-vmm::guests hand_over_kills::",
+            "drover-vmm::guests sandbox::a_guest_moves_between_two_sandboxes",
+            "drover-vmm::guests hotplug::a_disk_comes_moves_grows_and_goes",
+            "drover-vmm::guests hotplug::a_disk_that_another_runs_with",
+            "drover-vmm::guests disk::a_guest_moves_with_its_disk",
+            "drover-vmm::guests disk::an_abort_after_the_pause",
+            "drover-vmm::guests disk::a_guest_finds_its_disk",
+            "drover-vmm::guests disk::a_disk_that_another_vm_runs_with",
+            "drover-vmm::guests disk::a_run_that_was_followed",
+            "drover-vmm::guests machine::a_guest_moves_while_it_writes",
+            "drover-vmm::guests machine::an_abort_after_the_pause",
+            "drover-vmm::guests machine::a_frozen_vm_moves_frozen",
+            "drover-vmm::guests machine::a_target_that_dies_early",
+            "drover-vmm::guests machine::only_the_named_host_may_send",
+            "drover-vmm::guests machine::an_expired_lease_freezes_the_guest",
+            "drover-vmm::guests machine::a_vm_without_a_grant_does_not_run",
+            "drover-vmm::guests machine::how_a_guest_ends",
+            "drover-vmm::guests net::a_guest_answers_echoes",
+            "drover-vmm::guests process::an_agent_starts_watches",
+        ]),
+    },
+    Suite {
+        name: "cloud-image",
+        tier: Tier::All,
+        minutes: 15,
+        paths: &[],
+        content: Content::Tests(&[
+            emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40)
+        ]),
+    },
+    Suite {
+        name: "fuzz",
+        tier: Tier::All,
+        minutes: 6,
+        paths: &[],
+        content: Content::Jobs(checks::fuzz),
+    },
+    Suite {
+        name: "dist",
+        tier: Tier::All,
+        minutes: 20,
+        paths: &[],
+        content: Content::Jobs(checks::dist),
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn the_default_tier_leaves_most_of_its_25_minutes_to_the_build() {
+        let default = SUITES.iter().filter(|suite| suite.tier == Tier::Default);
+        let minutes: u64 = default.map(|suite| suite.minutes).sum();
+        assert!(minutes <= 10, "{minutes} minutes: move tests to a rotating suite");
+    }
+
+    #[test]
+    fn rotating_suites_are_short_enough_to_get_their_turn_and_name_existing_paths() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        for suite in SUITES.iter().filter(|suite| suite.tier == Tier::Rotating) {
+            assert!(suite.minutes <= 10, "split the suite {}", suite.name);
+            assert!(!suite.paths.is_empty(), "{} covers no path", suite.name);
+            for path in suite.paths {
+                let exists = root.join(path).exists() || root.join(format!("{path}.rs")).exists();
+                assert!(exists, "{}: {path} does not exist", suite.name);
+            }
+        }
+    }
+}
