@@ -40,6 +40,9 @@ pub struct HostSpec {
     pub disks: Vec<(PathBuf, bool)>,
     /// Where its console is written to.
     pub log: PathBuf,
+    /// Whether its clocks count executed instructions instead of real time. Programs there then see a processor of 1 GHz
+    /// however slow the emulation is, so their timeouts hold. It must not share timeouts with programs outside.
+    pub counts_instructions: bool,
 }
 
 /// When an emulated host ends, if nobody switches it off.

@@ -38,6 +38,9 @@ struct RunArguments {
     /// Where the host's console is written to.
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
+    /// Let the host's clocks count instructions instead of real time, so that timeouts there do not depend on this machine's speed.
+    #[arg(long)]
+    count_instructions: bool,
     /// The program, a path in the host or a tool of busybox.
     #[arg(required = true, last = true)]
     program: Vec<String>,
@@ -81,6 +84,7 @@ fn run(arguments: RunArguments) -> Result<ExitCode, Error> {
     };
     let folder = tempfile::tempdir().map_err(io("a temporary folder"))?;
     let spec = HostSpec {
+        counts_instructions: arguments.count_instructions,
         memory_mib: arguments.memory,
         server: std::env::current_exe().map_err(io("this program"))?,
         copied: arguments.copy,

@@ -65,6 +65,13 @@ impl Tools {
                 command.arg("-L").arg(root.join(firmware));
             }
         }
+        let accelerator = if spec.counts_instructions {
+            // One instruction is one nanosecond, and an idle host skips to its next timer.
+            command.args(["-icount", "shift=0,sleep=off"]);
+            "tcg"
+        } else {
+            "tcg,thread=multi"
+        };
         let mut network = format!(
             "user,id=outside,hostfwd=tcp:127.0.0.1:{control}-:{}",
             crate::wire::PORT
@@ -73,14 +80,7 @@ impl Tools {
             network += &format!(",hostfwd=tcp:127.0.0.1:{port}-:{port}");
         }
         command
-            .args([
-                "-machine",
-                "q35",
-                "-accel",
-                "tcg,thread=multi",
-                "-cpu",
-                "max,+svm",
-            ])
+            .args(["-machine", "q35", "-accel", accelerator, "-cpu", "max,+svm"])
             .args(["-smp", "1", "-m", &spec.memory_mib.to_string()])
             .args(["-nodefaults", "-no-reboot", "-display", "none", "-serial"])
             .arg(format!("file:{}", spec.log.display()))

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use drover_emulated_host::archive::Archive;
 use drover_emulated_host::{
-    Connection, Copied, Error, Host, HostSpec, Kernel, Lifetime, Tools, add_modules, add_programs, tail,
+    Connection, Copied, Error, Host, HostSpec, Kernel, Lifetime, Tools, add_programs, guest, tail,
 };
 
 use crate::report::Report;
@@ -21,40 +20,6 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(1300);
 /// That of a cloud image, whose first boot is a long one.
 const CLOUD_TIMEOUT: Duration = Duration::from_secs(1700);
 const MEMORY_MIB: u64 = 3072;
-
-/// What the guest needs for its disks and the seed's file system, its NIC, its random numbers, its balloon, its console, its vsock
-/// device, its power button and a root on its disk; hot-plug of slots is built in.
-const GUEST_MODULES: [&str; 13] = [
-    "virtio_pci",
-    "virtio_blk",
-    "virtio-rng",
-    "virtio_balloon",
-    "virtio_console",
-    "vmw_vsock_virtio_transport",
-    "button",
-    "evdev",
-    "virtio_net",
-    "nls_cp437",
-    "nls_ascii",
-    "vfat",
-    "ext4",
-];
-
-/// The guest's first program: its disk's drivers, then what is on its disk, where it is told to, or a shell on its console: by virtio, where there is such a device.
-const GUEST_INIT: &str = "#!/bin/sh
-/bin/busybox mkdir -p /proc /sys /dev /tmp
-/bin/busybox --install -s /bin
-export PATH=/bin HOME=/ PS1='guest-shell> '
-mount -t proc proc /proc
-mount -t sysfs sys /sys
-mount -t devtmpfs dev /dev
-mount -t tmpfs tmp /tmp
-for module in $(cat /modules/order); do insmod /modules/$module || echo \"insmod $module failed\"; done
-root=$(sed -n 's/.*root=\\([^ ]*\\).*/\\1/p' /proc/cmdline)
-if test -n \"$root\"; then mkdir -p /root; mount -t ext4 $root /root && exec switch_root /root /sbin/init; fi
-tty=/dev/ttyS0; test -c /dev/hvc0 && tty=/dev/hvc0
-exec setsid sh -c \"exec sh -i <$tty >$tty 2>&1\"
-";
 
 /// The first program of a guest whose root is its disk: the address that its seed disk tells (network-config, version 2), an echo service,
 /// a shell on its serial port.
@@ -101,18 +66,10 @@ impl Programs {
 /// # Errors
 /// A file that is missing or cannot be read.
 pub fn guest_initramfs(kernel: &Kernel, tools: &Tools, programs: &Programs) -> Result<Vec<u8>, Error> {
-    let mut guest = Archive::new();
-    guest
-        .file("init", GUEST_INIT.as_bytes())
-        .file("installed/init", INSTALLED_INIT.as_bytes())
-        .link("bin/sh", "busybox");
-    add_modules(&mut guest, &kernel.modules(&GUEST_MODULES)?);
-    let copied = [
-        Copied::new(&tools.busybox, "/bin/busybox"),
-        Copied::new(&programs.listener, "/bin/listener"),
-    ];
-    add_programs(&mut guest, &copied)?;
-    Ok(guest.finish())
+    let mut archive = guest::minimal(kernel, &tools.busybox)?;
+    archive.file("installed/init", INSTALLED_INIT.as_bytes());
+    add_programs(&mut archive, &[Copied::new(&programs.listener, "/bin/listener")])?;
+    Ok(archive.finish())
 }
 
 /// Boots the host, which has the disk of a `cloud` image where there is to be one, runs the driver there to its end, and returns all
@@ -128,6 +85,7 @@ pub fn run(
     log: &Path,
 ) -> Result<Vec<Report>, String> {
     let spec = HostSpec {
+        counts_instructions: false,
         memory_mib: MEMORY_MIB,
         server: programs.driver.clone(),
         copied: vec![

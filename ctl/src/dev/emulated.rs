@@ -122,6 +122,7 @@ impl<'a> EmulatedHosts<'a> {
             Copied::new(programs.vmm()?, VMM),
         ];
         let spec = HostSpec {
+            counts_instructions: false,
             memory_mib: memory_mib()?,
             server: std::env::current_exe().map_err(|error| CliError::io("ctl", &error))?,
             copied: copied.into_iter().chain(nft).collect(),

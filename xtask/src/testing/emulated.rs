@@ -39,7 +39,7 @@ const PROBE: &str = "guest/probe";
 
 const HOST_MEMORY_MIB: &str = "3072";
 /// The timeout of a test, with the start of its host.
-const TIMEOUT: Duration = minutes(15);
+const TIMEOUT: Duration = minutes(60);
 
 /// Begins each line of `xtask missing`.
 const MISSING: &str = "missing: ";
@@ -84,6 +84,10 @@ fn command(target: &Path, test: &Test) -> Command {
     let xtask = target.join("debug/xtask");
     let mut command = Command::new(target.join("debug/drover-emulated-host"));
     command.args(["run", "--memory", HOST_MEMORY_MIB]);
+    // The fixed timeouts of controllers and agents do not hold when six of them share an emulated processor.
+    if test.binary.package == "drover-chaos-cluster" {
+        command.arg("--count-instructions");
+    }
     for file in files(target, test).iter().chain([&xtask]) {
         command.arg("--copy").arg(file);
     }
