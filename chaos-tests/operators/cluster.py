@@ -88,7 +88,7 @@ def development_cluster() -> Iterator[Cluster]:
         start_new_session=True,
     )
     try:
-        run(CTL, "dev", "up", "--state-dir", folder, "--image", f"probe={TARGET}/guest/probe")
+        run(CTL, "dev", "up", "--state-dir", folder, "--no-linux", "--image", f"probe={TARGET}/guest/probe")
         yield Cluster(folder)
     finally:
         guard.communicate(b"\n")

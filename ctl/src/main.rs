@@ -143,7 +143,10 @@ async fn run(cli: &Cli) -> Result<()> {
         }) => drain::restore(&session, host, only, *none, *no_wait).await,
         Command::Host(HostCommand::Release { host }) => host::release(&session, host).await,
         Command::Image(command) => image::run(&session, command).await,
-        Command::Vm(command) => vm::run(&session, command).await,
+        Command::Vm(command) => {
+            dev::warn_if_unbootable(command, cli.global.context.as_deref(), out);
+            vm::run(&session, command).await
+        }
         Command::Ps => vm::run(&session, &VmCommand::List).await,
         Command::Volume(command) => volume::run(&session, command).await,
         Command::Network(command) => network::run(&session, command).await,

@@ -14,8 +14,9 @@ use crate::tool::{ask, cargo, show};
 use crate::{Outcome, web};
 
 /// The packages that have the feature `chaos`: pause points and seeded bugs.
-const CHAOS_PACKAGES: [&str; 5] = [
+const CHAOS_PACKAGES: [&str; 6] = [
     "drover-controller",
+    "drover-ctl",
     "drover-node-agent",
     "drover-vmm",
     "drover-state",

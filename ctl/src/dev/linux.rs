@@ -3,12 +3,14 @@
 //! Both are made once, so they always match, and an image that the user has given one of these names is never replaced.
 
 use std::fs;
+use std::path::Path;
 
 use drover_emulated_host::{Kernel, busybox, cache_dir, guest};
 
 use super::emulated::failed;
 use super::folder::{Folder, dev};
-use crate::args::NamedImage;
+use crate::args::{NamedImage, VmCommand};
+use crate::context;
 use crate::failure::Result;
 use crate::output::Output;
 
@@ -42,6 +44,19 @@ pub fn offer(folder: &Folder, out: Output) -> Result<Vec<String>> {
     Ok(vec![KERNEL.to_owned(), INITRD.to_owned()])
 }
 
+/// Explains why `command` will fail if it creates the Linux guest on a development cluster whose hosts cannot boot it.
+pub fn warn_if_unbootable(command: &VmCommand, context_file: Option<&Path>, out: Output) {
+    let is_linux = matches!(command, VmCommand::Create(args) if args.image.as_deref() == Some(KERNEL));
+    if !is_linux || !guest::kvm_is_pvm() {
+        return;
+    }
+    let context_file = context::find(context_file).ok();
+    let folder = context_file.and_then(|file| Folder::open(file.parent()?).ok()?);
+    if folder.is_some_and(|folder| !folder.plan.emulated) {
+        out.note(&format!("warning: {PVM}"));
+    }
+}
+
 /// The distribution's kernel, which is downloaded the first time.
 pub fn kernel(out: Output) -> Result<Kernel> {
     let cache = cache_dir().map_err(failed)?;
@@ -72,8 +87,6 @@ pub fn usage(has_network: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
     use crate::args::Format;
 

@@ -34,6 +34,7 @@ use self::daemons::{Daemon, Kind, Programs, Started, daemons, own_folder, start_
 use self::emulated::EmulatedHosts;
 use self::folder::{Folder, dev};
 use self::hosts::GRACE;
+pub use self::linux::warn_if_unbootable;
 use self::process::not_ending;
 use crate::args::{DevCommand, NamedImage, StateDir};
 use crate::client::{Client, RetryPolicy};
@@ -185,9 +186,21 @@ fn install_images(folder: &Folder, given: &[NamedImage], out: Output) -> Result<
     Ok(names)
 }
 
+/// With the feature `chaos`, tests that run no guest can set `DROVER_WITHOUT_KVM`, which the agents honour too.
+fn check_kvm() -> std::io::Result<()> {
+    if cfg!(feature = "chaos") && std::env::var_os("DROVER_WITHOUT_KVM").is_some() {
+        return Ok(());
+    }
+    fs::File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/kvm")
+        .map(drop)
+}
+
 /// The cluster's folder. Whether its hosts are emulated is decided when it is made: what they hold lies in another place then.
 fn open_for_up(root: &Path, emulate: bool, out: Output) -> Result<Folder> {
-    let kvm = fs::File::options().read(true).write(true).open("/dev/kvm");
+    let kvm = check_kvm();
     let folder = Folder::open_or_create(root, emulate || kvm.is_err())?;
     let again = "for emulated hosts, run `ctl dev down --purge` and `ctl dev up --emulate`";
     match (folder.plan.emulated, kvm) {

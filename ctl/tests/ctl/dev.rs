@@ -39,14 +39,14 @@ const GUARD: &str = r#"read -r _ && exec "$0" dev down --purge
 for _ in $(seq 60); do "$0" dev down --purge; sleep 2; done; rm -rf -- "$1""#;
 
 /// A development cluster that is gone when this is dropped.
-struct Dev {
+pub struct Dev {
     dir: PathBuf,
     guard: Child,
     _parent: tempfile::TempDir,
 }
 
 impl Dev {
-    fn new() -> Self {
+    pub fn new() -> Self {
         assert_built();
         // Long: the paths of sockets in it do not fit their addresses.
         let parent = tempfile::Builder::new()
@@ -74,26 +74,29 @@ impl Dev {
         }
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = ctl(Path::new(""), line);
         command
             .env_remove("DROVER_CONTEXT")
             .env("DROVER_DEV_DIR", &self.dir);
+        if Capability::Kvm.missing().is_some() {
+            command.env("DROVER_WITHOUT_KVM", "1");
+        }
         command
     }
 
-    fn run(&self, line: &str) -> Ended {
+    pub fn run(&self, line: &str) -> Ended {
         Ended::new(self.command(line).output().unwrap())
     }
 
-    fn done(&self, line: &str) -> Value {
+    pub fn done(&self, line: &str) -> Value {
         let ended = self.run(&format!("{line} -o json"));
         assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
         ended.json()
     }
 
     /// Process ids by name.
-    fn pids(&self) -> Vec<(String, Option<i32>)> {
+    pub fn pids(&self) -> Vec<(String, Option<i32>)> {
         let status = self.done("dev status");
         let pid = |process: &Value| process["pid"].as_i64().map(|pid| i32::try_from(pid).unwrap());
         let name = |process: &Value| process["name"].as_str().unwrap().to_owned();
@@ -127,9 +130,6 @@ impl Drop for Dev {
 
 #[test]
 fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
-    if !require(&[Capability::Kvm]) {
-        return;
-    }
     let dev = Dev::new();
     let up = dev.done("dev up --no-linux");
     assert!(up["leader"].is_string(), "{up}");
@@ -187,7 +187,7 @@ fn logs_in(up: &Value, login: &Value) -> bool {
 
 #[test]
 fn every_up_prints_the_same_working_login() {
-    if !require(&[Capability::Kvm, Capability::Curl]) {
+    if !require(&[Capability::Curl]) {
         return;
     }
     let dev = Dev::new();
@@ -221,7 +221,7 @@ fn every_up_prints_the_same_working_login() {
 
 #[test]
 fn a_folder_of_an_older_version_gets_a_login_and_keeps_its_users() {
-    if !require(&[Capability::Kvm, Capability::Curl]) {
+    if !require(&[Capability::Curl]) {
         return;
     }
     let dev = Dev::new();
@@ -242,9 +242,6 @@ fn a_folder_of_an_older_version_gets_a_login_and_keeps_its_users() {
 
 #[test]
 fn a_cluster_without_a_linux_guest_starts_and_says_why() {
-    if !require(&[Capability::Kvm]) {
-        return;
-    }
     let dev = Dev::new();
     // Without a cache folder no kernel can be unpacked.
     let mut up = dev.command("dev up");
@@ -296,9 +293,6 @@ fn the_control_groups_of_running_vms_go_with_their_cluster() {
 
 #[test]
 fn a_cluster_whose_daemon_cannot_start_says_why() {
-    if !require(&[Capability::Kvm]) {
-        return;
-    }
     let dev = Dev::new();
     dev.done("dev up --no-linux");
     dev.done("dev down");

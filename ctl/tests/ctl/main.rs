@@ -10,6 +10,7 @@ mod connect;
 mod console;
 mod controller;
 mod dev;
+mod dev_failures;
 mod dry_run;
 mod fake;
 mod follow;

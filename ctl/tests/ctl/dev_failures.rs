@@ -1,0 +1,172 @@
+//! The core of the cluster tests for machines without KVM: controllers on this machine, agents and guests on emulated hosts.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use drover_capabilities::{Capability, require};
+use drover_probe::report::{DiskFound, Second};
+use serde_json::Value;
+
+use crate::dev::Dev;
+
+/// Ends a test that hangs; it measures nothing.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A run of the VM: its host and epoch.
+type Run = (String, u64);
+
+fn await_some<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        match poll() {
+            Ok(found) => return found,
+            Err(last) => assert!(Instant::now() < deadline, "waited for {what}; last seen: {last}"),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The ids of the processes whose names in `ctl dev status` begin with `name`.
+fn pids(dev: &Dev, name: &str) -> Vec<i32> {
+    let named = dev
+        .pids()
+        .into_iter()
+        .filter(|(other, _)| other.starts_with(name));
+    named.filter_map(|(_, pid)| pid).collect()
+}
+
+fn kill(dev: &Dev, names: &[&str]) {
+    let mut line = "dev exec kill -9".to_owned();
+    for name in names {
+        let pids = pids(dev, name);
+        assert_eq!(pids.len(), 1, "{name}: {:?}", dev.pids());
+        line += &format!(" {}", pids[0]);
+    }
+    let ended = dev.run(&line);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+}
+
+fn console(dev: &Dev) -> String {
+    dev.run("vm console vm1 --no-follow").stdout
+}
+
+fn last_report(dev: &Dev) -> Option<Second> {
+    console(dev)
+        .lines()
+        .rev()
+        .find_map(|line| Second::parse(line.trim()))
+}
+
+/// Waits until the VM runs in an epoch from `epoch` on, has one VMM, and has reported that it lost nothing.
+fn await_sound_run(dev: &Dev, epoch: u64) -> (Run, Second) {
+    let run = await_some("one run of the VM", || {
+        let vm = dev.done("vm show vm1");
+        let placement = &vm["placement"];
+        let is_running = vm["state"] == "running" && placement["epoch"].as_u64() >= Some(epoch);
+        if !is_running || pids(dev, "vm1 on ").len() != 1 {
+            return Err(format!("{vm} {:?}", dev.pids()));
+        }
+        Ok((
+            placement["host"].as_str().unwrap().to_owned(),
+            placement["epoch"].as_u64().unwrap(),
+        ))
+    });
+    assert_eq!(
+        pids(dev, &format!("vm1 on {}", run.0)).len(),
+        1,
+        "{:?}",
+        dev.pids()
+    );
+    let before = last_report(dev).map_or(0, |report| report.t_s);
+    let report = await_some("a new report", || {
+        let report = last_report(dev);
+        report
+            .filter(|report| report.t_s > before)
+            .ok_or_else(|| format!("{report:?}"))
+    });
+    assert_eq!(
+        (report.lost, report.back, report.disk.unwrap().lost),
+        (0, 0, 0),
+        "{report}"
+    );
+    (run, report)
+}
+
+/// Migrates the VM to `target`, kills its VMM there while the leader waits at `point`, and returns the migration.
+fn migrate_and_kill_target(dev: &Dev, point: &Path, target: &str) -> Value {
+    fs::write(point, "").unwrap();
+    let planned = dev.done(&format!("migrate vm1 {target} --detach"));
+    let reached = format!("{}.reached", point.display());
+    await_some(&reached, || {
+        fs::metadata(&reached).map_err(|error| error.to_string())
+    });
+    kill(dev, &[&format!("vm1 on {target}")]);
+    fs::remove_file(point).unwrap();
+    await_some("the migration's end", || {
+        let migration = dev.done(&format!("migration show {}", planned["id"].as_str().unwrap()));
+        match migration["phase"].as_str() {
+            Some("done" | "aborted") => Ok(migration),
+            _ => Err(migration.to_string()),
+        }
+    })
+}
+
+#[test]
+fn a_vm_survives_a_migration_kills_beside_the_commit_a_drain_and_its_hosts_death() {
+    if !require(&[Capability::EmulatedHost, Capability::Mke2fs]) {
+        return;
+    }
+    let (dev, points) = (Dev::new(), tempfile::tempdir().unwrap());
+    let mut up = dev.command("dev up --emulate --no-linux --timeout 5m");
+    let up = up.env("DROVER_POINTS_DIR", points.path()).output().unwrap();
+    assert!(up.status.success(), "{up:?}");
+    dev.done("volume create data --size 1M");
+    let mut create =
+        dev.command("vm create vm1 --image probe --memory 32MiB --disk data --restart on-failure --start");
+    let create = create
+        .args(["--cmdline", "cpus=1 hz=100 own=1M rate=200 disk=journal"])
+        .output()
+        .unwrap();
+    assert!(create.status.success(), "{create:?}");
+    let other_than = |host: &str| if host == "host1" { "host2" } else { "host1" };
+    let ((home, _), _) = await_sound_run(&dev, 1);
+
+    // Before the commit, the first entry in the log decides: the source resumes, or the VM fails on the target and restarts.
+    let point = points.path().join("controller.before_commit_propose");
+    let migration = migrate_and_kill_target(&dev, &point, other_than(&home));
+    let is_aborted = migration["phase"] == "aborted";
+    let ((host, epoch), _) = await_sound_run(&dev, if is_aborted { 1 } else { 3 });
+    assert!(
+        !is_aborted || (&host, epoch) == (&home, 1),
+        "{host} in epoch {epoch}: {migration}"
+    );
+
+    // After it the source never resumes, so the VM restarts.
+    let point = points.path().join("controller.after_commit");
+    let migration = migrate_and_kill_target(&dev, &point, other_than(&host));
+    assert_eq!(migration["phase"], "done", "{migration}");
+    let ((host, epoch), _) = await_sound_run(&dev, epoch + 2);
+
+    let drained = dev.run(&format!("host drain {host}"));
+    assert_eq!(drained.code, Some(0), "{drained:?}");
+    let ((lost, moved), report) = await_sound_run(&dev, epoch + 1);
+    assert!(lost != host && moved == epoch + 1, "{lost} in epoch {moved}");
+
+    kill(&dev, &[&lost, &format!("vm1 on {lost}")]);
+    let ((last, restarted), _) = await_sound_run(&dev, moved + 1);
+    assert!(
+        last != lost && last != host && restarted == moved + 1,
+        "{last} in epoch {restarted}"
+    );
+    let found = console(&dev)
+        .lines()
+        .rev()
+        .find_map(|line| DiskFound::parse(line.trim()))
+        .unwrap();
+    assert!(
+        found.lost == 0 && found.sequence >= report.disk.unwrap().sequence,
+        "{found:?} after {report}"
+    );
+}
