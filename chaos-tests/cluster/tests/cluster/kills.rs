@@ -8,6 +8,9 @@ use drover_proto::v1::VmState;
 
 use super::*;
 
+/// The point before the source's agent ends a VMM that has handed over.
+const BEFORE_OUTCOME: &str = "agent.before_outcome";
+
 /// How the migration and its VM ended.
 fn outcome_of(cluster: &Cluster, migration: &Migration) -> VmOutcome {
     let vm = cluster.client.await_vm(VM, "running or failed", |vm| {
@@ -37,6 +40,11 @@ impl KillTest {
         let (source, epoch) = self.cluster.await_runs_exactly_once(VM);
         let target = if self.upgrades { source } else { next(source) };
         self.cluster.hold(point);
+        // A heartbeat can grant the target its run while the commit's answer is held. The source would then end by itself.
+        let keeps_source = process == FaultTarget::SourceVmm && point.ends_with(".after_commit");
+        if keeps_source {
+            self.cluster.hold(BEFORE_OUTCOME);
+        }
         let planned = if self.upgrades {
             self.cluster.client.upgrade(VM).expect("the upgrade is planned")
         } else {
@@ -44,6 +52,9 @@ impl KillTest {
         };
         self.cluster.await_reached(point);
         self.kill((source, epoch), target, point);
+        if keeps_source {
+            self.cluster.release(BEFORE_OUTCOME);
+        }
 
         let ended = self.cluster.client.await_end(&planned.id);
         let outcome = self.await_outcome(&ended, point);
