@@ -5,10 +5,12 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
 
 use super::job::Job;
+use super::process::{Exited, Slot};
 use super::suites::Entry;
 use super::summary::TestResult;
 use crate::Outcome;
@@ -53,14 +55,16 @@ impl Test {
     /// The job that runs it on this machine.
     pub fn job(&self, entry: Entry) -> Job<'_> {
         Job::new(&self.id, entry.load, move |slot| {
-            match slot
-                .run(&self.command(), entry.timeout)
-                .and_then(|exited| exited.success())
-            {
-                Ok(output) => TestResult::of_output(&output, |capability| capability.missing().is_some()),
-                Err(why) => TestResult::Failed(why),
-            }
+            judge(slot, &self.command(), entry.timeout)
         })
+    }
+}
+
+/// Runs the command of one Rust test on this machine.
+pub fn judge(slot: &Slot, command: &Command, timeout: Duration) -> TestResult {
+    match slot.run(command, timeout).and_then(Exited::success) {
+        Ok(output) => TestResult::of_output(&output, |capability| capability.missing().is_some()),
+        Err(why) => TestResult::Failed(why),
     }
 }
 

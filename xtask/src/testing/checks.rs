@@ -83,31 +83,36 @@ pub fn demo(context: &Context) -> Vec<Job<'_>> {
         Some(_) => Load::Processor,
         None => Load::Guest,
     };
+    let linux = xtask(context, &["demo", "--linux"], Load::Processor);
     vec![
-        xtask(context, &["demo", "--linux"], Load::Processor, 30).needing(&[Capability::EmulatedHost]),
-        xtask(context, &["demo"], load, 30),
+        linux.locking(CARGO).needing(&[Capability::EmulatedHost]),
+        xtask(context, &["demo"], load).locking(CARGO),
     ]
 }
 
 pub fn fuzz(context: &Context) -> Vec<Job<'_>> {
-    vec![xtask(context, &["fuzz", "--short"], Load::Guest, 60)]
+    vec![xtask(context, &["fuzz", "--short"], Load::Guest)]
 }
 
+/// Packs the tests' programs, which need the same libraries as those of a release build.
 pub fn dist(context: &Context) -> Vec<Job<'_>> {
-    let needs = &[Capability::Root, Capability::Dpkg, Capability::Mmdebstrap];
-    vec![xtask(context, &["dist", "--verify"], Load::Background, 180).needing(needs)]
+    let path = |name| context.target.join(name).display().to_string();
+    let words = [
+        "dist",
+        "--verify",
+        "--binaries",
+        &path("chaos-bin"),
+        "--out",
+        &path("xtask/dist"),
+    ];
+    let needs = &[Capability::Namespaces, Capability::Dpkg, Capability::Mmdebstrap];
+    vec![xtask(context, &words, Load::Guest).needing(needs)]
 }
 
-/// Another command of this program.
-fn xtask(context: &Context, words: &[&str], load: Load, timeout_minutes: u64) -> Job<'static> {
+/// Another command of this program. Its first two words are the job's id.
+fn xtask(context: &Context, words: &[&str], load: Load) -> Job<'static> {
     let mut xtask = command(context.target.join("debug/xtask"), words);
     xtask.current_dir(ROOT);
-    let id = format!("cargo xtask {}", words.join(" "));
-    let job = Job::command(&id, load, minutes(timeout_minutes), || Ok(xtask));
-    // The demo builds in the folder that the linters use.
-    if words[0] == "demo" {
-        job.locking(CARGO)
-    } else {
-        job
-    }
+    let id = format!("cargo xtask {}", words[..words.len().min(2)].join(" "));
+    Job::command(&id, load, minutes(40), || Ok(xtask))
 }

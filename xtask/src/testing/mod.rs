@@ -79,17 +79,16 @@ pub fn run(words: &[&str]) -> Outcome<bool> {
 /// Returns whether the selection is complete, which `--all` with a time limit may not be.
 fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool> {
     let began = Instant::now();
-    let phases = phases_of(selection);
-    let is_default = |suite: &&Suite| suite.tier == Tier::Default;
-    prepare(if phases.iter().flatten().all(is_default) {
-        Need::Tests
-    } else {
-        Need::AllTests
+    prepare(match selection {
+        Selection::Default | Selection::Only(_) | Selection::Emulated(_) => Need::Tests,
+        Selection::Ci | Selection::All { .. } | Selection::Suites(_) => Need::AllTests,
     })?;
+    // Before the build: a file that is saved meanwhile must not get the credit for these results.
+    let sources = record::sources();
     let context = build()?;
     let logs = context.target.join("xtask/logs");
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-    let (mut record, passed) = open_record(&context, selection)?;
+    let (mut record, passed) = open_record(&context, selection, sources.as_deref())?;
     let ids: Vec<&str> = context.tests.iter().map(|test| test.id.as_str()).collect();
     let is_planned = plan::check_complete(SUITES, &ids).inspect_err(|why| eprintln!("{why}"));
     summary
@@ -108,16 +107,18 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool
         pool::run([jobs].into_iter(), &logs, &mut ended);
     }
     let mut deferred = Vec::new();
-    for phase in phases {
+    let mut is_first = *selection != Selection::Ci;
+    for phase in phases_of(selection) {
+        let mut schedule = plan::Schedule::default();
         let started = phase.into_iter().filter_map(|suite| {
             let mut jobs = jobs_of(&context, suite, *selection == Selection::Emulated(None));
             jobs.retain(|job| !resume(job, &passed, &mut summary.borrow_mut()));
             if jobs.is_empty() {
                 return None;
             }
-            if limit_of(selection, suite)
-                .is_some_and(|limit| began.elapsed() + minutes(suite.minutes) > limit)
-            {
+            // Each part of `--all` makes progress, even if its first suite is longer than the limit.
+            let limit = limit_of(selection, suite).filter(|_| !std::mem::take(&mut is_first));
+            if !schedule.admit(began.elapsed(), estimate_of(suite), limit) {
                 deferred.push(suite.name);
                 return None;
             }
@@ -137,7 +138,7 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool
 fn phases_of(selection: &Selection<'_>) -> Vec<Vec<&'static Suite>> {
     let those =
         |wanted: &dyn Fn(&Suite) -> bool| SUITES.iter().filter(|suite| wanted(suite)).collect::<Vec<_>>();
-    let tier = |tier| those(&|suite| suite.tier == tier);
+    let tier = |tier| those(&|suite| suite.tier_here() == tier);
     match selection {
         Selection::Default => vec![tier(Tier::Default)],
         Selection::Ci => vec![
@@ -147,16 +148,11 @@ fn phases_of(selection: &Selection<'_>) -> Vec<Vec<&'static Suite>> {
         Selection::All { .. } => {
             let mut suites = those(&|_| true);
             // After the default tier the longest come first, so that none of them runs alone at the end.
-            suites.sort_by_key(|suite| (suite.tier > Tier::Default).then_some(Reverse(suite.minutes)));
+            suites.sort_by_key(|suite| (suite.tier_here() > Tier::Default).then_some(Reverse(suite.minutes)));
             vec![suites]
         }
         Selection::Suites(words) => vec![those(&|suite| words.iter().any(|word| suite.is_named(word)))],
-        Selection::Emulated(None) => vec![those(&|suite| {
-            matches!(
-                suite.content,
-                Content::TestsOrEmulated(_) | Content::WithoutKvm(_)
-            )
-        })],
+        Selection::Emulated(None) => vec![those(&|suite| suite.is_named("emulated"))],
         Selection::Only(_) | Selection::Emulated(Some(_)) => Vec::new(),
     }
 }
@@ -164,10 +160,22 @@ fn phases_of(selection: &Selection<'_>) -> Vec<Vec<&'static Suite>> {
 /// The time after the start of the run by which `suite` must end, if any.
 fn limit_of(selection: &Selection<'_>, suite: &Suite) -> Option<Duration> {
     match selection {
-        Selection::Ci if suite.tier == Tier::Rotating => Some(CI_LIMIT),
+        Selection::Ci if suite.tier_here() == Tier::Rotating => Some(CI_LIMIT),
         Selection::All { limit, .. } => *limit,
         _ => None,
     }
+}
+
+fn estimate_of(suite: &Suite) -> Duration {
+    let builds_releases = suite.name == "upgrade" && !released::are_at_hand();
+    minutes(
+        suite.minutes
+            + if builds_releases {
+                released::BUILD_MINUTES
+            } else {
+                0
+            },
+    )
 }
 
 fn build() -> Outcome<Context> {
@@ -179,12 +187,16 @@ fn build() -> Outcome<Context> {
 }
 
 /// The record, and the jobs that this selection need not repeat.
-fn open_record(context: &Context, selection: &Selection<'_>) -> Outcome<(Record, Passed)> {
+fn open_record(
+    context: &Context,
+    selection: &Selection<'_>,
+    sources: Option<&str>,
+) -> Outcome<(Record, Passed)> {
     let path = context.target.join("xtask/passed.jsonl");
     if matches!(selection, Selection::All { anew: true, .. }) {
         Record::open(&path, None)?;
     }
-    let (record, mut passed) = Record::open(&path, record::sources().as_deref())?;
+    let (record, mut passed) = Record::open(&path, sources)?;
     if !matches!(selection, Selection::All { .. }) {
         passed.clear();
     } else if !passed.is_empty() {
@@ -207,18 +219,14 @@ fn resume(job: &Job<'_>, passed: &Passed, summary: &mut TestSummary) -> bool {
 
 /// The jobs of a suite. With `emulate` they are those of a machine without KVM.
 fn jobs_of<'a>(context: &'a Context, suite: &Suite, emulate: bool) -> Vec<Job<'a>> {
-    let lacks = |capability: Capability| emulate || capability.missing().is_some();
     let in_host = |test| emulated::job(&context.target, test);
     let own = context
         .tests
         .iter()
         .filter(|test| plan::place_of(SUITES, &test.id).is_some_and(|(owner, _)| owner.name == suite.name));
     match suite.content {
-        Content::TestsOrEmulated(_) if lacks(Capability::Kvm) || lacks(Capability::Root) => {
-            own.map(in_host).collect()
-        }
-        Content::Tests(_) | Content::TestsOrEmulated(_) => native_jobs(own),
-        Content::WithoutKvm(prefixes) if lacks(Capability::Kvm) => {
+        Content::Tests(_) => native_jobs(own),
+        Content::WithoutKvm(prefixes) if emulate || Capability::Kvm.missing().is_some() => {
             let is_listed = |test: &&Test| prefixes.iter().any(|prefix| test.id.starts_with(prefix));
             context.tests.iter().filter(is_listed).map(in_host).collect()
         }
@@ -243,19 +251,14 @@ fn named_jobs<'a>(context: &'a Context, words: &str, emulate: bool) -> Outcome<V
 
 /// The jobs that run `tests` on this machine. The larger ones come first, so that small ones fill the end.
 fn native_jobs<'a>(tests: impl Iterator<Item = &'a Test>) -> Vec<Job<'a>> {
-    let job = |test: &'a Test| {
-        let (_, entry) = plan::place_of(SUITES, &test.id)?;
-        let job = test.job(*entry);
-        if entry.prefix != UPGRADE.prefix {
-            return Some(job);
+    let mut jobs = Vec::new();
+    for test in tests {
+        match plan::place_of(SUITES, &test.id) {
+            Some((_, entry)) if entry.prefix == UPGRADE.prefix => jobs.extend(released::jobs(test)),
+            Some((_, entry)) => jobs.push(test.job(*entry)),
+            None => {}
         }
-        let provided = Job::of_several(&test.id, entry.load, |slot| match released::provide() {
-            Ok(()) => (job.run)(slot),
-            Err(why) => vec![(job.id, TestResult::Failed(why))],
-        });
-        Some(provided.needing(&[Capability::Root, Capability::Kvm]))
-    };
-    let mut jobs: Vec<Job<'a>> = tests.filter_map(job).collect();
+    }
     jobs.sort_by_key(|job| Reverse(job.load));
     jobs
 }

@@ -1,5 +1,9 @@
 //! Which suite a test belongs to, and the order of suites in CI.
 
+use std::time::Duration;
+
+use drover_capabilities::Capability;
+
 use super::suites::{Content, Entry, IGNORED, Suite, Tier};
 use crate::Outcome;
 use crate::tool::{ask, git};
@@ -9,10 +13,27 @@ const RECENT_S: u64 = 12 * 3600;
 /// A change of these concerns every suite.
 const COMMON_PATHS: [&str; 3] = ["Cargo.lock", "Cargo.toml", "proto/"];
 
+/// The capabilities that all cluster tests with guests need.
+const CLUSTER: [Capability; 4] = [
+    Capability::Kvm,
+    Capability::Namespaces,
+    Capability::Ip,
+    Capability::Nft,
+];
+
 impl Suite {
+    /// Its tier on this machine.
+    pub fn tier_here(&self) -> Tier {
+        match self.tier {
+            Tier::Fallback if CLUSTER.iter().any(|need| need.missing().is_some()) => Tier::Default,
+            Tier::Fallback => Tier::Rotating,
+            tier => tier,
+        }
+    }
+
     fn entries(&self) -> &'static [Entry] {
         match self.content {
-            Content::Tests(entries) | Content::TestsOrEmulated(entries) => entries,
+            Content::Tests(entries) => entries,
             Content::WithoutKvm(_) | Content::Jobs(_) => &[],
         }
     }
@@ -35,6 +56,26 @@ impl Suite {
                 .iter()
                 .chain(&COMMON_PATHS)
                 .any(|prefix| path.starts_with(prefix))
+    }
+}
+
+/// Admits suites while their estimates fit into a time limit.
+#[derive(Default)]
+pub struct Schedule {
+    /// The estimated end of the suites that have been admitted, counted from the start of the run.
+    booked: Duration,
+}
+
+impl Schedule {
+    /// Whether a suite that takes `estimate` may start at `now`. Earlier suites that still run delay it.
+    pub fn admit(&mut self, now: Duration, estimate: Duration, limit: Option<Duration>) -> bool {
+        // The pool asks when the last job of the earlier suites has started, so they need at most half of the machine.
+        let end = now + self.booked.saturating_sub(now) / 2 + estimate;
+        let fits = limit.is_none_or(|limit| end <= limit);
+        if fits {
+            self.booked = self.booked.max(now + estimate);
+        }
+        fits
     }
 }
 
@@ -79,7 +120,7 @@ pub fn check_complete(suites: &[Suite], ids: &[&str]) -> Outcome<()> {
 /// The rotating suites in the order in which CI tries them: first those that cover a path of `changed`, then the others.
 /// Both groups are rotated by `turn`, so that each suite comes first at times.
 pub fn rotation<'a>(suites: &'a [Suite], changed: &[&str], turn: usize) -> Vec<&'a Suite> {
-    let rotating = suites.iter().filter(|suite| suite.tier == Tier::Rotating);
+    let rotating = suites.iter().filter(|suite| suite.tier_here() == Tier::Rotating);
     let (touched, others): (Vec<_>, Vec<_>) =
         rotating.partition(|suite| changed.iter().any(|path| suite.covers(path)));
     let rotated = [touched, others].map(|mut group| {
@@ -160,6 +201,17 @@ mod tests {
         assert_eq!(order(&["ctl/src/main.rs"], 1), "b a-all a-one");
         assert_eq!(order(&["Cargo.lock"], 1), "a-all b a-one");
         assert_eq!(order(&[], 2), "b a-one a-all");
+    }
+
+    #[test]
+    fn a_suite_is_admitted_only_if_it_ends_in_time_beside_those_that_still_run() {
+        use super::super::suites::minutes;
+        let mut schedule = Schedule::default();
+        let mut admit = |now, estimate| schedule.admit(minutes(now), minutes(estimate), Some(minutes(45)));
+        assert!(admit(35, 8));
+        assert!(!admit(35, 10));
+        assert!(admit(35, 2));
+        assert!(!admit(44, 2));
     }
 
     #[test]

@@ -12,8 +12,8 @@ use super::summary::TestResult;
 
 /// The units of load that one processor carries.
 const UNITS_PER_PROCESSOR: usize = 6;
-/// Processors beyond these stay unused, because each emulated host needs 3 GiB of memory.
-const PROCESSORS_MAX: usize = 8;
+/// The memory that the jobs of one processor may need; an emulated host has as much.
+const MEMORY_PER_PROCESSOR_KIB: usize = 3 << 20;
 
 /// A job that has ended.
 pub struct Ended {
@@ -130,7 +130,7 @@ fn execute(job: Job<'_>, slot: Slot) -> Ended {
     }
 }
 
-/// The processors that this process may use.
+/// The processors that this process may use, as far as the memory suffices for them.
 fn processors() -> Vec<usize> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let list = status
@@ -139,7 +139,19 @@ fn processors() -> Vec<usize> {
     let mut found = list.map(processors_in).unwrap_or_default();
     // A control group may allow less time than these processors have.
     let usable = std::thread::available_parallelism().map_or(1, usize::from);
-    found.truncate(usable.min(PROCESSORS_MAX));
+    let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let free_kib = memory.lines().find_map(|line| {
+        line.strip_prefix("MemAvailable:")?
+            .split_whitespace()
+            .next()?
+            .parse()
+            .ok()
+    });
+    found.truncate(
+        usable
+            .min(free_kib.unwrap_or(usize::MAX) / MEMORY_PER_PROCESSOR_KIB)
+            .max(1),
+    );
     if found.is_empty() { vec![0] } else { found }
 }
 

@@ -1,16 +1,21 @@
-//! The programs of the released version, from which a test upgrades a cluster: in `<target>/released/bin`, unless
-//! `$DROVER_RELEASED` names another folder.
+//! The upgrade test, once for each released version, whose programs are in `<target>/released/<commit>/bin`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use drover_capabilities::Capability;
+
+use super::binaries::{Test, judge};
+use super::job::Job;
+use super::suites::UPGRADE;
+use super::summary::TestResult;
 use crate::Outcome;
 use crate::artifacts::target_dir;
 use crate::tool::{cargo, command, git, show};
 
-const COMMIT: &str = "3565a7c";
-/// Names a tar archive with the programs in `bin/`.
-const ARCHIVE_VAR: &str = "DROVER_RELEASED_ARCHIVE";
+const COMMITS: [&str; 2] = ["3565a7c", "b52a7ac"];
+/// The time that two cores need to build all of them.
+pub const BUILD_MINUTES: u64 = 40;
 /// In the release's target folder. The last one says that all are there.
 const PROGRAMS: [&str; 4] = [
     "debug/drover-controller",
@@ -19,29 +24,63 @@ const PROGRAMS: [&str; 4] = [
     "guest/probe",
 ];
 
-/// Where they belong, if they are missing.
-fn missing() -> Outcome<Option<PathBuf>> {
-    let folder = target_dir()?.join("released");
-    if std::env::var_os("DROVER_RELEASED").is_some() || folder.join("bin/probe").exists() {
-        return Ok(None);
-    }
-    fs::create_dir_all(folder.join("bin")).map_err(|error| format!("{}: {error}", folder.display()))?;
-    Ok(Some(folder))
+/// The jobs that run `test` with the programs of each release.
+pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
+    COMMITS.into_iter().map(move |commit| {
+        let job = Job::new(
+            &format!("{} from {commit}", test.id),
+            UPGRADE.load,
+            move |slot| match provide(commit) {
+                Ok(programs) => judge(
+                    slot,
+                    test.command().env("DROVER_RELEASED", programs),
+                    UPGRADE.timeout,
+                ),
+                Err(why) => TestResult::Failed(why),
+            },
+        );
+        job.needing(&[Capability::Namespaces, Capability::Kvm])
+    })
+}
+
+/// Whether no release has to be built.
+pub fn are_at_hand() -> bool {
+    let is_there = |commit| folder_of(commit).is_ok_and(|folder| folder.join("bin/probe").exists());
+    COMMITS
+        .into_iter()
+        .all(|commit| archive_of(commit).is_some() || is_there(commit))
+}
+
+/// A tar archive with the release's programs in `bin/`, if the environment names one.
+fn archive_of(commit: &str) -> Option<PathBuf> {
+    std::env::var_os(format!("DROVER_ARCHIVE_{commit}")).map(PathBuf::from)
+}
+
+fn folder_of(commit: &str) -> Outcome<PathBuf> {
+    Ok(target_dir()?.join("released").join(commit))
 }
 
 fn extract(archive: &Path, folder: &Path) -> Outcome<()> {
     show(command("tar", &["-xf"]).arg(archive).arg("-C").arg(folder))
 }
 
-/// Unpacks them if there is an archive, or else builds them from their commit, once.
-pub fn provide() -> Outcome<()> {
-    let Some(folder) = missing()? else { return Ok(()) };
-    if let Some(archive) = std::env::var_os(ARCHIVE_VAR) {
-        return extract(Path::new(&archive), &folder);
+/// The folder of the release's programs, which are unpacked or else built from the commit, once.
+fn provide(commit: &str) -> Outcome<PathBuf> {
+    let folder = folder_of(commit)?;
+    let programs = folder.join("bin");
+    fs::create_dir_all(&programs).map_err(|error| format!("{}: {error}", programs.display()))?;
+    match archive_of(commit) {
+        Some(archive) => extract(&archive, &folder)?,
+        None if programs.join("probe").exists() => {}
+        None => build(commit, &folder)?,
     }
+    Ok(programs)
+}
+
+fn build(commit: &str, folder: &Path) -> Outcome<()> {
     let (archive, source) = (folder.join("source.tar"), folder.join("source"));
-    show(git(&["archive", "--prefix=source/", COMMIT, "-o"]).arg(&archive))?;
-    extract(&archive, &folder)?;
+    show(git(&["archive", "--prefix=source/", commit, "-o"]).arg(&archive))?;
+    extract(&archive, folder)?;
     for what in [
         "-p drover-controller -p drover-node-agent -p drover-vmm",
         "-p drover-probe --profile guest",

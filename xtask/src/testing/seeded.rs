@@ -1,8 +1,9 @@
 //! Seeded bugs: a test must pass without the bug, and with it fail by the rule that the bug violates.
 
 use super::Context;
+use super::binaries::judge;
 use super::job::{Job, Load};
-use super::process::{Exited, Slot};
+use super::process::Slot;
 use super::suites::minutes;
 use super::summary::TestResult;
 use crate::Outcome;
@@ -64,11 +65,10 @@ fn run(context: &Context, seeded: &Seeded, slot: &Slot) -> Outcome<TestResult> {
     let mut command = test
         .ok_or(format!("the test {} does not exist", seeded.test))?
         .command();
-    let output = slot.run(&command, minutes(6)).and_then(Exited::success);
-    let output = output.map_err(|why| format!("{} fails without the bug: {why}", seeded.test))?;
-    let result = TestResult::of_output(&output, |capability| capability.missing().is_some());
-    if result != TestResult::Passed {
-        return Ok(result);
+    match judge(slot, &command, minutes(6)) {
+        TestResult::Passed => {}
+        TestResult::Failed(why) => return Err(format!("{} fails without the bug: {why}", seeded.test)),
+        skipped => return Ok(skipped),
     }
     let broken = slot.run(command.env("DROVER_SEEDED_BUG", seeded.bug), minutes(6))?;
     Ok(check_caught(seeded, broken.status.success(), &broken.output).into())

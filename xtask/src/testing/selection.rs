@@ -15,7 +15,7 @@ usage: cargo xtask test [selection]
   --all --anew         also repeats the tests that have passed
   SUITE...             these suites; `cluster` stands for all whose names begin with `cluster-`
   --only WORDS         the Rust tests that have WORDS in their ids
-  --emulated [WORDS]   the same in emulated hosts, which need no /dev/kvm; without WORDS, all that run there without KVM
+  --emulated [WORDS]   the same in emulated hosts, which need no /dev/kvm; without WORDS, the suites `emulated-*`
   --list               prints the suites";
 
 /// The tests to run.

@@ -8,11 +8,13 @@ use std::time::Duration;
 use super::job::{Job, Load};
 use super::{Context, checks, python, seeded};
 
-/// When a suite runs. Each tier includes those before it.
+/// When a suite runs. Each command also runs the tiers before its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
     /// In `cargo xtask test`.
     Default,
+    /// [`Tier::Default`] on a machine that cannot run the cluster tests, otherwise [`Tier::Rotating`].
+    Fallback,
     /// In every run of CI.
     Ci,
     /// In CI as far as its time allows.
@@ -37,8 +39,6 @@ pub struct Suite {
 pub enum Content {
     /// Rust tests.
     Tests(&'static [Entry]),
-    /// Rust tests that run in emulated hosts if this machine cannot run a cluster.
-    TestsOrEmulated(&'static [Entry]),
     /// Prefixes of tests of other suites, which run again in emulated hosts if this machine has no KVM.
     WithoutKvm(&'static [&'static str]),
     /// Anything else.
@@ -116,11 +116,18 @@ pub const SUITES: &[Suite] = &[
         content: Content::Jobs(checks::format),
     },
     Suite {
+        name: "emulated-core",
+        tier: Tier::Fallback,
+        minutes: 6,
+        paths: &["ctl/src/dev/", "emulated-host/", "node-agent/", "vmm/"],
+        content: Content::Tests(&[emulating("drover-ctl::ctl dev_failures::")]),
+    },
+    Suite {
         name: "cluster-core",
         tier: Tier::Default,
-        minutes: 2,
+        minutes: 1,
         paths: &[],
-        content: Content::TestsOrEmulated(&[
+        content: Content::Tests(&[
             cluster!("kills::a_source_vmm_killed_just_before"),
             cluster!("kills::a_target_vmm_killed_just_before"),
             cluster!("drains::a_host_is_emptied"),
@@ -182,14 +189,14 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cluster-kills",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 5,
         paths: &["migration/", "vmm/", "node-agent/", "controller/"],
         content: Content::Tests(&[cluster!("kills::"), cluster!("soak::")]),
     },
     Suite {
         name: "cluster-migration",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 6,
         paths: &["migration/", "vmm/", "node-agent/"],
         content: Content::Tests(&[
             cluster!("cancel::"),
@@ -206,7 +213,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cluster-hosts",
         tier: Tier::Rotating,
-        minutes: 3,
+        minutes: 4,
         paths: &["controller/", "node-agent/", "ctl/"],
         content: Content::Tests(&[
             cluster!("drains::"),
@@ -221,7 +228,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cluster-devices",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 5,
         paths: &["vmm/", "node-agent/", "guest/", "controller/state/"],
         content: Content::Tests(&[
             cluster!("balloon::"),
@@ -320,18 +327,6 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[emulating("drover-ctl::ctl dev::emulated_hosts")]),
     },
     Suite {
-        name: "emulated-cluster",
-        tier: Tier::Rotating,
-        minutes: 8,
-        paths: &["controller/", "node-agent/", "ctl/"],
-        content: Content::WithoutKvm(&[
-            "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
-            "drover-chaos-cluster::cluster switchover::",
-            // Not every kernel without KVM has VLANs.
-            "drover-node-agent::network a_vlan_of_a_trunk",
-        ]),
-    },
-    Suite {
         name: "emulated-vmm",
         tier: Tier::Rotating,
         minutes: 10,
@@ -357,6 +352,18 @@ pub const SUITES: &[Suite] = &[
             "drover-vmm::guests machine::how_a_guest_ends",
             "drover-vmm::guests net::a_guest_answers_echoes",
             "drover-vmm::guests process::an_agent_starts_watches",
+            // Not every kernel without KVM has VLANs.
+            "drover-node-agent::network a_vlan_of_a_trunk",
+        ]),
+    },
+    Suite {
+        name: "emulated-cluster",
+        tier: Tier::All,
+        minutes: 30,
+        paths: &[],
+        content: Content::WithoutKvm(&[
+            "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
+            "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
         ]),
     },
     Suite {
@@ -378,7 +385,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "dist",
         tier: Tier::All,
-        minutes: 20,
+        minutes: 5,
         paths: &[],
         content: Content::Jobs(checks::dist),
     },

@@ -27,14 +27,11 @@ const SNAPSHOT_EVERY: u64 = 10;
 fn programs() -> (PathBuf, PathBuf) {
     let target = target_dir().expect("tests run from a target folder");
     let released =
-        std::env::var_os("DROVER_RELEASED").map_or_else(|| target.join("released/bin"), PathBuf::from);
+        std::env::var_os("DROVER_RELEASED").expect("`cargo xtask test upgrade` sets DROVER_RELEASED");
+    let released = PathBuf::from(released);
     let own = target.join("chaos-bin");
     for folder in [&released, &own] {
-        assert_built(
-            folder,
-            &released.join("probe"),
-            "cargo xtask test upgrade",
-        );
+        assert_built(folder, &released.join("probe"), "cargo xtask test upgrade");
     }
     (released, own)
 }
