@@ -43,6 +43,10 @@ fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let done = match words.as_slice() {
+        ["--help"] | ["demo", "--help"] => {
+            println!("{USAGE}");
+            Ok(())
+        }
         ["demo", rest @ ..] => demo::run(rest),
         ["test", rest @ ..] => match testing::run(rest) {
             // Its last line is the count of the tests, so nothing is printed after it.

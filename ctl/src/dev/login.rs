@@ -60,12 +60,15 @@ pub async fn ensure(folder: &Folder, client: &Client) -> Result<Login> {
 /// The log-in in the file at `path`. If there is no file, writes one with a name that none of `users` has.
 fn stored_or_new(path: &Path, users: &[v1::User]) -> Result<Login> {
     match fs::read(path) {
-        Ok(json) => serde_json::from_slice(&json).map_err(|_| {
-            dev(format!(
-                "invalid {}; remove it to get a new log-in",
-                path.display()
-            ))
-        }),
+        Ok(json) => serde_json::from_slice(&json)
+            .ok()
+            .filter(|login: &Login| !login.password.is_empty())
+            .ok_or_else(|| {
+                dev(format!(
+                    "invalid {}; remove it to get a new log-in",
+                    path.display()
+                ))
+            }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let login = Login {
                 user: free_name(users),

@@ -122,7 +122,9 @@ pub async fn show(folder: &Folder, login: Option<Login>, out: Output) -> Result<
         print(&format!("\nweb console and REST interface: {api}"))?;
     }
     if let Some(Login { user, password }) = &view.login {
-        print(&format!("user {user}, password {password}"))?;
+        print(&format!(
+            "user {user}, password {password} (unless you have changed it)"
+        ))?;
     }
     if view.emulated {
         print("\nThe hosts are emulated and much slower than real ones. To see a log: ctl dev exec cat LOG")?;

@@ -44,6 +44,8 @@ use crate::{Outcome, artifacts, web};
 
 /// CI starts no rotating suite that would end later. Its budget is 50 minutes; the rest is for wrong estimates.
 const CI_LIMIT: Duration = minutes(45);
+/// The id of the check that each run makes of the table of suites.
+const PLANNED: &str = "every test is in a suite";
 /// Lines of a failed job's log that are printed.
 const LOG_LINES_MAX: usize = 400;
 
@@ -56,6 +58,10 @@ pub struct Context {
 
 /// Runs the tests that `words` select, and prints the count as the last line. Returns whether they all ran and none failed.
 pub fn run(words: &[&str]) -> Outcome<bool> {
+    if words == ["--help"] {
+        println!("{}", selection::USAGE);
+        return Ok(true);
+    }
     if words == ["--list"] {
         for suite in SUITES {
             let tier = format!("{:?}", suite.tier).to_lowercase();
@@ -69,7 +75,7 @@ pub fn run(words: &[&str]) -> Outcome<bool> {
         eprintln!("{why}");
         summary
             .tests
-            .insert("set-up and build".to_owned(), TestResult::Failed(why));
+            .insert("preparing the run".to_owned(), TestResult::Failed(why));
         false
     });
     println!("{}", summary.report());
@@ -91,9 +97,10 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool
     let (mut record, passed) = open_record(&context, selection, sources.as_deref())?;
     let ids: Vec<&str> = context.tests.iter().map(|test| test.id.as_str()).collect();
     let is_planned = plan::check_complete(SUITES, &ids).inspect_err(|why| eprintln!("{why}"));
-    summary
-        .tests
-        .insert("every test is in a suite".to_owned(), is_planned.into());
+    if is_planned.is_ok() {
+        eprintln!("PASS {PLANNED}");
+    }
+    summary.tests.insert(PLANNED.to_owned(), is_planned.into());
     eprintln!("=== built after {} ===", clock(began));
 
     let summary = RefCell::new(summary);
