@@ -530,7 +530,9 @@ mod tests {
     async fn one_that_does_not_know_a_question_is_told_from_one_that_breaks_or_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("drover-vmm");
-        install(&program, "#!/bin/sh\nkill -$1 $$\nexit $1\n");
+        // The background jobs of a shell, and so all their children, ignore SIGINT.
+        let script = "#!/bin/sh\nexec env --default-signal=INT sh -c 'kill -$0 $$; exit $0' $1\n";
+        install(&program, script);
         assert!(
             matches!(answer(&program, "2", ANSWER_TIMEOUT_MAX).await, Answer::Failed(_)),
             "SIGINT"
