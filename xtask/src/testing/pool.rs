@@ -47,8 +47,11 @@ impl Machine {
         }
     }
 
-    fn is_locked(&self, lock: Option<&str>) -> bool {
-        lock.is_some() && self.running.iter().any(|claim| claim.lock == lock)
+    /// Whether a job would wait for minutes: for its lock, or for an emulated host to leave it the whole machine.
+    fn is_blocked(&self, load: Load, lock: Option<&str>) -> bool {
+        self.running.iter().any(|claim| {
+            (lock.is_some() && claim.lock == lock) || (load == Load::Alone && claim.load == Load::Processor)
+        })
     }
 
     /// Claims room for a job; `None` if there is none now.
@@ -90,8 +93,10 @@ pub fn run<'a>(mut suites: impl Iterator<Item = Vec<Job<'a>>>, logs: &Path, mut 
     let (sender, ends) = channel();
     std::thread::scope(|scope| {
         loop {
-            // A job that waits for a lock lets others pass. One that waits for room does not, or large jobs would starve.
-            let next = waiting.iter().position(|job| !machine.is_locked(job.lock));
+            // A blocked job lets others pass. One that waits for room does not, or large jobs would starve.
+            let next = waiting
+                .iter()
+                .position(|job| !machine.is_blocked(job.load, job.lock));
             if next.is_none()
                 && let Some(jobs) = suites.next()
             {
@@ -203,6 +208,16 @@ mod tests {
         machine.release(light);
         machine.claim(Load::Alone, None).unwrap();
         assert_eq!(machine.claim(Load::Light, None), None);
+    }
+
+    #[test]
+    fn an_exclusive_job_lets_others_pass_only_while_an_emulated_host_runs() {
+        let mut machine = two_processors();
+        machine.claim(Load::Light, None).unwrap();
+        assert!(!machine.is_blocked(Load::Alone, None));
+        machine.claim(Load::Processor, None).unwrap();
+        assert!(machine.is_blocked(Load::Alone, None));
+        assert!(!machine.is_blocked(Load::Light, None));
     }
 
     #[test]

@@ -118,7 +118,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "emulated-core",
         tier: Tier::Fallback,
-        minutes: 6,
+        minutes: 5,
         paths: &["ctl/src/dev/", "emulated-host/", "node-agent/", "vmm/"],
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_failures::")]),
     },
@@ -196,7 +196,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cluster-migration",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 4,
         paths: &["migration/", "vmm/", "node-agent/"],
         content: Content::Tests(&[
             cluster!("cancel::"),
@@ -254,14 +254,14 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 2,
+        minutes: 1,
         paths: &["proto/", "controller/", "node-agent/", "vmm/", "migration/"],
         content: Content::Tests(&[UPGRADE]),
     },
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 2,
         paths: &[
             "deploy/",
             "ctl/src/setup/",
@@ -277,14 +277,14 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "web",
         tier: Tier::Rotating,
-        minutes: 2,
+        minutes: 4,
         paths: &["web/"],
         content: Content::Jobs(checks::web_pages),
     },
     Suite {
         name: "operators",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 5,
         paths: &[
             "web/",
             "controller/src/",
@@ -308,7 +308,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "linux-guest",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 7,
         paths: &["vmm/", "emulated-host/", "chaos-tests/linux-guest/"],
         content: Content::Tests(&[emulating("drover-linux-guest::linux_guest ")]),
     },
@@ -369,7 +369,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cloud-image",
         tier: Tier::All,
-        minutes: 15,
+        minutes: 10,
         paths: &[],
         content: Content::Tests(&[
             emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40)
@@ -378,7 +378,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "fuzz",
         tier: Tier::All,
-        minutes: 6,
+        minutes: 8,
         paths: &[],
         content: Content::Jobs(checks::fuzz),
     },
