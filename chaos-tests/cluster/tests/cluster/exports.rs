@@ -108,11 +108,11 @@ fn a_volume_on_an_export_follows_its_vm_and_outlives_its_server_and_its_host() {
         let moved_on = vm.placement.as_ref().is_some_and(|now| now.epoch > epoch + 1);
         vm.state() == VmState::Running && moved_on
     });
-    assert_eq!(
-        connections_to_storage(&cluster, target),
-        "",
-        "nothing can be sent late"
-    );
+    // A connection stays open if the cut came between a request's acknowledgement and its reply. Its send queue is empty then.
+    for socket in connections_to_storage(&cluster, target).lines() {
+        let send_queue = socket.split_whitespace().nth(2);
+        assert_eq!(send_queue, Some("0"), "nothing can be sent late: {socket}");
+    }
     let mut console = Console::new(VM);
     let after = acknowledged(&cluster, &mut console, 2);
     let found = console.journal_found(arrived);
