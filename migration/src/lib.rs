@@ -25,7 +25,8 @@
 //! ([`transport`]) and a VM ([`vm`]).
 //!
 //! The engine does not decide which side may run. After the pause it resumes the guest on neither side, and Ready
-//! only means that the target could run it: the replicated log decides (ARCHITECTURE.md, section 3).
+//! only means that the target could run it: the replicated log decides (ARCHITECTURE.md, section 3), and each
+//! VMM follows it by its [`run_permission`].
 
 pub mod bandwidth;
 pub mod codec;
@@ -39,6 +40,7 @@ pub mod meter;
 mod pages;
 pub mod post_copy;
 mod received;
+pub mod run_permission;
 pub mod source;
 pub mod target;
 pub mod transport;

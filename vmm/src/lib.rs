@@ -38,7 +38,6 @@ pub mod machine;
 pub mod memory;
 pub mod opened;
 pub mod reclaim;
-pub mod run_permission;
 pub mod sandbox;
 pub mod save;
 pub mod sigbus;
@@ -51,4 +50,5 @@ pub mod version;
 pub mod vm;
 pub mod wiping;
 
+pub use drover_migration::run_permission;
 pub use drover_vmm_config::DEVICE_MODEL;
