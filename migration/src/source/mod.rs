@@ -186,7 +186,8 @@ impl Params {
         encoder::offered_features(encoder::compression_mode(self.options.compression)) & !refused
     }
 
-    fn config(&self, layout: &[crate::pages::Region], total_pages: u64, costs: Costs) -> Config {
+    /// The configuration of the protocol for a VM with this memory and these costs.
+    pub fn config(&self, layout: &[crate::pages::Region], total_pages: u64, costs: Costs) -> Config {
         Config {
             hello: Hello {
                 version_min: *VERSIONS.start(),

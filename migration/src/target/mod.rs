@@ -33,7 +33,7 @@ use streams::{ControlMonitor, DecodeBuffers, PageReceivers};
 use crate::codec::{Frame, Message};
 use crate::control::Control;
 use crate::handshake::{Expected, TOKEN_BYTES, VERSIONS};
-use crate::pages::{PageSet, RegionEnds};
+use crate::pages::{Layout, PageSet, RegionEnds};
 use crate::post_copy::FaultAction;
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::TargetVm;
@@ -78,21 +78,7 @@ pub fn run<S: Stream>(
 ) -> Result<Received, ApiError> {
     let layout = vm.layout();
     let regions = RegionEnds::new(&layout);
-    let protocol = TargetProtocol::new(Expected {
-        versions: VERSIONS,
-        migration: params.migration.clone(),
-        vm: params.vm.clone(),
-        from_host: params.from_host.clone(),
-        epoch: params.epoch,
-        layout,
-        device_model: params.device_model,
-        cpu_profile: params.cpu_profile.clone(),
-        cpu_vendor: params.cpu_vendor.clone(),
-        plaintext: params.plaintext,
-        local: params.local,
-        token: token()?,
-        post_copy: vm.post_copy().map(drop),
-    })?;
+    let protocol = params.protocol(layout, vm.post_copy().map(drop))?;
     let origin = Instant::now();
     let streams = PageReceivers::new(vm, &regions, protocol, control, origin, params.idle_timeout);
     let monitor = ControlMonitor(&streams);
@@ -125,8 +111,34 @@ pub fn run<S: Stream>(
     }
 }
 
+impl Params {
+    /// The protocol for a VM with this memory. `post_copy`: whether it can be received by post-copy, or why not.
+    pub fn protocol(
+        &self,
+        layout: Layout,
+        post_copy: Result<(), ApiError>,
+    ) -> Result<TargetProtocol, ApiError> {
+        TargetProtocol::new(Expected {
+            versions: VERSIONS,
+            migration: self.migration.clone(),
+            vm: self.vm.clone(),
+            from_host: self.from_host.clone(),
+            epoch: self.epoch,
+            layout,
+            device_model: self.device_model,
+            cpu_profile: self.cpu_profile.clone(),
+            cpu_vendor: self.cpu_vendor.clone(),
+            plaintext: self.plaintext,
+            local: self.local,
+            token: token()?,
+            post_copy,
+        })
+    }
+}
+
 impl ReadyVm {
-    fn into_received(self, origin: Instant) -> Received {
+    /// The result for the VMM. `origin`: the instant from which the protocol's times count.
+    pub fn into_received(self, origin: Instant) -> Received {
         Received {
             receipt: self.receipt,
             ready_at: origin + self.ready_at,

@@ -9,7 +9,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `task.rs` | a requested snapshot, checked |
-//! | `stage.rs` | the snapshot's progress, and what it excludes: pure |
+//! | [`stage`] | the snapshot's progress, and what it excludes: pure |
 //! | `folder.rs` | where its files come from |
 //! | `format.rs` | the format of its files: pure |
 //! | `write_queue.rs` | buffers between the copying threads and the writer |
@@ -28,6 +28,7 @@ pub mod format;
 pub mod load;
 pub mod memory_copy;
 pub mod snapshot_file;
-pub mod stage;
 pub mod task;
 pub mod write_queue;
+
+pub use drover_migration::snapshot_stage as stage;
