@@ -16,7 +16,7 @@ use crate::limits::{
     DNS_MAX, EXCLUDED_MAX, HOST_NETWORKS_MAX, MTU_MAX, MTU_MIN, MTU_VXLAN_OVERHEAD, POST_COPY_CHARS_MAX,
     SUBNET_PREFIXES, VLAN_MAX, VNI_MAX, VXLAN_PORT,
 };
-use crate::state::{State, host_of, incoming, occupies, post_copy_source, spec_of};
+use crate::state::{State, host_of, incoming, occupies, post_copy_source, spec_of, specs_of};
 
 /// The MTU of a plain Ethernet, bytes.
 const MTU_ETHERNET: u32 = 1_500;
@@ -63,7 +63,10 @@ impl State {
 
     /// Every NIC of every VM, with the VM's name.
     pub(crate) fn nics(&self) -> impl Iterator<Item = (&String, &VmNic)> {
-        let of_vm = |(name, vm)| spec_of(vm).nics.iter().map(move |nic| (name, nic));
+        let of_vm = |(name, vm)| {
+            let nics = specs_of(vm).flat_map(|spec| &spec.nics);
+            nics.map(move |nic| (name, nic))
+        };
         self.vms.iter().flat_map(of_vm)
     }
 

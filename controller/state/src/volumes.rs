@@ -5,7 +5,7 @@
 //! deletion, also while the VM is stopped, so its data is there at the next start, and two guests never write to one
 //! disk. The VMM's lock on the file is only the second guard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{Host, HostState, Image, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
@@ -14,7 +14,7 @@ use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name, snapshots_unsupported, supports_snapshots};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
-use crate::state::{State, spec_of};
+use crate::state::{State, spec_of, specs_of};
 
 impl State {
     /// One volume, without its VMs: see [`State::volumes_with_users`].
@@ -24,14 +24,19 @@ impl State {
 
     /// All volumes, by name, with the VMs that use them.
     pub fn volumes_with_users(&self) -> Vec<Volume> {
-        let mut users: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        let mut users: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for (name, vm) in &self.vms {
-            for disk in &spec_of(vm).disks {
-                users.entry(disk.volume.as_str()).or_default().push(name.clone());
+            for disk in specs_of(vm).flat_map(|spec| &spec.disks) {
+                users.entry(disk.volume.as_str()).or_default().insert(name);
             }
         }
         let with_users = |volume: &Volume| Volume {
-            vms: users.remove(volume.name.as_str()).unwrap_or_default(),
+            vms: users
+                .remove(volume.name.as_str())
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect(),
             pending_reason: self.import_pending_reason(volume),
             ..volume.clone()
         };
@@ -71,7 +76,7 @@ impl State {
     pub(crate) fn find_user(&self, volume: &str, except: &str, counts: impl Fn(bool) -> bool) -> Option<&Vm> {
         let others = self.vms.iter().filter(|(name, _)| *name != except);
         others.map(|(_, vm)| vm).find(|vm| {
-            let mut disks = spec_of(vm).disks.iter();
+            let mut disks = specs_of(vm).flat_map(|spec| &spec.disks);
             disks.any(|disk| disk.volume == volume && counts(!disk.read_only))
         })
     }

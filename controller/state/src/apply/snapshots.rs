@@ -8,11 +8,11 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::devices::assign_slots;
-use super::volumes::first_writer_generation;
 use super::{Applied, Tx, bounded, reason};
 use crate::cloud::snapshot_without_secrets;
 use crate::fields::quoted;
 use crate::hosts::{has_pool, snapshots_unsupported, supports_snapshots};
+use crate::levels::SAFE_RESTORES;
 use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
     VOLUMES_MAX,
@@ -266,8 +266,9 @@ impl Tx<'_> {
             self.insert_vm(spec, true);
         } else {
             self.withdraw_restore(name);
+            let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
             let vm = self.vm_mut(name);
-            vm.spec = Some(spec);
+            vm.spec_before_restore = vm.spec.replace(spec).filter(|_| can_be_undone);
             vm.desired_running = true;
             (vm.restarts, vm.shutdown) = (0, 0);
             self.set_vm_state(name, VmState::Pending, None);
@@ -300,17 +301,13 @@ impl Tx<'_> {
             check_no_restore("vm", vm)?;
         }
         let now = spec_of(vm);
-        let mut spec = VmSpec {
-            host: now.host.clone(),
-            rules: now.rules.clone(),
-            // They decide who may use the VM now, whoever could at the time of the snapshot.
-            labels: now.labels.clone(),
+        let spec = VmSpec {
             devices_revision: now.devices_revision + 1,
             // Higher than any revision the guest has seen, so that it gets the current target.
             memory_revision: snapshot_spec(snapshot).memory_revision.max(now.memory_revision) + 1,
             ..snapshot_spec(snapshot).clone()
         };
-        spec.set_restart(now.restart());
+        let mut spec = with_settings_of(now, spec);
         for (disk, then) in spec.disks.iter().zip(&snapshot.volumes) {
             let Some(volume) = self.state.volume(&disk.volume) else {
                 let message = format!(
@@ -330,6 +327,9 @@ impl Tx<'_> {
             }
         }
         self.check_restorable(&mut spec, snapshot, &[])?;
+        if self.state.feature_level >= SAFE_RESTORES {
+            check_still_written(vm, &spec)?;
+        }
         Ok(spec)
     }
 
@@ -444,7 +444,7 @@ impl Tx<'_> {
                 pool: then.pool.clone(),
                 size_bytes: then.size_bytes,
                 created_ms: self.now_ms,
-                writer_generation: first_writer_generation(self.now_ms),
+                writer_generation: self.first_writer_generation(),
                 content_id: number,
                 ..Volume::default()
             };
@@ -484,17 +484,18 @@ impl Tx<'_> {
             }
         }
         let vm = self.vm_mut(name);
-        (vm.restore, vm.restored) = (None, number);
+        (vm.restore, vm.spec_before_restore, vm.restored) = (None, None, number);
         let message = format!("{name} starts from the snapshot with its restored volumes");
         self.vm_event("vm.restored", name, message);
         Ok(self.vm_response(name, true))
     }
 
-    /// Cancels a restore that has not begun, and removes what was created for it.
+    /// Cancels a restore that has not begun: brings the VM's specification back, and removes what was created for it.
     pub(super) fn withdraw_restore(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         let Some(restore) = vm.restore.take() else { return };
         let disks = spec_of(vm).disks.clone();
+        undo_restored_spec(vm);
         for disk in disks.iter().filter(|disk| !disk.read_only) {
             let Some(volume) = self.state.volume(&disk.volume).cloned() else {
                 continue;
@@ -610,6 +611,44 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
             refused(Code::SnapshotUnavailable, message)
         }
     }
+}
+
+/// `spec` with the settings of `now` that a restore in place does not change.
+fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
+    VmSpec {
+        host: now.host.clone(),
+        rules: now.rules.clone(),
+        // They decide who may use the VM now, whoever could at the time of the snapshot.
+        labels: now.labels.clone(),
+        restart: now.restart().into(),
+        ..spec
+    }
+}
+
+/// Gives the VM the specification back that it had before its pending restore.
+pub(super) fn undo_restored_spec(vm: &mut Vm) {
+    if let Some(before) = vm.spec_before_restore.take() {
+        vm.spec = Some(with_settings_of(spec_of(vm), before));
+    }
+}
+
+/// Whether the VM still writes to each volume that a restore in place replaces. Another volume may hold another VM's data.
+fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
+    let now = vm.spec_before_restore.as_ref().unwrap_or(spec_of(vm));
+    let writes = |volume: &str| {
+        now.disks
+            .iter()
+            .any(|disk| disk.volume == volume && !disk.read_only)
+    };
+    let mut replaced = restored.disks.iter().filter(|disk| !disk.read_only);
+    let Some(disk) = replaced.find(|disk| !writes(&disk.volume)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} does not write to volume {} any more: restoring in place would lose its content; restore the snapshot as a new VM with `--as NAME`, which gets its own volumes",
+        now.name, disk.volume
+    );
+    Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))
 }
 
 /// Adds a new NIC for each one that the guest remembers. The old ones are disconnected, and the guest is asked to

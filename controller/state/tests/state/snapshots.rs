@@ -4,9 +4,11 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AttachDisk, ChangeVmRequest, HostSpec, Reason, Removal, ReportSnapshotRequest, ResizeVolume,
-    RestartPolicy, Snapshot, SnapshotPhase, SnapshotUpdate, VmDisk, VmSpec, VmState,
+    AttachDisk, ChangeVmRequest, HostSpec, RaiseFeatureLevel, Reason, Removal, ReportSnapshotRequest,
+    ResizeVolume, RestartPolicy, SetVmAvailabilityRequest, Snapshot, SnapshotPhase, SnapshotUpdate, VmDisk,
+    VmPriority, VmSpec, VmState,
 };
+use drover_state::levels::FEATURE_LEVEL;
 use drover_state::placement::select_host;
 use drover_state::{State, desired, start_purpose};
 
@@ -29,6 +31,14 @@ fn with_snapshot() -> Cluster {
     c.ok(take("vm1", "nightly"));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
     stopped(&mut c);
+    c
+}
+
+/// Like [`with_snapshot`], with all features in use.
+fn upgraded_with_snapshot() -> Cluster {
+    let mut c = with_snapshot();
+    let level = FEATURE_LEVEL;
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
     c
 }
 
@@ -370,6 +380,79 @@ fn a_restore_that_fails_before_it_begins_is_tried_again_and_a_stop_has_the_vm_as
     );
 }
 
+fn set_priority(priority: VmPriority) -> Kind {
+    Kind::SetVmAvailability(SetVmAvailabilityRequest {
+        vm: "vm1".into(),
+        priority: priority.into(),
+        ..SetVmAvailabilityRequest::default()
+    })
+}
+
+/// Since its snapshot, vm1 has got more memory, a high priority, the volume `more` and a NIC, and has given `base` up.
+fn changed_since_snapshot() -> Cluster {
+    let mut c = upgraded_with_snapshot();
+    c.ok(Kind::ChangeVm(ChangeVmRequest {
+        vm: "vm1".into(),
+        memory_mib: 512,
+        ..ChangeVmRequest::default()
+    }));
+    c.ok(set_priority(VmPriority::High));
+    c.ok(create_volume("more", "", MIB));
+    c.ok(attach_disk("vm1", "more"));
+    c.ok(detach_disk("vm1", "base"));
+    c.ok(create_network("lan", 0, "10.1.0.0/24"));
+    c.ok(Kind::AttachNic(drover_proto::v1::AttachNic {
+        vm: "vm1".into(),
+        nic: Some(drover_proto::v1::VmNic {
+            network: "lan".into(),
+            ip: "10.1.0.9".into(),
+            ..Default::default()
+        }),
+    }));
+    c
+}
+
+#[test]
+fn a_cancelled_restore_leaves_the_specification_as_it_was() {
+    let mut c = changed_since_snapshot();
+    let before = c.vm("vm1").spec.clone();
+    let shown = c.ok(restore("vm1", "s1", "")).vm.unwrap();
+    assert_eq!(
+        (shown.spec.unwrap().memory_mib, shown.spec_before_restore),
+        (256, None)
+    );
+    c.ok(stop("vm1"));
+    assert_eq!(c.vm("vm1").spec, before, "cancelled before it was placed");
+    for _ in 0..2 {
+        c.ok(restore("vm1", "s1", ""));
+        c.ok(place("vm1", "host1", c.epoch("vm1")));
+        c.ok(report("host1", "vm1", c.epoch("vm1"), VmState::Failed));
+    }
+    c.ok(stop("vm1"));
+    assert_eq!(c.vm("vm1").spec, before, "failed twice");
+    c.ok(restore("vm1", "s1", ""));
+    c.ok(set_priority(VmPriority::Low));
+    c.ok(stop("vm1"));
+    let spec = c.vm("vm1").spec.clone().unwrap();
+    assert_eq!((spec.memory_mib, spec.priority()), (512, VmPriority::Low));
+}
+
+#[test]
+fn a_vm_keeps_its_volumes_and_addresses_until_its_restore_begins() {
+    let mut c = changed_since_snapshot();
+    let number = c.ok(restore("vm1", "s1", "")).vm.unwrap().restore.unwrap().number;
+    let with_address = || create_with_nics("vm3", &["lan,ip=10.1.0.9"]);
+    assert_eq!(c.refused(delete_volume("more")), Code::VolumeInUse);
+    assert_eq!(c.refused(create_with_disks("vm2", &["more"])), Code::VolumeInUse);
+    assert_eq!(c.refused(with_address()), Code::AddressInUse);
+    c.ok(place("vm1", "host1", 1));
+    assert!(c.ok(begin("host1", "vm1", 2, number)).current);
+    c.ok(create_with_disks("vm2", &["more"]));
+    c.ok(with_address());
+    stopped(&mut c);
+    assert_eq!(c.vm("vm1").spec.as_ref().unwrap().memory_mib, 256);
+}
+
 #[test]
 fn nothing_begins_on_a_host_that_is_declared_down() {
     let mut c = with_snapshot();
@@ -406,7 +489,7 @@ fn what_cannot_be_restored_in_place_is_refused_with_what_can_be_done() {
 
 #[test]
 fn a_volume_that_another_vm_has_is_not_restored_into() {
-    let mut c = with_snapshot();
+    let mut c = upgraded_with_snapshot();
     c.ok(Kind::DetachDisk(drover_proto::v1::DetachDisk {
         vm: "vm1".into(),
         volume: "data".into(),
@@ -414,9 +497,15 @@ fn a_volume_that_another_vm_has_is_not_restored_into() {
     c.ok(create_with_disks("vm2", &["data"]));
     assert_eq!(c.refused(restore("vm1", "s1", "")), Code::VolumeInUse);
     c.ok(delete("vm2"));
+    let refusal = c.fault(restore("vm1", "s1", ""));
+    assert_eq!(refusal.code, Code::VolumeChanged, "it holds the other VM's data");
+    assert!(refusal.message.contains("--as"), "{refusal}");
+    c.ok(restore("vm1", "s1", "vm3"));
+    c.ok(attach_disk("vm1", "data:ro"));
+    assert_eq!(c.refused(restore("vm1", "s1", "")), Code::VolumeChanged);
+    c.ok(detach_disk("vm1", "data"));
+    c.ok(attach_disk("vm1", "data"));
     c.ok(restore("vm1", "s1", ""));
-    let disks = &c.vm("vm1").spec.as_ref().unwrap().disks;
-    assert_eq!(disks[0].volume, "data", "it has again what it had");
     let mut c = with_snapshot();
     c.ok(delete("vm1"));
     c.ok(delete_volume("data"));

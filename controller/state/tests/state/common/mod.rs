@@ -209,6 +209,25 @@ pub fn create_with_disks(vm: &str, disks: &[&str]) -> Kind {
     })
 }
 
+/// `volume`: its name, with `:ro` behind it if the VM only reads it.
+pub fn attach_disk(vm: &str, volume: &str) -> Kind {
+    Kind::AttachDisk(drover_proto::v1::AttachDisk {
+        vm: vm.into(),
+        disk: Some(VmDisk {
+            volume: volume.trim_end_matches(":ro").into(),
+            read_only: volume.ends_with(":ro"),
+            ..VmDisk::default()
+        }),
+    })
+}
+
+pub fn detach_disk(vm: &str, volume: &str) -> Kind {
+    Kind::DetachDisk(drover_proto::v1::DetachDisk {
+        vm: vm.into(),
+        volume: volume.into(),
+    })
+}
+
 pub fn create_volume(name: &str, pool: &str, size_bytes: u64) -> Kind {
     Kind::CreateVolume(CreateVolume {
         volume: Some(Volume {
@@ -449,5 +468,6 @@ pub fn host_up(host: &str, boot_id: &str) -> Kind {
     Kind::HostUp(HostUp {
         host: host.into(),
         boot_id: boot_id.into(),
+        installation: String::new(),
     })
 }
