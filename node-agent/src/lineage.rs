@@ -10,10 +10,13 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use drover_proto::v1::{HostDesired, HostRuns, Lineage, VmDesired, VmRef, VmRole, VmRun};
 use prost::Message;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tracing::warn;
 
 use crate::context::Context;
 use crate::host::store::replace_private;
@@ -23,6 +26,8 @@ use crate::vmm_id::VmmId;
 const REPORTED_EPOCHS_MIN: u64 = 1_000;
 /// Largest size of the reported runs in a registration, bytes.
 const RUNS_BYTES_MAX: usize = 3 << 20;
+/// A pool that takes longer to list is left to other hosts: the VMs here wait for the report.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const LINEAGE_FILE: &str = "cluster.json";
 const DESIRED_FILE: &str = "desired.pb";
 
@@ -74,8 +79,41 @@ pub fn has_runs(context: &Context) -> bool {
     !running(context).is_empty()
 }
 
+/// What a restored cluster must learn from this host: the VMs that run here, and what these pools hold.
+pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
+    let (mut volumes, mut last_snapshot) = (Vec::new(), 0);
+    for pool in pools {
+        match timeout(LIST_TIMEOUT, context.storage.list_pool(pool)).await {
+            Ok(Ok((found, last))) => {
+                volumes.extend(found);
+                last_snapshot = last.max(last_snapshot);
+            }
+            Ok(Err(error)) => warn!(pool, "cannot report the pool's volumes: {error}"),
+            Err(_) => warn!(
+                pool,
+                "cannot report the pool's volumes: its storage does not answer"
+            ),
+        }
+    }
+    let runs = runs(context);
+    let (found, mut bytes) = (volumes.len(), runs.encoded_len());
+    volumes.retain(|volume| {
+        // With its tag and length.
+        bytes += volume.encoded_len() + 4;
+        bytes <= RUNS_BYTES_MAX
+    });
+    if volumes.len() < found {
+        warn!("only {} of {found} volumes fit into the report", volumes.len());
+    }
+    HostRuns {
+        volumes,
+        last_snapshot,
+        ..runs
+    }
+}
+
 /// All VMs that run here.
-pub fn runs(context: &Context) -> HostRuns {
+fn runs(context: &Context) -> HostRuns {
     let desired = load_desired(&context.config.data_dir);
     let highest = context.store.lock().expect("the lock is never poisoned");
     let epoch_of = |(vm, epoch): (&String, &u64)| VmRef {
@@ -91,6 +129,7 @@ pub fn runs(context: &Context) -> HostRuns {
             .filter(|(_, epoch)| **epoch >= REPORTED_EPOCHS_MIN)
             .map(epoch_of)
             .collect(),
+        ..HostRuns::default()
     };
     if runs.encoded_len() > RUNS_BYTES_MAX {
         // Leave out the cloud-init data, which the backup has for the VMs that it knows.

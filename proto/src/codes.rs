@@ -95,7 +95,8 @@ codes! {
     HostDown = "host_down", FailedPrecondition;
     /// The host is up: what is asked can be done of one that is declared down.
     HostUp = "host_up", FailedPrecondition;
-    /// The VM is not started again by itself: hosts were lost soon after it was started.
+    /// The VM is not started again by itself: hosts were lost soon after it was started, or a restored cluster
+    /// cannot tell whether it should run.
     Held = "held", FailedPrecondition;
     /// The request id was used for another request.
     RequestIdReused = "request_id_reused", InvalidArgument;

@@ -108,6 +108,21 @@ pub fn name_manifest(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
     File::open(&folder)?.sync_all()
 }
 
+/// The highest number of the cluster's snapshots in the pool; 0 if it has none.
+pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
+    let entries = match fs::read_dir(pool.join(ALL).join(cluster)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
+        entries => entries?,
+    };
+    let mut last: u64 = 0;
+    for entry in entries {
+        let name = entry?.file_name();
+        let number = name.to_str().and_then(|id| id.strip_prefix('s')?.parse().ok());
+        last = last.max(number.unwrap_or(0));
+    }
+    Ok(last)
+}
+
 /// Removes the folder with its content; succeeds if it does not exist.
 pub fn remove(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
     fs::metadata(pool)?; // Fail if the pool's storage is missing.

@@ -15,11 +15,11 @@
 //! copy or a late agent does no harm. Files are removed only when the controllers order it by volume and content id.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use drover_proto::v1::Volume;
+use drover_proto::v1::{PoolFile, PoolVolume, Volume};
 use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -35,6 +35,15 @@ fn data_file(content: u64) -> String {
         0 => "data.raw".to_owned(),
         number => format!("data-{number}.raw"),
     }
+}
+
+/// The content id in the name of a complete content's file.
+fn content_of(file: &str) -> Option<u64> {
+    let digits = file
+        .strip_prefix("data-")
+        .and_then(|rest| rest.strip_suffix(".raw"));
+    let content = digits.map_or(Some(0), |digits| digits.parse().ok())?;
+    (data_file(content) == file).then_some(content)
 }
 
 /// The fencing token's file, in the volume's folder.
@@ -244,6 +253,63 @@ pub fn import_image(
     }
     remove(&path).map_err(|error| unusable(volume, &path, &error.to_string()))?;
     Err(not_desired())
+}
+
+/// The volumes in the folder of the pool `name`, for a cluster that was restored; blocks on storage. Changes nothing.
+///
+/// # Errors
+/// The pool's folder cannot be read. A volume's folder that cannot is left out.
+pub fn list(pool: &Path, name: &str) -> io::Result<Vec<PoolVolume>> {
+    let mut volumes = Vec::new();
+    for entry in fs::read_dir(pool)? {
+        let entry = entry?;
+        let volume = entry.file_name().to_string_lossy().into_owned();
+        if !is_name(&volume) {
+            continue;
+        }
+        if let Ok(files) = contents(&entry.path()) {
+            volumes.push(PoolVolume {
+                pool: name.to_owned(),
+                name: volume,
+                files,
+                writer_generation: last_writer_generation(&entry.path()).unwrap_or_default(),
+            });
+        }
+    }
+    volumes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(volumes)
+}
+
+/// The complete contents in a volume's folder, by id.
+fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if let Some(content_id) = entry.file_name().to_str().and_then(content_of)
+            && let Some(Found::File(size_bytes)) = probe(&entry.path())?
+        {
+            files.push(PoolFile {
+                content_id,
+                size_bytes,
+            });
+        }
+    }
+    files.sort_by_key(|file| file.content_id);
+    Ok(files)
+}
+
+/// The writer generation of the fencing token in a volume's folder, if it has a valid one. The VMM's module `fence` defines
+/// the format.
+fn last_writer_generation(folder: &Path) -> Option<u64> {
+    let mut token = [0; 40];
+    File::open(folder.join(WRITER))
+        .ok()?
+        .read_exact(&mut token)
+        .ok()?;
+    let (fields, digest) = token.split_at(24);
+    let generation = fields.strip_prefix(b"DROVERWR")?.first_chunk()?;
+    let is_intact = blake3::hash(fields).as_bytes().starts_with(digest);
+    is_intact.then(|| u64::from_le_bytes(*generation))
 }
 
 /// Removes a volume's content by order of the controllers; succeeds if it does not exist.

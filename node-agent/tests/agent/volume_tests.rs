@@ -175,3 +175,51 @@ pub async fn a_volume_is_filled_from_its_image_and_reported_and_what_does_not_wo
     let reports = |calls: &[Call]| calls.iter().filter_map(news("root")).count() == 1;
     world.fleet.until_calls("one report", reports).await;
 }
+
+pub async fn a_restored_cluster_is_told_what_the_pools_hold() {
+    let world = World::new().await;
+    let pool = &world.config.pools["default"];
+    let mut token = [*b"DROVERWR", 77_u64.to_le_bytes(), 3_u64.to_le_bytes()].concat();
+    let digest = blake3::hash(&token);
+    token.extend(&digest.as_bytes()[..16]);
+    let mut torn = token.clone();
+    torn[9] = 1;
+    let files: [(&str, &[u8]); 7] = [
+        ("db/data-7.raw", b"seven"),
+        ("db/data.raw", b"old"),
+        ("db/.data-9.raw.host1.vm1.2", b"half"),
+        ("db/writer", &token),
+        ("gone/writer", &torn),
+        (".snapshots/test/s12/memory", b""),
+        (".snapshots/test/s9/memory", b""),
+    ];
+    for (name, content) in files {
+        let path = pool.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+    world.fleet.say(|script| script.restored = true);
+    let _agent = world.agent().await;
+    let with_pools = |call: &Call| match call {
+        Call::Runs(runs) if !runs.volumes.is_empty() => Some(runs.clone()),
+        _ => None,
+    };
+    let runs = world.fleet.until("the report", with_pools).await;
+    let folder = |name: &str, files: &[(u64, u64)], writer_generation| PoolVolume {
+        pool: "default".into(),
+        name: name.into(),
+        files: files
+            .iter()
+            .map(|&(content_id, size_bytes)| PoolFile {
+                content_id,
+                size_bytes,
+            })
+            .collect(),
+        writer_generation,
+    };
+    assert_eq!(
+        runs.volumes,
+        [folder("db", &[(0, 3), (7, 5)], 77), folder("gone", &[], 0)]
+    );
+    assert_eq!(runs.last_snapshot, 12);
+}

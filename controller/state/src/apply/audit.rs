@@ -36,8 +36,12 @@ impl Tx<'_> {
             text
         };
         let (action, subject) = action_and_subject(kind);
+        // The records that were written after the backup keep their numbers.
+        let is_restore = matches!(kind, Kind::RestoreCluster(_)) && response.current;
+        let backup = self.state.restored_backup.filter(|_| is_restore);
+        let skipped = backup.map_or(0, |backup| backup.gap);
         let record = AuditRecord {
-            seq: self.state.audit.back().map_or(1, |last| last.seq + 1),
+            seq: self.state.audit.back().map_or(1, |last| last.seq + 1) + skipped,
             time_ms: self.now_ms,
             caller: short(&command.caller),
             from: short(&command.from),

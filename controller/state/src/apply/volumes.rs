@@ -10,7 +10,7 @@ use super::{Applied, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
-use crate::state::spec_of;
+use crate::state::{spec_of, specs_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot};
 use crate::volumes::check_ready;
 use crate::{fields, validate, volumes};
@@ -18,13 +18,16 @@ use crate::{fields, validate, volumes};
 /// The feature level from which on events give sizes in MiB. Events are replicated state.
 const EVENT_SIZES_IN_MIB: u32 = 1;
 
-/// The first writer generation of a volume. The fencing token beside the file outlives the volume, so a new volume of
-/// the same name, in this or another cluster on the same storage, must start with a higher one.
-pub(super) fn first_writer_generation(now_ms: u64) -> u64 {
-    now_ms
-}
-
 impl Tx<'_> {
+    /// The first writer generation of a volume. The fencing token beside the file outlives the volume, so a new volume of
+    /// the same name, in this or another cluster on the same storage, must start with a higher one.
+    pub(super) fn first_writer_generation(&self) -> u64 {
+        let backup = self.state.restored_backup;
+        backup
+            .map_or(0, |backup| backup.generation_floor + 1)
+            .max(self.rising_ms())
+    }
+
     pub(super) fn create_volume(&mut self, create: &CreateVolume) -> Applied {
         let volume = validate::volume(create.volume.as_ref())?;
         let name = volume.name.clone();
@@ -46,7 +49,7 @@ impl Tx<'_> {
         }
         let mut volume = Volume {
             created_ms: self.now_ms,
-            writer_generation: first_writer_generation(self.now_ms),
+            writer_generation: self.first_writer_generation(),
             content_id: self.new_content_id(),
             ..volume
         };
@@ -76,7 +79,7 @@ impl Tx<'_> {
         }
         let volume = Volume {
             created_ms: self.now_ms,
-            writer_generation: first_writer_generation(self.now_ms),
+            writer_generation: self.first_writer_generation(),
             ..volume
         };
         let (name, export) = (&volume.name, &volume.export);
@@ -90,7 +93,7 @@ impl Tx<'_> {
     /// mistakes an old file for this one and a late removal cannot hit it. The id combines the time and the event
     /// counter, which rises with every created or deleted volume. JSON represents it exactly.
     fn new_content_id(&self) -> u64 {
-        self.now_ms.saturating_mul(1_000) + self.state.next_event % 1_000
+        self.rising_ms().saturating_mul(1_000) + self.state.next_event % 1_000
     }
 
     pub(super) fn delete_volume(&mut self, delete: &DeleteVolume) -> Applied {
@@ -176,7 +179,11 @@ impl Tx<'_> {
                 format!("size_bytes is {bytes}, but volume {name} has {has}; volumes can only grow");
             return Err(ApiError::new(Code::InvalidArgument, message).field("size_bytes"));
         }
-        let has_it = |vm: &&Vm| spec_of(vm).disks.iter().any(|disk| disk.volume == *name);
+        let has_it = |vm: &&Vm| {
+            specs_of(vm)
+                .flat_map(|spec| &spec.disks)
+                .any(|disk| disk.volume == *name)
+        };
         let moved = |vm: &&Vm| !vm.migration.is_empty();
         if let Some(vm) = self.state.vms().filter(has_it).find(moved) {
             let (vm, migration) = (&spec_of(vm).name, &vm.migration);
@@ -207,9 +214,10 @@ impl Tx<'_> {
 
     /// Raises the writer generation, so that VMs that only read these volumes notice the change.
     pub(super) fn raise_writer_generation(&mut self, spec: &VmSpec) {
+        let floor = self.state.restored_backup.unwrap_or_default().generation_floor;
         for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
             if let Some(volume) = self.state.volumes.get_mut(&disk.volume) {
-                volume.writer_generation += 1;
+                volume.writer_generation = volume.writer_generation.max(floor) + 1;
             }
         }
     }

@@ -15,7 +15,11 @@ use drover_state::{State, desired, grants};
 /// As a backup is sent.
 const PIECE: usize = 1_000;
 
-fn formed(id: &str, now_ms: u64) -> Cluster {
+pub fn formed(id: &str, now_ms: u64) -> Cluster {
+    formed_at_level(id, now_ms, FEATURE_LEVEL)
+}
+
+fn formed_at_level(id: &str, now_ms: u64, level: u32) -> Cluster {
     let mut c = Cluster {
         state: State::default(),
         now_ms,
@@ -24,13 +28,11 @@ fn formed(id: &str, now_ms: u64) -> Cluster {
         cluster_id: id.into(),
         settings: None,
     }));
-    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
-        level: FEATURE_LEVEL,
-    }));
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
     c
 }
 
-fn pieces(backup: &State) -> Vec<Kind> {
+pub fn pieces(backup: &State) -> Vec<Kind> {
     let bytes = backup.encode();
     let piece = |(number, data): (usize, &[u8])| {
         Kind::RestoreCluster(RestoreClusterRequest {
@@ -41,6 +43,43 @@ fn pieces(backup: &State) -> Vec<Kind> {
         })
     };
     bytes.chunks(PIECE).enumerate().map(piece).collect()
+}
+
+#[test]
+fn the_largest_backup_is_accepted_from_feature_level_2_on() {
+    for (level, total, is_accepted) in [
+        (1, 128 << 20, true),
+        (1, (128 << 20) + 1, false),
+        (2, drover_proto::BACKUP_BYTES_MAX, true),
+        (2, drover_proto::BACKUP_BYTES_MAX + 1, false),
+    ] {
+        let piece = RestoreClusterRequest {
+            data: vec![0],
+            total: total as u64,
+            ..RestoreClusterRequest::default()
+        };
+        let mut state = State::default();
+        let kinds = [
+            Kind::InitCluster(InitCluster {
+                cluster_id: "prod".into(),
+                settings: None,
+            }),
+            Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }),
+            Kind::RestoreCluster(piece),
+        ];
+        let [_, _, answer] = kinds.map(|kind| {
+            let command = drover_proto::v1::Command {
+                kind: Some(kind),
+                ..Default::default()
+            };
+            drover_state::apply(&mut state, &command).0
+        });
+        assert_eq!(
+            answer.error.is_none(),
+            is_accepted,
+            "{level}, {total}: {answer:?}"
+        );
+    }
 }
 
 /// Three hosts, a VM on each when the backup is made; and a new cluster that has it.
@@ -70,7 +109,7 @@ fn run(vm: &str, epoch: u64) -> VmRun {
     }
 }
 
-fn says(host: &str, runs: Vec<VmRun>, highest: &[(&str, u64)]) -> Kind {
+pub fn says(host: &str, runs: Vec<VmRun>, highest: &[(&str, u64)]) -> Kind {
     let seen = |vm: &str, epoch| VmRef {
         vm: vm.into(),
         epoch,
@@ -82,18 +121,33 @@ fn says(host: &str, runs: Vec<VmRun>, highest: &[(&str, u64)]) -> Kind {
         runs: Some(HostRuns {
             vms: runs,
             highest: highest.iter().map(|(vm, epoch)| seen(vm, *epoch)).collect(),
+            ..HostRuns::default()
         }),
         last: true,
     })
 }
 
-fn is_on(c: &Cluster, vm: &str, host: &str, epoch: u64) {
+pub fn is_on(c: &Cluster, vm: &str, host: &str, epoch: u64) {
     let placement = c.vm(vm).placement.clone().expect("it was placed");
     assert_eq!(
         (c.vm(vm).state(), placement.host.as_str(), placement.epoch),
         (VmState::Running, host, epoch),
         "{vm}"
     );
+}
+
+#[test]
+fn an_adopted_run_gets_a_lease_revision_above_those_of_an_earlier_restore() {
+    let backup = restored().state;
+    let revision_after_restore = |now_ms| {
+        let mut c = formed("prod", now_ms);
+        for piece in pieces(&backup) {
+            c.ok(piece);
+        }
+        c.ok(says("host1", vec![run("vm1", 1)], &[]));
+        c.vm("vm1").lease_revision
+    };
+    assert!(revision_after_restore(20_000) > revision_after_restore(10_000) + RESTORE_GAP);
 }
 
 #[test]
@@ -180,6 +234,7 @@ fn a_host_that_is_gone_is_given_up_by_a_person_and_comes_back_to_nothing() {
     c.ok(Kind::ConfirmHostOff(confirm));
     assert!(c.state.recovery().expect("it recovers").hosts.is_empty());
     c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(start("vm3"));
     c.ok(place("vm3", "host1", c.epoch("vm3")));
     let epoch = c.epoch("vm3");
     c.ok(report("host1", "vm3", epoch, VmState::Running));
@@ -279,11 +334,11 @@ fn what_is_no_backup_of_this_cluster_or_comes_out_of_turn_changes_nothing() {
 }
 
 #[test]
-fn writer_generations_rise_above_those_used_since_the_backup() {
-    let mut old = formed("prod", 1_000);
+fn below_level_2_writer_generations_rise_by_a_fixed_gap() {
+    let mut old = formed_at_level("prod", 1_000, 1);
     old.ok(Kind::RegisterHost(host_spec("host1")));
     old.ok(create_volume("data", "default", 64 << 20));
-    let mut c = formed("prod", 5_000);
+    let mut c = formed_at_level("prod", 5_000, 1);
     for piece in pieces(&old.state) {
         c.ok(piece);
     }

@@ -1,0 +1,423 @@
+//! Adopts the runs that a host reports after a restore of the cluster, with their specifications, volumes and networks.
+//!
+//! During the recovery a reported run is accepted unless a later one is known; every run has its own epoch. A host that
+//! reports later keeps only the VMs about which nobody has decided since. `conflicts` settles what two VMs claim.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::Code;
+use drover_proto::v1::{
+    AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Placement, VmDesired, VmRef, VmRun, VmSpec,
+    VmState, Volume,
+};
+
+use super::conflicts::{is_unconfirmed, keeps_vms_apart};
+use super::leases::is_left_alone;
+use super::{Applied, Tx, reason};
+use crate::fields::{self, invalid};
+use crate::limits::{EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, RESTORE_GAP, VOLUMES_MAX};
+use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
+use crate::validate;
+
+impl Tx<'_> {
+    pub(super) fn adopt_host(&mut self, report: &AdoptHost) -> Applied {
+        let Some(spec) = &report.spec else {
+            return Err(invalid("spec", "spec is missing".to_owned()));
+        };
+        let host = spec.name.clone();
+        if !self.state.awaits_report_of(&host) {
+            // The host has already reported and may run other VMs by now.
+            return self.register_host(spec);
+        }
+        // Runs of an earlier boot are over. A new host stays down until its report is complete.
+        let is_new = self.state.host(&host).is_none();
+        self.register_host(spec)?;
+        let restores = self.state.lineage.restores;
+        let known = self.known_host("spec.name", &host)?;
+        if is_new {
+            (known.restores, known.state) = (restores.wrapping_sub(1), HostState::Down.into());
+        }
+        let runs = report.runs.clone().unwrap_or_default();
+        if self.state.restored_backup.is_some() {
+            self.adopt_pools(&runs);
+            self.skip_reported_migrations(&runs.vms);
+        }
+        for run in &runs.vms {
+            self.adopt_run(&host, run);
+        }
+        self.record_highest_epochs(runs.highest);
+        if report.last {
+            self.complete_report(&host, &report.all);
+            if self.state.recovery.is_none() {
+                self.hold_unconfirmed();
+            }
+        }
+        Ok(self.host_response(&host))
+    }
+
+    /// Makes sure that no migration gets an id that one of the runs remembers.
+    fn skip_reported_migrations(&mut self, runs: &[VmRun]) {
+        let migrations = runs
+            .iter()
+            .filter_map(|run| run.desired.as_ref()?.migration.as_ref());
+        let ids = runs.iter().map(|run| &run.started_by_migration);
+        let ids = ids.chain(migrations.map(|migration| &migration.id));
+        for number in ids.filter_map(|id| migration_number(id)) {
+            if (self.state.next_migration..=EPOCH_MAX).contains(&number) {
+                self.state.next_migration = number + RESTORE_GAP;
+            }
+        }
+    }
+
+    fn record_highest_epochs(&mut self, mut reported: Vec<VmRef>) {
+        reported.retain(|seen| seen.epoch <= EPOCH_MAX);
+        if self.state.restored_backup.is_some() {
+            for seen in &reported {
+                self.state.skip_epochs(&seen.vm, seen.epoch);
+            }
+            return;
+        }
+        let Some(recovery) = &mut self.state.recovery else {
+            return;
+        };
+        let known = recovery.highest.drain(..).map(|seen| (seen.vm, seen.epoch));
+        let mut highest: BTreeMap<String, u64> = known.collect();
+        for seen in reported {
+            let known = highest.entry(seen.vm).or_default();
+            *known = seen.epoch.max(*known);
+        }
+        let seen = |(vm, epoch)| VmRef {
+            vm,
+            epoch,
+            ..VmRef::default()
+        };
+        recovery.highest = highest.into_iter().map(seen).collect();
+    }
+
+    /// Whether the run is the newest one that the cluster knows, and nobody has ended it.
+    fn is_adoptable(&self, host: &str, run: &VmRun) -> bool {
+        let state = &*self.state;
+        // Its guest has not run yet, and the restore may have been cancelled.
+        let awaits_restore = run
+            .desired
+            .as_ref()
+            .is_some_and(|desired| desired.restore.is_some());
+        if run.epoch > EPOCH_MAX || awaits_restore && state.restored_backup.is_some() {
+            return false;
+        }
+        let Some(vm) = state.vm(&run.vm) else {
+            let is_deleted = state.retired.get(&run.vm).is_some_and(|last| run.epoch <= *last);
+            return !(is_deleted && keeps_vms_apart(state));
+        };
+        let is_same = (host_of(vm), epoch_of(vm)) == (host, run.epoch);
+        let is_later = run.epoch > epoch_of(vm);
+        if is_unconfirmed(vm) {
+            return is_later || is_same && run.epoch >= vm.adoptable_epoch;
+        }
+        // After the recovery, the known run has a grant.
+        let may_replace = state.recovery.is_some() || !keeps_vms_apart(state);
+        is_later && may_replace || is_same && occupies(vm)
+    }
+
+    /// Adopts a reported run, unless a later one is known.
+    fn adopt_run(&mut self, host: &str, run: &VmRun) {
+        if !self.is_adoptable(host, run) {
+            return;
+        }
+        let desired = run.desired.as_ref();
+        let known = self.state.vm(&run.vm);
+        let is_same = known.is_some_and(|vm| epoch_of(vm) == run.epoch);
+        let continues = is_same && known.is_some_and(occupies);
+        let is_unknown = known.is_none();
+        if is_unknown {
+            let Some(spec) = desired.and_then(|desired| desired.spec.as_ref()) else {
+                return;
+            };
+            if self.check_new_name("vm", &run.vm).is_err() {
+                return;
+            }
+            let spec = VmSpec {
+                name: run.vm.clone(),
+                ..spec.clone()
+            };
+            self.insert_vm(spec, true);
+        }
+        if let Some(desired) = desired {
+            self.adopt_desired(&run.vm, desired, !continues);
+        }
+        let vm = self.vm_mut(&run.vm);
+        let was_unconfirmed = std::mem::take(&mut vm.adoptable_epoch) != 0;
+        if !continues || vm.state() != VmState::Stopping {
+            let keeps_shutdown = continues && !was_unconfirmed && !vm.desired_running;
+            self.place_reported(host, run, continues, keeps_shutdown);
+            let since = if is_same { "" } else { ", started after the backup" };
+            let message = format!("{} runs on {host}, reported by its agent{since}", run.vm);
+            self.vm_event("vm.adopted", &run.vm, message);
+        }
+        if self.state.restored_backup.is_some() && keeps_vms_apart(self.state) {
+            self.check_adopted(host, run, is_unknown);
+        }
+    }
+
+    /// Makes the reported run the VM's current one. `continues`: the state has it as the current one already.
+    /// `keeps_shutdown`: a user has asked for a shutdown since the restore.
+    fn place_reported(&mut self, host: &str, run: &VmRun, continues: bool, keeps_shutdown: bool) {
+        let desired = run.desired.as_ref();
+        let shown = desired.map_or(&[][..], |desired| &desired.optional_cpu_features);
+        let shown = validate::optional_cpu_features("runs", shown).unwrap_or_default();
+        let backup = self.state.restored_backup;
+        let is_late = self.state.recovery.is_none();
+        let vm = self.vm_mut(&run.vm);
+        vm.placement = Some(Placement {
+            host: host.to_owned(),
+            epoch: run.epoch,
+            started_by_migration: run.started_by_migration.clone(),
+            installation: String::new(),
+        });
+        (vm.deleting, vm.restore, vm.spec_before_restore) = (false, None, None);
+        vm.seen_epoch = run.epoch;
+        if !keeps_shutdown || backup.is_none() {
+            vm.desired_running = true;
+            (vm.shutdown, vm.force_after_ms) = (desired.map_or(0, |desired| desired.shutdown), 0);
+        }
+        // Hosts that have not reported may have used later epochs. The end of the recovery skips them for all VMs.
+        match backup {
+            Some(backup) if is_late => vm.epoch_floor = vm.epoch_floor.max(run.epoch + backup.gap),
+            Some(_) => {}
+            None => vm.epoch_floor = 0,
+        }
+        if !continues {
+            // Of an earlier run. The agent was told only the optional features.
+            vm.cpu_features.clear();
+            vm.optional_cpu_features = shown;
+        }
+        self.assume_without_lease(&run.vm);
+        self.set_vm_state(&run.vm, VmState::Running, None);
+    }
+
+    /// Holds the VM if its adopted run turns out to be outdated, and resolves its conflicts with other VMs.
+    fn check_adopted(&mut self, host: &str, run: &VmRun, was_unknown: bool) {
+        let name = &run.vm;
+        let is_late = self.state.recovery.is_none();
+        // What an agent has stored for another epoch says nothing about this run.
+        if let Some(desired) = run.desired.as_ref().filter(|desired| desired.epoch == run.epoch) {
+            let is_older = |volume: &&Volume| {
+                let known = self.state.volume(&volume.name);
+                known.is_some_and(|known| known.writer_generation > volume.writer_generation)
+            };
+            let older = desired.volumes.iter().filter(is_older);
+            let older: BTreeSet<String> = older.map(|volume| volume.name.clone()).collect();
+            self.supersede(name, &older);
+            let is_open = |migration: &&Migration| !is_ended(migration) && !is_committed(migration);
+            if let Some(migration) = desired.migration.as_ref().filter(is_open)
+                && migration.to != host
+                && self.state.awaits_report_of(&migration.to)
+            {
+                self.await_target(name, &migration.to);
+            }
+        }
+        if is_late && was_unknown && !self.vm_mut(name).left_alone {
+            let why = format!(
+                "it is not in the backup, and may have been stopped, deleted or started elsewhere while {host} was cut off"
+            );
+            self.hold_reported(name, &why);
+        }
+        self.resolve_conflicts(name);
+    }
+
+    /// The VM was migrating to a host that has not reported. Only that host knows whether it has taken the guest over.
+    fn await_target(&mut self, name: &str, target: &str) {
+        let is_unknown = self.state.host(target).is_none() && fields::name("to", target).is_ok();
+        let Some(recovery) = &mut self.state.recovery else {
+            let why = format!("it was migrating to {target}, which has not reported and may run it");
+            return self.hold_reported(name, &why);
+        };
+        if let Err(at) = recovery.hosts.binary_search_by(|host| host.as_str().cmp(target))
+            && is_unknown
+            && recovery.hosts.len() < HOSTS_MAX
+        {
+            recovery.hosts.insert(at, target.to_owned());
+        }
+    }
+
+    /// Adopts what the agent knows about the VM; everything, if the run is newer than the backup.
+    fn adopt_desired(&mut self, name: &str, desired: &VmDesired, is_new: bool) {
+        let Some(spec) = desired.spec.as_ref() else {
+            return;
+        };
+        let host_wins = self.state.restored_backup.is_some();
+        let known = spec_of(self.vm_mut(name));
+        let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision);
+        let changed =
+            is_new || revisions(spec) > revisions(known) || host_wins && revisions(spec) == revisions(known);
+        // The agent knows only the generated cloud-init files, not the options they were made from.
+        let user_data = |cloud: &CloudInit| cloud.user_data.clone();
+        let reported = desired.seed.as_ref().map(|seed| CloudInit {
+            user_data: seed.user_data.clone(),
+            network_config: seed.network_config.clone(),
+            ..CloudInit::default()
+        });
+        let is_same = known.cloud_init.as_ref().map(user_data) == reported.as_ref().map(user_data);
+        let cloud_init = if is_same || reported.is_none() {
+            known.cloud_init.clone()
+        } else {
+            reported
+        };
+        let left_alone = is_left_alone(self.state, spec.restart());
+        if host_wins {
+            self.adopt_volumes(name, &desired.volumes);
+        } else {
+            self.overwrite_volumes(&desired.volumes, is_new);
+        }
+        self.adopt_networks(desired);
+        if changed {
+            self.vm_mut(name).spec = Some(VmSpec {
+                name: name.to_owned(),
+                cloud_init,
+                ..spec.clone()
+            });
+        }
+        if let Some(migration) = &desired.migration {
+            self.adopt_migration(name, migration);
+        }
+        let vm = self.vm_mut(name);
+        if let Some(known) = vm.spec.as_mut() {
+            (known.restart, known.priority) = (spec.restart, spec.priority);
+        }
+        vm.left_alone = left_alone;
+        vm.seed = desired.seed.clone().or(vm.seed.take());
+    }
+
+    /// A migration that is newer than the backup. If the VM is still on the source at the end of the recovery, it was
+    /// not committed. The source continues only after it has read the abort.
+    fn adopt_migration(&mut self, name: &str, reported: &Migration) {
+        let Some(number) = migration_number(&reported.id).filter(|number| *number <= EPOCH_MAX) else {
+            return;
+        };
+        if is_ended(reported) || is_committed(reported) || self.state.migrations.contains_key(&number) {
+            return;
+        }
+        let mut aborted = Migration {
+            vm: name.to_owned(),
+            reason: Some(reason(
+                Code::Recovering,
+                "all controllers were lost during the migration",
+            )),
+            changed_ms: self.now_ms,
+            ..reported.clone()
+        };
+        aborted.set_phase(MigrationPhase::Aborted);
+        self.state.migrations.insert(number, aborted);
+        self.state.next_migration = self.state.next_migration.max(number + 1);
+        self.vm_mut(name).last_migration.clone_from(&reported.id);
+    }
+
+    /// Adopts the volumes of the VM's reported run, except those that have had a later writer.
+    fn adopt_volumes(&mut self, vm: &str, reported: &[Volume]) {
+        let mut written = BTreeSet::new();
+        let is_valid = |volume: &&Volume| is_name(&volume.name) && volume.writer_generation <= EPOCH_MAX;
+        for volume in reported.iter().filter(is_valid) {
+            let mut adopted = Volume {
+                initialized: true,
+                ..volume.clone()
+            };
+            match self.state.volume(&volume.name) {
+                Some(known) if known.writer_generation > volume.writer_generation => continue,
+                Some(known) => {
+                    let is_same = known.content_id == volume.content_id;
+                    // After the recovery, the record belongs to whoever has taken the volume.
+                    let is_taken = || {
+                        let user = self.state.find_user(&volume.name, vm, |_| true);
+                        user.is_some_and(|user| !is_unconfirmed(user))
+                    };
+                    if !is_same && self.state.recovery.is_none() && is_taken() {
+                        continue;
+                    }
+                    if is_same && known.size_bytes > volume.size_bytes {
+                        (adopted.size_bytes, adopted.initial_bytes) = (known.size_bytes, known.initial_bytes);
+                    }
+                    if known.writer_generation < volume.writer_generation {
+                        written.insert(volume.name.clone());
+                    }
+                }
+                None if self.state.volumes.len() >= VOLUMES_MAX => continue,
+                None => {}
+            }
+            self.state
+                .removals
+                .remove(&(volume.name.clone(), volume.content_id));
+            self.state.volumes.insert(volume.name.clone(), adopted);
+        }
+        self.supersede_users(&written, vm);
+    }
+
+    /// Adopts the volumes of a reported run in a cluster that was restored below [`crate::levels::SAFE_RESTORES`].
+    fn overwrite_volumes(&mut self, reported: &[Volume], is_new: bool) {
+        for volume in reported.iter().filter(|volume| is_name(&volume.name)) {
+            let known = self.state.volumes.get_mut(&volume.name);
+            let writers = known.as_ref().map(|known| known.writer_generation);
+            if let Some(known) = known.filter(|known| !is_new && known.content_id == volume.content_id) {
+                if volume.size_bytes > known.size_bytes {
+                    (known.size_bytes, known.initial_bytes) = (volume.size_bytes, volume.initial_bytes);
+                }
+                continue;
+            }
+            if writers.is_none() && self.state.volumes.len() >= VOLUMES_MAX {
+                continue;
+            }
+            let adopted = Volume {
+                initialized: true,
+                writer_generation: volume.writer_generation.max(writers.unwrap_or_default()),
+                ..volume.clone()
+            };
+            self.state.volumes.insert(volume.name.clone(), adopted);
+        }
+    }
+
+    /// Adopts the networks that were created after the backup.
+    fn adopt_networks(&mut self, desired: &VmDesired) {
+        for network in desired.networks.iter().filter(|network| is_name(&network.name)) {
+            if self.state.networks.len() < NETWORKS_MAX {
+                let known = self.state.networks.entry(network.name.clone());
+                known.or_insert_with(|| network.clone());
+            }
+        }
+    }
+
+    /// The host's report is complete: VMs that it does not list are not running there.
+    fn complete_report(&mut self, host: &str, all: &[VmRef]) {
+        let (now_ms, restores) = (self.now_ms, self.state.lineage.restores);
+        if let Ok(known) = self.known_host("host", host) {
+            known.set_state(HostState::Up);
+            (known.restores, known.changed_ms) = (restores, now_ms);
+        }
+        let refuses_runs = self.state.restored_backup.is_some();
+        for name in self.vms_on(host) {
+            let vm = self.vm_mut(&name);
+            let (epoch, state) = (epoch_of(vm), vm.state());
+            let is_refused = is_unconfirmed(vm) || refuses_runs && state == VmState::Unknown;
+            let runs = !is_refused && all.iter().any(|run| run.vm == name && run.epoch == epoch);
+            let knows = self
+                .state
+                .vm(&name)
+                .is_some_and(|vm| occupies(vm) && self.state.agent_has_run(vm));
+            if runs || !knows {
+                continue;
+            }
+            if state == VmState::Stopping {
+                self.finish_run(&name, "its VMM has ended");
+            } else {
+                let message = format!("{name} ran on {host} when the backup was made, but does not any more");
+                self.run_failed(&name, reason(Code::VmmDied, message));
+            }
+        }
+        if let Some(recovery) = &mut self.state.recovery {
+            recovery.hosts.retain(|awaited| awaited != host);
+        }
+        self.host_event("host.adopted", host, format!("{host} has reported its VMs"));
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    fields::name("name", name).is_ok()
+}

@@ -1,0 +1,254 @@
+//! Keeps VMs apart that a restore of the cluster has brought together: a backup and the reports of hosts are from
+//! different times, so two VMs can claim one volume or address.
+//!
+//! ```text
+//!   known only from the backup ── a host reports its run ──> running
+//!                              └─ no host does ────────────> held ── a user starts it ──> pending
+//!   reported, but outdated by another report ──────────────> held
+//! ```
+//!
+//! A held VM is FAILED with the code `held`, and is not restarted. The loser of a conflict also loses the disk or NIC, so
+//! that each belongs to one VM again. Writer generations show which run had a volume last.
+
+use std::collections::BTreeSet;
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
+
+use super::devices::assign_slots;
+use super::{Tx, is_permanent, may_restart, reason};
+use crate::levels::SAFE_RESTORES;
+use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
+
+/// Whether the VM is known only from the backup, or from an outdated report.
+pub(super) fn is_unconfirmed(vm: &Vm) -> bool {
+    vm.adoptable_epoch != 0
+}
+
+/// Whether the rules of this module apply.
+pub(super) fn keeps_vms_apart(state: &State) -> bool {
+    state.feature_level >= SAFE_RESTORES && !drover_failpoints::seeded_bug("restore-revives-vms")
+}
+
+/// Whether `other` has the disk's volume too, and one of the two writes to it.
+fn contests_disk(other: &Vm, disk: &VmDisk) -> bool {
+    let mut disks = specs_of(other).flat_map(|spec| &spec.disks);
+    disks.any(|has| has.volume == disk.volume && !(has.read_only && disk.read_only))
+}
+
+/// Whether `other` has the NIC's MAC or IP address too.
+fn contests_nic(other: &Vm, nic: &VmNic) -> bool {
+    let same_ip = |has: &VmNic| !nic.ip.is_empty() && (&has.network, &has.ip) == (&nic.network, &nic.ip);
+    let mut nics = specs_of(other).flat_map(|spec| &spec.nics);
+    !nic.unplugged && nics.any(|has| !has.unplugged && (has.mac == nic.mac || same_ip(has)))
+}
+
+/// The strength of a reported VM's claim against `other`. Each criterion is evidence that its report is the newer one.
+fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 5] {
+    let spec = spec_of(vm);
+    let disks = || spec.disks.iter().filter(|disk| contests_disk(other, disk));
+    let mut nics = spec.nics.iter().filter(|nic| contests_nic(other, nic));
+    [
+        vm.state() == VmState::Running,
+        disks().any(|disk| disk.detach_revision == 0) || nics.any(|nic| nic.detach_revision == 0),
+        // A reader that has seen the writer's generation came after that writer.
+        disks().any(|disk| disk.read_only),
+        // A VM without a lease cannot have been replaced while its host was cut off.
+        vm.left_alone,
+        // It was created after the backup.
+        vm.created_ms >= recovery_since_ms,
+    ]
+}
+
+impl Tx<'_> {
+    /// Ends the VM's run or start, and leaves the next start to a user.
+    pub(super) fn hold(&mut self, name: &str, why: &str) {
+        let message = format!("{name} is held: {why}. To start it: ctl vm start {name}");
+        let held = reason(Code::Held, message.clone());
+        self.end_run_tasks(name, message.clone(), &held);
+        self.set_vm_state(name, VmState::Failed, Some(held));
+        self.vm_event("vm.held", name, message);
+    }
+
+    /// Holds a VM whose reported run must not continue.
+    pub(super) fn hold_reported(&mut self, name: &str, why: &str) {
+        let vm = self.vm_mut(name);
+        if vm.state() == VmState::Running {
+            vm.adoptable_epoch = epoch_of(vm) + 1;
+            self.hold(name, why);
+        }
+    }
+
+    /// Holds the VMs that no host has reported, and that ran at the time of the backup or would start by themselves. One
+    /// that may still run without a lease waits for its host first.
+    pub(super) fn hold_unconfirmed(&mut self) {
+        let state = &*self.state;
+        let is_due = |vm: &Vm| match vm.state() {
+            VmState::Unknown => !vm.without_lease,
+            VmState::Failed => {
+                let ran = vm.adoptable_epoch == epoch_of(vm);
+                (ran || may_restart(state, vm)) && !vm.reason.as_ref().is_some_and(is_permanent)
+            }
+            _ => !occupies(vm),
+        };
+        let due = state
+            .vms()
+            .filter(|vm| is_unconfirmed(vm) && vm.desired_running && is_due(vm));
+        let due: Vec<String> = due.map(|vm| spec_of(vm).name.clone()).collect();
+        for name in due {
+            self.hold_if_unsafe(&name);
+        }
+    }
+
+    /// Holds the VM if no run of it may begin; returns whether it did.
+    pub(super) fn hold_if_unsafe(&mut self, name: &str) -> bool {
+        let state = &*self.state;
+        let Some(vm) = state.vm(name).filter(|_| keeps_vms_apart(state)) else {
+            return false;
+        };
+        let in_use = |disk: &VmDisk| {
+            let mut others = state.vms.iter().filter(|(other, _)| *other != name);
+            let (other, _) = others.find(|(_, other)| occupies(other) && contests_disk(other, disk))?;
+            Some(format!(
+                "VM {other} uses its volume {}; detach the volume from one of them",
+                disk.volume
+            ))
+        };
+        let why = if is_unconfirmed(vm) {
+            Some("no host has reported it since the cluster was restored. It may have been stopped or deleted after the backup, or run on a host that has not reported".to_owned())
+        } else {
+            spec_of(vm).disks.iter().find_map(in_use)
+        };
+        why.inspect(|why| self.hold(name, why)).is_some()
+    }
+
+    /// A user's decision about a VM replaces what the backup says, and what a late host reports.
+    pub(super) fn note_decision(&mut self, kind: Option<&Kind>) {
+        let name = match kind {
+            Some(Kind::StartVm(start)) => &start.name,
+            Some(Kind::StopVm(stop)) => &stop.name,
+            Some(Kind::ShutdownVm(shutdown)) => &shutdown.name,
+            Some(Kind::DeleteVm(delete)) => &delete.name,
+            Some(Kind::RestoreVm(restore)) if restore.clone.is_empty() => &restore.vm,
+            _ => return,
+        };
+        if let Some(vm) = self.state.vms.get_mut(name) {
+            vm.adoptable_epoch = 0;
+        }
+    }
+
+    /// The `volumes` have had a later writer than the VM's reported run. Its guest's memory does not match them any more,
+    /// unless it has released them.
+    pub(super) fn supersede(&mut self, name: &str, volumes: &BTreeSet<String>) {
+        let released = |disk: &VmDisk| disk.detach_revision > 0 && volumes.contains(&disk.volume);
+        self.remove_devices(name, released, |_| false, "it had released it");
+        let mut disks = spec_of(self.vm_mut(name)).disks.iter();
+        if let Some(disk) = disks.find(|disk| volumes.contains(&disk.volume)) {
+            let why = format!("a later run has had its volume {}", disk.volume);
+            self.hold_reported(name, &why);
+        }
+    }
+
+    /// A report shows later writers of the `volumes` than were known when other hosts reported. After the recovery those
+    /// hosts' runs have continued, and stay.
+    pub(super) fn supersede_users(&mut self, volumes: &BTreeSet<String>, except: &str) {
+        if volumes.is_empty() || self.state.recovery.is_none() || !keeps_vms_apart(self.state) {
+            return;
+        }
+        let uses = |vm: &Vm| {
+            spec_of(vm)
+                .disks
+                .iter()
+                .any(|disk| volumes.contains(&disk.volume))
+        };
+        let users = self.state.vms.iter();
+        let users = users.filter(|(name, vm)| *name != except && vm.state() == VmState::Running && uses(vm));
+        let users: Vec<String> = users.map(|(name, _)| name.clone()).collect();
+        for name in users {
+            self.supersede(&name, volumes);
+        }
+    }
+
+    /// Gives each volume and address that the reported VM shares with another VM to one of the two.
+    pub(super) fn resolve_conflicts(&mut self, name: &str) {
+        let vm = self.vm_mut(name).clone();
+        let spec = spec_of(&vm);
+        let since_ms = self.state.recovery.as_ref().map(|recovery| recovery.since_ms);
+        let (mut winners, mut others) = (Vec::new(), Vec::new());
+        for (other_name, other) in self.state.vms.iter().filter(|(other, _)| *other != name) {
+            let contests = spec.disks.iter().any(|disk| contests_disk(other, disk))
+                || spec.nics.iter().any(|nic| contests_nic(other, nic));
+            if !contests {
+                continue;
+            }
+            // After the recovery, the host is too late for what others have taken.
+            let is_stronger = |since_ms| claim(other, &vm, since_ms) >= claim(&vm, other, since_ms);
+            if !is_unconfirmed(other) && since_ms.is_none_or(is_stronger) {
+                winners.push(other_name.clone());
+            } else {
+                others.push(other_name.clone());
+            }
+        }
+        for winner in winners {
+            self.take_contested(name, &winner);
+        }
+        for other in others {
+            if is_unconfirmed(self.vm_mut(name)) {
+                self.take_contested(name, &other);
+            } else {
+                self.take_contested(&other, name);
+            }
+        }
+    }
+
+    /// Removes the devices of `loser` that conflict with those of `winner`. A guest that still has one cannot continue.
+    fn take_contested(&mut self, loser: &str, winner: &str) {
+        let other = self.vm_mut(winner).clone();
+        let lost = self.remove_devices(
+            loser,
+            |disk| contests_disk(&other, disk),
+            |nic| contests_nic(&other, nic),
+            &format!("VM {winner} has it now"),
+        );
+        if let Some(device) = lost {
+            self.hold_reported(loser, &format!("VM {winner} has {device} now"));
+        }
+    }
+
+    /// Removes disks and NICs from the VM's specification without asking its guest. Returns one that was not being detached.
+    pub(super) fn remove_devices(
+        &mut self,
+        name: &str,
+        is_lost_disk: impl Fn(&VmDisk) -> bool,
+        is_lost_nic: impl Fn(&VmNic) -> bool,
+        why: &str,
+    ) -> Option<String> {
+        let spec = self.vm_mut(name).spec.get_or_insert_default();
+        if !spec.disks.iter().any(&is_lost_disk) && !spec.nics.iter().any(&is_lost_nic) {
+            return None;
+        }
+        // The other devices keep their slots.
+        assign_slots(spec);
+        let disks = spec.disks.extract_if(.., |disk| is_lost_disk(disk));
+        let disks = disks.map(|disk| (format!("volume {}", disk.volume), disk.detach_revision));
+        let nics = spec.nics.extract_if(.., |nic| is_lost_nic(nic));
+        let nics = nics.map(|nic| {
+            let address = if nic.ip.is_empty() { nic.mac } else { nic.ip };
+            let device = format!("the NIC with {address} in {}", nic.network);
+            (device, nic.detach_revision)
+        });
+        let removed: Vec<(String, u64)> = disks.chain(nics).collect();
+        for (device, _) in &removed {
+            self.vm_event(
+                "vm.detached",
+                name,
+                format!("{device} was detached from {name}: {why}"),
+            );
+        }
+        let in_use = removed
+            .into_iter()
+            .find(|(_, detach_revision)| *detach_revision == 0);
+        in_use.map(|(device, _)| device)
+    }
+}

@@ -1,0 +1,182 @@
+//! Adopts what the pools hold after a restore of the cluster: volumes that were created, resized, restored from a snapshot
+//! or deleted after the backup. Only records change; nothing is removed from a pool.
+//!
+//! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
+//! snapshot restore that never began.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{HostRuns, PoolFile, PoolVolume, RestoredBackup, Vm, VmDisk, Volume};
+
+use super::Tx;
+use super::conflicts::is_unconfirmed;
+use crate::fields;
+use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
+use crate::state::{State, spec_of};
+
+/// Content ids from this one on are the volume's creation time in microseconds; lower ones number snapshot restores.
+const CREATION_IDS_MIN: u64 = 1_000_000_000_000;
+
+/// How a pool differs from a volume's record.
+enum Finding {
+    Changed(Box<Volume>),
+    Deleted,
+}
+
+/// When the file's volume was created, Unix milliseconds; `None` if it is from a snapshot.
+fn created_ms(file: &PoolFile) -> Option<u64> {
+    (file.content_id >= CREATION_IDS_MIN).then_some(file.content_id / 1_000)
+}
+
+/// The folder's contents that were made after the backup, the likeliest current one first: that of the volume that was
+/// created last, or else of the first restore, which a later one would have removed when it began.
+fn newer_files<'a>(found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
+    let is_newer = |file: &&PoolFile| match created_ms(file) {
+        Some(created_ms) => created_ms > backup.made_ms,
+        None => file.content_id >= backup.first_restore,
+    };
+    let mut files: Vec<&PoolFile> = found.files.iter().filter(is_newer).filter(is_valid).collect();
+    files.sort_by_key(|file| (std::cmp::Reverse(created_ms(file)), file.content_id));
+    files
+}
+
+fn is_valid(file: &&PoolFile) -> bool {
+    fields::volume_bytes("size_bytes", file.size_bytes).is_ok()
+}
+
+fn has_volume(vm: &Vm, volume: &str) -> bool {
+    spec_of(vm).disks.iter().any(|disk| disk.volume == volume)
+}
+
+impl State {
+    /// Reduces what a host reports of its pools to what the state does not know yet: all hosts of a pool report the same.
+    pub fn keep_pool_news(&self, runs: &mut HostRuns) {
+        let files = runs.volumes.iter().flat_map(|found| &found.files);
+        let restores = files.filter(|file| created_ms(file).is_none());
+        let last = restores.fold(runs.last_snapshot, |last, file| last.max(file.content_id));
+        let is_news = self.restored_backup.is_some() && last >= self.next_snapshot;
+        runs.last_snapshot = if is_news { last } else { 0 };
+        runs.volumes.retain(|found| self.finding(found).is_some());
+    }
+
+    fn finding(&self, found: &PoolVolume) -> Option<Finding> {
+        let backup = self.restored_backup.as_ref()?;
+        let in_recovery = self.recovery.is_some();
+        let generation = Some(found.writer_generation).filter(|generation| *generation <= EPOCH_MAX)?;
+        let newer = newer_files(found, backup);
+        let of_file = |file: &PoolFile, before: &Volume| Volume {
+            name: found.name.clone(),
+            pool: found.pool.clone(),
+            size_bytes: file.size_bytes,
+            created_ms: created_ms(file).unwrap_or(before.created_ms),
+            initialized: true,
+            content_id: file.content_id,
+            writer_generation: generation.max(before.writer_generation),
+            ..Volume::default()
+        };
+        let Some(known) = self.volume(&found.name) else {
+            // Later, it may be a volume that a user has deleted since, keeping its data.
+            let is_named = [&found.name, &found.pool].map(|name| fields::name("name", name).is_ok());
+            let fits = in_recovery && is_named == [true; 2] && self.volumes.len() < VOLUMES_MAX;
+            let file = newer.first().filter(|_| fits)?;
+            let unknown = Volume {
+                created_ms: backup.made_ms,
+                ..Volume::default()
+            };
+            return Some(Finding::Changed(Box::new(of_file(file, &unknown))));
+        };
+        let is_used_since = !in_recovery && known.writer_generation > backup.generation_floor;
+        if known.pool != found.pool || known.is_on_export() || is_used_since {
+            return None;
+        }
+        let mut files = found.files.iter().filter(is_valid);
+        if let Some(file) = files.find(|file| file.content_id == known.content_id) {
+            let volume = Volume {
+                size_bytes: file.size_bytes.max(known.size_bytes),
+                // A file that a VM has used has a fencing token, and an import is complete once its file exists.
+                initialized: known.initialized || generation >= known.writer_generation,
+                importing: false,
+                reason: None,
+                writer_generation: generation.max(known.writer_generation),
+                ..known.clone()
+            };
+            return (volume != *known).then(|| Finding::Changed(Box::new(volume)));
+        }
+        let is_deleted = in_recovery && known.initialized && found.files.is_empty();
+        let finding = match newer.first() {
+            Some(file) => Finding::Changed(Box::new(of_file(file, known))),
+            None if is_deleted => Finding::Deleted,
+            None => return None,
+        };
+        // The host of a running VM knows best which content it has.
+        let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &found.name);
+        (!in_recovery || !self.vms().any(is_reported)).then_some(finding)
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn adopt_pools(&mut self, runs: &HostRuns) {
+        if (self.state.next_snapshot..CREATION_IDS_MIN).contains(&runs.last_snapshot) {
+            self.state.next_snapshot = runs.last_snapshot + RESTORE_GAP;
+        }
+        let mut written = BTreeSet::new();
+        for found in &runs.volumes {
+            match self.state.finding(found) {
+                Some(Finding::Changed(volume)) => {
+                    let generation = volume.writer_generation;
+                    let before = self.adopt_file(*volume, found);
+                    if before.is_some_and(|before| before.writer_generation < generation) {
+                        written.insert(found.name.clone());
+                    }
+                }
+                Some(Finding::Deleted) => self.forget_volume(&found.name),
+                None => {}
+            }
+        }
+        self.supersede_users(&written, "");
+    }
+
+    /// Replaces the volume's record, and returns the previous one.
+    fn adopt_file(&mut self, volume: Volume, found: &PoolVolume) -> Option<Volume> {
+        let (name, content, size_bytes) = (&found.name, volume.content_id, volume.size_bytes);
+        let before = self.state.volumes.insert(name.clone(), volume);
+        self.state.removals.remove(&(name.clone(), content));
+        let backup = self.state.restored_backup.unwrap_or_default();
+        let other = newer_files(found, &backup)
+            .into_iter()
+            .find(|file| file.content_id != content);
+        let mut changes = Vec::new();
+        match &before {
+            None => changes.push("was created after the backup".to_owned()),
+            Some(before) if before.content_id != content => {
+                changes.push("was restored from a snapshot or created again after the backup".to_owned());
+            }
+            Some(before) if before.size_bytes != size_bytes => {
+                changes.push(format!(
+                    "was resized to {} MiB after the backup",
+                    size_bytes >> 20
+                ));
+            }
+            Some(_) => {}
+        }
+        changes.extend(other.map(|file| format!("has an unused file data-{}.raw", file.content_id)));
+        if !changes.is_empty() {
+            let message = format!("{name} in pool {} {}", found.pool, changes.join(", and "));
+            self.event("volume.adopted", format!("volume/{name}"), message);
+        }
+        before
+    }
+
+    /// The volume was deleted with its content after the backup.
+    fn forget_volume(&mut self, name: &str) {
+        let users = self.state.vms().filter(|vm| has_volume(vm, name));
+        let users: Vec<String> = users.map(|vm| spec_of(vm).name.clone()).collect();
+        for vm in users {
+            let is_lost = |disk: &VmDisk| disk.volume == name;
+            self.remove_devices(&vm, is_lost, |_| false, "it was deleted after the backup");
+        }
+        self.state.volumes.remove(name);
+        let message = format!("{name} was deleted after the backup");
+        self.event("volume.deleted", format!("volume/{name}"), message);
+    }
+}

@@ -1,0 +1,563 @@
+//! A cluster goes on after its backup, is lost, and is restored: what its hosts and pools report wins over the backup.
+
+use crate::common::*;
+use crate::recovery::{formed, is_on, pieces, says};
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AdoptHost, ConfirmHostOffRequest, EndRecoveryRequest, FailOverVm, HostRuns, HostSpec, PoolFile,
+    PoolVolume, ResizeVolume, RestartPolicy, SnapshotUpdate, StateSnapshot, VmRole, VmRun, VmState,
+};
+use drover_state::{State, desired, host_of, needs_failover};
+use prost::Message;
+
+const MIB: u64 = 1 << 20;
+const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+const HOUR_MS: u64 = 3_600_000;
+
+/// Three hosts, the network `lan` and the volume `db`.
+fn cluster() -> Cluster {
+    let mut c = formed("prod", 1_796_000_000_000);
+    for host in HOSTS {
+        c.ok(Kind::RegisterHost(host_spec(host)));
+    }
+    c.ok(create_network("lan", 0, "10.1.0.0/24"));
+    c.ok(create_volume("db", "", 8 * MIB));
+    c
+}
+
+fn highly_available(mut create: Kind) -> Kind {
+    if let Kind::CreateVm(create) = &mut create {
+        create
+            .spec
+            .as_mut()
+            .unwrap()
+            .set_restart(RestartPolicy::OnFailure);
+    }
+    create
+}
+
+/// The highly available VM `one` runs on host1 with `db`.
+fn with_one() -> Cluster {
+    let mut c = cluster();
+    c.ok(highly_available(create_with_disks("one", &["db"])));
+    c.run("one", "host1");
+    c
+}
+
+/// Ends the VM's run by a stop or a deletion.
+fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
+    let (host, epoch) = (host_of(c.vm(vm)).to_owned(), c.epoch(vm));
+    c.ok(command(vm));
+    c.ok(report(&host, vm, epoch, VmState::Stopped));
+}
+
+/// A new cluster with the backup, an hour after `lost` ended.
+fn restored(backup: &State, lost: &Cluster) -> Cluster {
+    let mut c = formed("prod", lost.now_ms + HOUR_MS);
+    for piece in pieces(backup) {
+        c.ok(piece);
+    }
+    c
+}
+
+/// The report of a host that was last in touch with this state.
+fn report_of(host: &str, state: &State) -> Kind {
+    let runs = desired(state, host).vms.into_iter();
+    let runs = runs.filter(|vm| vm.role() == VmRole::Run).map(|vm| VmRun {
+        vm: vm.vm.clone(),
+        epoch: vm.epoch,
+        started_by_migration: vm.started_by_migration.clone(),
+        desired: Some(vm),
+    });
+    says(host, runs.collect(), &[])
+}
+
+fn end_recovery(c: &mut Cluster) {
+    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+/// The hosts report what they had in `lost`, and the recovery ends.
+fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
+    for host in hosts {
+        c.ok(report_of(host, &lost.state));
+    }
+    end_recovery(c);
+}
+
+/// The volume's folder, if it has exactly the content of this state.
+fn folder(state: &State, name: &str) -> PoolVolume {
+    let volume = state.volume(name).unwrap();
+    PoolVolume {
+        pool: volume.pool.clone(),
+        name: name.into(),
+        files: vec![PoolFile {
+            content_id: volume.content_id,
+            size_bytes: volume.size_bytes,
+        }],
+        writer_generation: volume.writer_generation,
+    }
+}
+
+/// The host reports its pool; returns how many of the folders were news.
+fn report_pool(c: &mut Cluster, host: &str, volumes: Vec<PoolVolume>) -> usize {
+    let mut runs = HostRuns {
+        volumes,
+        ..HostRuns::default()
+    };
+    c.state.keep_pool_news(&mut runs);
+    let news = runs.volumes.len();
+    c.ok(Kind::AdoptHost(AdoptHost {
+        spec: Some(host_spec(host)),
+        runs: Some(runs),
+        ..AdoptHost::default()
+    }));
+    news
+}
+
+fn has_event(c: &Cluster, kind: &str, words: &str) -> bool {
+    let mut events = c.state.events_after(0, usize::MAX);
+    events.any(|event| event.kind == kind && event.message.contains(words))
+}
+
+#[track_caller]
+fn is_held(c: &Cluster, vm: &str) {
+    let code = c.vm(vm).reason.as_ref().map(|why| why.code.as_str());
+    assert_eq!((c.vm(vm).state(), code), (VmState::Failed, Some("held")), "{vm}");
+    assert!(has_event(c, "vm.held", &format!("ctl vm start {vm}")));
+}
+
+fn users(c: &Cluster, volume: &str) -> Vec<String> {
+    let mut volumes = c.state.volumes_with_users().into_iter();
+    volumes.find(|found| found.name == volume).unwrap().vms
+}
+
+fn content(state: &State, volume: &str) -> (u64, u64) {
+    let volume = state.volume(volume).unwrap();
+    (volume.content_id, volume.size_bytes)
+}
+
+/// Continues the pending restore of the VM on host1, until its guest runs.
+fn run_restore(c: &mut Cluster, vm: &str) {
+    let number = c.vm(vm).restore.as_ref().unwrap().number;
+    c.ok(place(vm, "host1", c.epoch(vm)));
+    assert!(c.ok(begin("host1", vm, c.epoch(vm), number)).current);
+    c.ok(report("host1", vm, c.epoch(vm), VmState::Running));
+}
+
+/// `one` is stopped, and has the snapshot s1.
+fn with_snapshot() -> Cluster {
+    let mut c = with_one();
+    c.ok(take("one", ""));
+    c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    end(&mut c, "one", stop);
+    c
+}
+
+#[test]
+fn a_deleted_vm_is_held_and_its_successor_keeps_the_volume() {
+    for hosts in [["host1", "host2", "host3"], ["host3", "host2", "host1"]] {
+        let mut old = with_one();
+        let backup = old.state.clone();
+        end(&mut old, "one", delete);
+        old.ok(create_with_disks("two", &["db"]));
+        old.run("two", "host2");
+        let mut c = restored(&backup, &old);
+        recover(&mut c, &hosts, &old);
+        is_held(&c, "one");
+        is_on(&c, "two", "host2", 1);
+        assert_eq!(users(&c, "db"), ["two"]);
+        assert!(has_event(&c, "vm.detached", "VM two has it now"));
+        c.ok(start("one"));
+        c.run("one", "host1");
+        assert!(desired(&c.state, "host1").vms[0].volumes.is_empty());
+    }
+}
+
+#[test]
+fn vms_that_would_start_by_themselves_are_held_and_stopped_ones_stay_stopped() {
+    let mut old = with_one();
+    for vm in ["waits", "stopped"] {
+        old.ok(create(vm));
+    }
+    old.ok(stop("stopped"));
+    let mut c = restored(&old.state, &old);
+    // host1 does not report: `one` may run there, or on a host that joined later.
+    recover(&mut c, &["host2", "host3"], &old);
+    is_held(&c, "one");
+    is_held(&c, "waits");
+    assert!(!needs_failover(&c.state, c.vm("one")));
+    assert_eq!(c.vm("stopped").state(), VmState::Stopped);
+    c.ok(report_of("host1", &old.state));
+    is_on(&c, "one", "host1", 1);
+    assert_eq!(c.granted("host1"), ["one@1"]);
+}
+
+#[test]
+fn a_vm_without_a_lease_waits_for_its_host_and_is_held_once_that_is_off() {
+    let mut old = cluster();
+    old.ok(Kind::RegisterHost(HostSpec {
+        installation: "disk-1".into(),
+        ..host_spec("host1")
+    }));
+    old.ok(create("one"));
+    old.run("one", "host1");
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &["host2", "host3"], &old);
+    assert_eq!(c.vm("one").state(), VmState::Unknown);
+    c.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
+        name: "host1".into(),
+        ..ConfirmHostOffRequest::default()
+    }));
+    c.ok(place("one", "host2", 1));
+    is_held(&c, "one");
+}
+
+#[test]
+fn of_two_reported_vms_with_one_volume_the_later_one_keeps_it() {
+    for disk in ["db", "db:ro"] {
+        for stale_first in [false, true] {
+            let mut old = with_one();
+            let backup = old.state.clone();
+            // host1 is cut off, and keeps the frozen guest.
+            old.ok(host_down("host1"));
+            old.ok(delete("one"));
+            old.ok(highly_available(create_with_disks("two", &[disk])));
+            old.run("two", "host2");
+            let mut c = restored(&backup, &old);
+            let mut reports = [report_of("host2", &old.state), report_of("host1", &backup)];
+            if stale_first {
+                reports.reverse();
+            }
+            for report in reports {
+                c.ok(report);
+            }
+            end_recovery(&mut c);
+            is_held(&c, "one");
+            is_on(&c, "two", "host2", 1);
+            assert_eq!(users(&c, "db"), ["two"]);
+            assert!(c.granted("host1").is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_frozen_guest_does_not_continue_on_a_volume_that_was_written_since() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    old.ok(host_down("host1"));
+    old.ok(Kind::FailOverVm(FailOverVm {
+        vm: "one".into(),
+        host: "host2".into(),
+        expected_epoch: 1,
+        reason: None,
+    }));
+    end(&mut old, "one", stop);
+    let mut c = restored(&backup, &old);
+    report_pool(&mut c, "host1", vec![folder(&old.state, "db")]);
+    c.ok(report_of("host1", &backup));
+    recover(&mut c, &["host2", "host3"], &old);
+    is_held(&c, "one");
+    assert_eq!(users(&c, "db"), ["one"]);
+}
+
+#[test]
+fn a_vm_that_was_releasing_a_volume_loses_only_the_disk() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    old.ok(detach_disk("one", "db"));
+    let cut_off = old.state.clone();
+    old.ok(Kind::ReportVm(drover_proto::v1::ReportVmRequest {
+        host: "host1".into(),
+        vm: "one".into(),
+        epoch: 1,
+        state: VmState::Running.into(),
+        devices: Some(drover_proto::v1::VmDevices {
+            revision: 1,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }));
+    old.ok(create_with_disks("two", &["db"]));
+    old.run("two", "host2");
+    let mut c = restored(&backup, &old);
+    c.ok(report_of("host1", &cut_off));
+    recover(&mut c, &["host2", "host3"], &old);
+    is_on(&c, "one", "host1", 1);
+    is_on(&c, "two", "host2", 1);
+    assert_eq!(users(&c, "db"), ["two"]);
+}
+
+#[test]
+fn an_address_belongs_to_the_vm_that_got_it_last() {
+    for nic in ["lan,ip=10.1.0.9", "lan,mac=52:54:00:00:00:09"] {
+        for is_frozen in [false, true] {
+            let mut old = cluster();
+            old.ok(highly_available(create_with_nics("one", &[nic])));
+            old.run("one", "host1");
+            let backup = old.state.clone();
+            end(&mut old, "one", delete);
+            old.ok(highly_available(create_with_nics("two", &[nic])));
+            old.run("two", "host2");
+            let mut c = restored(&backup, &old);
+            c.ok(report_of("host1", if is_frozen { &backup } else { &old.state }));
+            recover(&mut c, &["host2", "host3"], &old);
+            is_held(&c, "one");
+            is_on(&c, "two", "host2", 1);
+            let nics = |vm| c.vm(vm).spec.as_ref().unwrap().nics.len();
+            assert_eq!((nics("one"), nics("two")), (0, 1));
+        }
+    }
+}
+
+#[test]
+fn no_run_begins_while_another_vm_has_its_volume() {
+    // An earlier version's restore has left two VMs with the volume.
+    let mut c = with_one();
+    c.ok(create("two"));
+    let mut state = StateSnapshot::decode(c.state.encode().as_slice()).unwrap();
+    state.vms[1].spec.as_mut().unwrap().disks = c.vm("one").spec.clone().unwrap().disks;
+    c.state = State::decode(&state.encode_to_vec()).unwrap();
+    c.ok(place("two", "host2", 0));
+    is_held(&c, "two");
+    assert!(desired(&c.state, "host2").vms.is_empty());
+}
+
+#[test]
+fn a_late_host_does_not_bring_back_what_users_have_ended() {
+    for command in [stop, delete] {
+        let mut old = with_one();
+        let backup = old.state.clone();
+        end(&mut old, "one", stop);
+        old.ok(start("one"));
+        old.run("one", "host3");
+        let mut c = restored(&backup, &old);
+        recover(&mut c, &["host1", "host2"], &old);
+        c.ok(command("one"));
+        c.ok(Kind::ResizeVolume(ResizeVolume {
+            name: "db".into(),
+            size_bytes: 16 * MIB,
+        }));
+        c.ok(report_of("host3", &old.state));
+        assert!(desired(&c.state, "host3").vms.is_empty());
+        assert!(c.state.vm("one").is_none_or(|vm| vm.state() == VmState::Stopped));
+        assert_eq!(content(&c.state, "db").1, 16 * MIB);
+    }
+}
+
+#[test]
+fn a_late_host_replaces_no_run_that_has_a_grant() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    end(&mut old, "one", stop);
+    old.ok(start("one"));
+    old.run("one", "host3");
+    let mut c = restored(&backup, &old);
+    c.ok(report_of("host1", &backup));
+    recover(&mut c, &["host2"], &old);
+    c.ok(report_of("host3", &old.state));
+    is_on(&c, "one", "host1", 1);
+    assert!(c.granted("host3").is_empty());
+}
+
+#[test]
+fn a_late_host_keeps_new_vms_that_cannot_have_been_replaced() {
+    let mut old = cluster();
+    let backup = old.state.clone();
+    old.ok(create("stays"));
+    old.ok(highly_available(create("frozen")));
+    old.ok(create_with_disks("taken", &["db"]));
+    for vm in ["stays", "frozen", "taken"] {
+        old.run(vm, "host3");
+    }
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &["host1", "host2"], &old);
+    c.ok(create_with_disks("two", &["db"]));
+    c.run("two", "host2");
+    let db = c.state.volume("db").cloned();
+    c.ok(report_of("host3", &old.state));
+    assert_eq!(c.granted("host3"), ["stays@1"]);
+    is_held(&c, "frozen");
+    is_held(&c, "taken");
+    assert_eq!(users(&c, "db"), ["two"]);
+    assert_eq!(c.state.volume("db").cloned(), db);
+}
+
+#[test]
+fn the_target_of_a_migration_is_awaited_although_the_backup_does_not_know_it() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    old.ok(Kind::RegisterHost(host_spec("host4")));
+    old.copying("one", "host4");
+    let mut c = restored(&backup, &old);
+    for host in HOSTS {
+        c.ok(report_of(host, &old.state));
+    }
+    assert_eq!(c.state.recovery().unwrap().hosts, ["host4"]);
+    c.ok(report_of("host4", &old.state));
+    assert!(c.state.recovery().unwrap().hosts.is_empty());
+
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &["host2", "host3"], &old);
+    c.ok(report_of("host1", &old.state));
+    is_held(&c, "one");
+}
+
+#[test]
+fn volumes_are_as_the_pool_has_them() {
+    let mut old = with_snapshot();
+    for volume in ["grown", "gone", "kept"] {
+        old.ok(create_volume(volume, "", MIB));
+    }
+    old.ok(create_with_disks("user", &["grown", "gone"]));
+    old.run("user", "host2");
+    end(&mut old, "user", stop);
+    let kept = folder(&old.state, "kept");
+    old.ok(Kind::DeleteVolume(drover_proto::v1::DeleteVolume {
+        name: "kept".into(),
+        remove_content: false,
+    }));
+    let backup = old.state.clone();
+    old.ok(restore("one", "s1", ""));
+    run_restore(&mut old, "one");
+    end(&mut old, "one", stop);
+    old.ok(Kind::ResizeVolume(ResizeVolume {
+        name: "grown".into(),
+        size_bytes: 4 * MIB,
+    }));
+    old.ok(create_volume("new", "", 2 * MIB));
+    let gone = PoolVolume {
+        files: Vec::new(),
+        ..folder(&old.state, "gone")
+    };
+    let mut pool = vec![gone, kept];
+    pool.extend(["db", "grown", "new"].map(|name| folder(&old.state, name)));
+
+    let mut c = restored(&backup, &old);
+    assert_eq!(report_pool(&mut c, "host1", pool.clone()), 4);
+    assert_eq!(report_pool(&mut c, "host2", pool), 0);
+    recover(&mut c, &HOSTS, &old);
+    for volume in ["db", "grown", "new"] {
+        assert_eq!(content(&c.state, volume), content(&old.state, volume), "{volume}");
+        assert!(has_event(&c, "volume.adopted", volume));
+    }
+    assert!(c.state.volume("gone").is_none() && c.state.volume("kept").is_none());
+    let disks = &c.vm("user").spec.as_ref().unwrap().disks;
+    assert_eq!((disks.len(), disks[0].slot), (1, 1));
+    assert!(
+        HOSTS
+            .iter()
+            .all(|host| desired(&c.state, host).removals.is_empty())
+    );
+}
+
+#[test]
+fn a_volume_keeps_its_content_beside_the_copy_for_a_restore() {
+    let old = with_snapshot();
+    let mut c = restored(&old.state, &old);
+    let mut db = folder(&old.state, "db");
+    db.writer_generation += 1;
+    db.files.push(PoolFile {
+        content_id: 2,
+        size_bytes: 8 * MIB,
+    });
+    report_pool(&mut c, "host1", vec![db]);
+    assert_eq!(content(&c.state, "db"), content(&old.state, "db"));
+    assert!(has_event(&c, "volume.adopted", "data-2.raw"));
+}
+
+#[test]
+fn a_snapshot_restore_that_began_after_the_backup_keeps_its_files() {
+    for (clone, vm, volume) in [("", "one", "db"), ("copy", "copy", "copy-db")] {
+        let mut old = with_snapshot();
+        old.ok(restore("one", "s1", clone));
+        let backup = old.state.clone();
+        run_restore(&mut old, vm);
+        end(&mut old, vm, stop);
+        let mut c = restored(&backup, &old);
+        report_pool(&mut c, "host1", vec![folder(&old.state, volume)]);
+        recover(&mut c, &HOSTS, &old);
+        is_held(&c, vm);
+        c.ok(delete(vm));
+        assert_eq!(content(&c.state, volume), content(&old.state, volume));
+        assert!(
+            HOSTS
+                .iter()
+                .all(|host| desired(&c.state, host).removals.is_empty())
+        );
+    }
+}
+
+/// Starts `one`, takes a snapshot and plans a migration; returns every number that this used.
+fn use_numbers(c: &mut Cluster) -> [u64; 6] {
+    c.ok(start("one"));
+    c.ok(place("one", "host1", c.epoch("one")));
+    let epoch = c.epoch("one");
+    c.ok(report("host1", "one", epoch, VmState::Running));
+    let snapshot = c.ok(take("one", "")).snapshot.unwrap().id;
+    c.ok(drop_snapshot("one", &snapshot));
+    c.ok(Kind::ReportSnapshot(drover_proto::v1::ReportSnapshotRequest {
+        news: SnapshotUpdate::Removed.into(),
+        removal: desired(&c.state, "host1").removals.pop(),
+        ..Default::default()
+    }));
+    let migration = c.ok(plan("one", "host2")).migration.unwrap().id;
+    c.ok(abort(&migration, "", Code::Cancelled));
+    end(c, "one", stop);
+    let audit = StateSnapshot::decode(c.state.encode().as_slice()).unwrap().audit;
+    [
+        epoch,
+        drover_state::snapshot_number(&snapshot).unwrap(),
+        drover_state::migration_number(&migration).unwrap(),
+        c.state.volume("db").unwrap().writer_generation,
+        c.state.last_event(),
+        audit.last().unwrap().seq,
+    ]
+}
+
+#[test]
+fn no_number_is_used_twice_also_if_a_backup_is_restored_twice() {
+    let mut lost = with_one();
+    end(&mut lost, "one", stop);
+    let backup = lost.state.clone();
+    let mut used = use_numbers(&mut lost);
+    for _ in 0..2 {
+        let mut c = restored(&backup, &lost);
+        recover(&mut c, &HOSTS, &lost);
+        let next = use_numbers(&mut c);
+        // An hour has room for more than a thousand of each.
+        assert!(
+            next.iter().zip(used).all(|(next, used)| *next > used + 10_000),
+            "{next:?} after {used:?}"
+        );
+        (lost, used) = (c, next);
+    }
+}
+
+#[test]
+fn numbers_that_hosts_report_are_skipped_whatever_the_clock_says() {
+    const USED: u64 = 5_000_000;
+    let mut old = with_one();
+    old.ok(create("deleted"));
+    old.run("deleted", "host2");
+    end(&mut old, "deleted", delete);
+    let mut c = restored(&old.state, &old);
+    let Kind::AdoptHost(mut said) = says("host2", Vec::new(), &[("one", USED), ("deleted", USED)]) else {
+        unreachable!()
+    };
+    let runs = said.runs.as_mut().unwrap();
+    runs.last_snapshot = USED;
+    runs.vms.push(VmRun {
+        vm: "other".into(),
+        epoch: 2,
+        started_by_migration: format!("m{USED}"),
+        desired: None,
+    });
+    c.ok(Kind::AdoptHost(said));
+    recover(&mut c, &["host1", "host3"], &old);
+    end(&mut c, "one", stop);
+    assert!(use_numbers(&mut c)[..3].iter().all(|number| *number > USED));
+    c.ok(create("deleted"));
+    assert!(c.epoch("deleted") > USED);
+}
