@@ -20,7 +20,7 @@
 //! does not stop anything: its owner calls [`RunPermission::may_run`] after every input and at the deadline, and acts
 //! on it.
 
-use drover_proto::v1::VmmState;
+use drover_proto::v1::{GrantRequest, VmmState};
 use drover_proto::{ApiError, Code};
 
 /// The state of a VMM.
@@ -44,6 +44,8 @@ pub struct RunPermission {
     phase: Phase,
     deadline_ns: u64,
     without_lease: bool,
+    /// The highest revision of the lease policy in any grant.
+    lease_revision: u64,
 }
 
 impl RunPermission {
@@ -54,6 +56,7 @@ impl RunPermission {
             phase: Phase::Waiting,
             deadline_ns: 0,
             without_lease: false,
+            lease_revision: 0,
         }
     }
 
@@ -64,6 +67,7 @@ impl RunPermission {
             phase: Phase::Incoming,
             deadline_ns: 0,
             without_lease: false,
+            lease_revision: 0,
         }
     }
 
@@ -126,10 +130,14 @@ impl RunPermission {
         }
     }
 
-    /// A lease for `epoch` until `deadline_ns`, or `without_lease` a permission without an end. A grant with a lower
+    /// A lease until the grant's deadline, or `without_lease` a permission without an end. A grant with a lower
     /// deadline than the last one arrived late, and changes nothing. Refused are another epoch than this VMM's, and
     /// any grant before an incoming VMM is ready, since none can exist before the hand-over is committed.
-    pub fn grant(&mut self, epoch: u64, deadline_ns: u64, without_lease: bool) -> Result<(), ApiError> {
+    ///
+    /// A higher deadline does not prove newer terms: the leader may have answered that heartbeat first. So a grant with
+    /// a lower revision than an earlier one counts only as a lease. The cluster may already rely on that lease to end.
+    pub fn grant(&mut self, grant: &GrantRequest) -> Result<(), ApiError> {
+        let epoch = grant.epoch;
         if epoch != self.epoch {
             return Err(ApiError::new(
                 Code::StaleEpoch,
@@ -155,8 +163,12 @@ impl RunPermission {
             | Phase::Exited
             | Phase::Destroyed => {}
         }
-        if deadline_ns >= self.deadline_ns {
-            (self.deadline_ns, self.without_lease) = (deadline_ns, without_lease);
+        // Older agents send no revision.
+        let revision = grant.lease_revision.unwrap_or(self.lease_revision);
+        self.lease_revision = self.lease_revision.max(revision);
+        if grant.deadline_boottime_ns >= self.deadline_ns {
+            self.deadline_ns = grant.deadline_boottime_ns;
+            self.without_lease = grant.without_lease && revision == self.lease_revision;
         }
         Ok(())
     }
@@ -248,6 +260,15 @@ mod tests {
 
     const EPOCH: u64 = 7;
 
+    fn grant(epoch: u64, deadline_boottime_ns: u64, without_lease: bool) -> GrantRequest {
+        GrantRequest {
+            epoch,
+            deadline_boottime_ns,
+            without_lease,
+            lease_revision: None,
+        }
+    }
+
     #[derive(Clone, Debug)]
     enum Input {
         Grant {
@@ -300,7 +321,7 @@ mod tests {
                 deadline,
                 without_lease,
             } => {
-                let accepted = permission.grant(epoch, deadline, without_lease).is_ok();
+                let accepted = permission.grant(&grant(epoch, deadline, without_lease)).is_ok();
                 assert!(
                     !accepted || epoch == EPOCH,
                     "a grant for another epoch was accepted"
@@ -374,7 +395,7 @@ mod tests {
             inputs in proptest::collection::vec(input(), 0..40),
         ) {
             let mut permission = RunPermission::new_cold_start(EPOCH);
-            permission.grant(EPOCH, 1_000, false).unwrap();
+            permission.grant(&grant(EPOCH, 1_000, false)).unwrap();
             [RunPermission::failed, RunPermission::exited, RunPermission::destroy][end](&mut permission);
             let (mut seen, mut now) = (Observer { received: true, over: true, ..Observer::default() }, 0);
             for input in &inputs {
@@ -387,19 +408,19 @@ mod tests {
     #[test]
     fn an_expired_lease_freezes_and_the_next_grant_resumes() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
-        permission.grant(EPOCH, 100, false).unwrap();
+        permission.grant(&grant(EPOCH, 100, false)).unwrap();
         assert_eq!(permission.state(99), VmmState::Running);
         assert_eq!(permission.state(100), VmmState::Frozen);
-        permission.grant(EPOCH, 200, false).unwrap();
+        permission.grant(&grant(EPOCH, 200, false)).unwrap();
         assert_eq!(permission.state(150), VmmState::Running);
     }
 
     #[test]
     fn a_grant_while_handed_over_counts_only_after_the_abort() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
-        permission.grant(EPOCH, 100, false).unwrap();
+        permission.grant(&grant(EPOCH, 100, false)).unwrap();
         permission.hand_over().unwrap();
-        permission.grant(EPOCH, 500, false).unwrap();
+        permission.grant(&grant(EPOCH, 500, false)).unwrap();
         assert!(!permission.may_run(50));
         permission.aborted();
         assert!(permission.may_run(450));
@@ -410,7 +431,7 @@ mod tests {
         let mut permission = RunPermission::new_cold_start(EPOCH);
         for epoch in [EPOCH - 1, EPOCH + 1] {
             assert_eq!(
-                permission.grant(epoch, 100, false).unwrap_err().code,
+                permission.grant(&grant(epoch, 100, false)).unwrap_err().code,
                 Code::StaleEpoch
             );
         }
@@ -420,12 +441,30 @@ mod tests {
     #[test]
     fn a_vm_without_a_lease_runs_until_it_gets_one_again() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
-        permission.grant(EPOCH, 100, true).unwrap();
+        permission.grant(&grant(EPOCH, 100, true)).unwrap();
         assert!(permission.may_run(1_000_000));
-        permission.grant(EPOCH, 200, false).unwrap();
+        permission.grant(&grant(EPOCH, 200, false)).unwrap();
         assert!(permission.may_run(199) && !permission.may_run(200));
         // A grant that was delayed for longer than the lease is not the newest.
-        permission.grant(EPOCH, 150, true).unwrap();
+        permission.grant(&grant(EPOCH, 150, true)).unwrap();
         assert!(!permission.may_run(200));
+    }
+
+    #[test]
+    fn older_terms_renew_a_lease_but_do_not_take_it_away() {
+        let revised = |deadline, without_lease, revision| GrantRequest {
+            lease_revision: Some(revision),
+            ..grant(EPOCH, deadline, without_lease)
+        };
+        let mut permission = RunPermission::new_cold_start(EPOCH);
+        permission.grant(&grant(EPOCH, 150, false)).unwrap();
+        // The revision counts even if the deadline does not.
+        permission.grant(&revised(100, false, 3)).unwrap();
+        permission.grant(&revised(200, true, 2)).unwrap();
+        assert!(permission.may_run(199) && !permission.may_run(200));
+        permission.grant(&revised(300, true, 4)).unwrap();
+        assert!(permission.may_run(1_000_000));
+        permission.grant(&grant(EPOCH, 400, true)).unwrap();
+        assert!(permission.may_run(1_000_000), "an older agent has taken over");
     }
 }

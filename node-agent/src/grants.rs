@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::HeartbeatResponse;
+use drover_proto::v1::{GrantRequest, HeartbeatResponse};
 
 /// The grants in the newest answered heartbeat.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +26,24 @@ pub struct LeaseTerms {
     pub without_lease: bool,
     /// The revision of this setting.
     pub revision: u64,
+}
+
+impl LeaseTerms {
+    /// The grant for a VMM that has got terms up to `highest_revision`.
+    ///
+    /// The leader may answer heartbeats in another order than they were sent, so a later deadline can come with older terms.
+    /// These renew the lease, but never take it away: the cluster may already rely on it. VMMs check that as well, except
+    /// older ones.
+    pub fn request(self, epoch: u64, deadline_boottime_ns: u64, highest_revision: u64) -> GrantRequest {
+        let revision =
+            Some(self.revision).filter(|_| !drover_failpoints::seeded_bug("older-lease-terms-win"));
+        GrantRequest {
+            epoch,
+            deadline_boottime_ns,
+            without_lease: self.without_lease && revision.is_none_or(|revision| revision >= highest_revision),
+            lease_revision: revision,
+        }
+    }
 }
 
 impl Grants {

@@ -382,8 +382,7 @@ impl Machine {
         }
         {
             let mut core = self.core();
-            core.permission
-                .grant(request.epoch, request.deadline_boottime_ns, request.without_lease)?;
+            core.permission.grant(request)?;
             self.apply_run_permission(&mut core);
             if core.running
                 && let Some(received) = core.received.take()

@@ -132,6 +132,7 @@ impl Ours {
             epoch: 1,
             deadline_boottime_ns: boottime_ns() + LEASE_NS,
             without_lease: false,
+            lease_revision: None,
         };
         let info = runtime.block_on(client.grant(grant))?.into_inner();
         if info.state() != VmmState::Running {

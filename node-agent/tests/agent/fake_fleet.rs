@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use drover_node_agent::grants::LeaseTerms;
 use drover_pki::Credentials;
 use drover_proto::v1::fleet_server::{Fleet, FleetServer};
 use drover_proto::v1::*;
@@ -25,6 +26,8 @@ pub struct Script {
     pub confirmed_revision: u64,
     /// The VMs that may run.
     pub grants: Vec<(String, u64)>,
+    /// The terms of all grants.
+    pub terms: LeaseTerms,
     /// The leader in heartbeats.
     pub leader: String,
     /// Answer every call with "no leader".
@@ -35,6 +38,8 @@ pub struct Script {
     pub begin: Option<bool>,
     /// Answer heartbeats with "no such host" until the host registers.
     pub unknown_host: bool,
+    /// Ask a host that registers for its runs.
+    pub restored: bool,
     /// Answered heartbeats since the last change of the script.
     heartbeats: u64,
 }
@@ -43,6 +48,7 @@ pub struct Script {
 #[derive(Clone, Debug)]
 pub enum Call {
     Register(HostSpec),
+    Runs(HostRuns),
     Vm(ReportVmRequest),
     Migration(ReportMigrationRequest),
     Commit(CommitHandoverRequest),
@@ -178,7 +184,12 @@ impl Fleet for FakeFleet {
         request: Request<RegisterHostRequest>,
     ) -> Result<Response<RegisterHostResponse>, Status> {
         self.script.send_modify(|script| script.unknown_host = false);
-        self.note(Call::Register(request.into_inner().spec.unwrap()))?;
+        let request = request.into_inner();
+        self.note(Call::Register(request.spec.unwrap()))?;
+        let tell_runs = self.script.borrow().restored && request.runs.is_none();
+        if let Some(runs) = request.runs {
+            self.note(Call::Runs(runs))?;
+        }
         let settings = Settings {
             lease_ms: LEASE_MS,
             heartbeat_ms: 20,
@@ -188,6 +199,7 @@ impl Fleet for FakeFleet {
         Ok(Response::new(RegisterHostResponse {
             settings: Some(settings),
             cluster_id: "test".into(),
+            tell_runs,
             ..RegisterHostResponse::default()
         }))
     }
@@ -207,7 +219,8 @@ impl Fleet for FakeFleet {
             .map(|(vm, epoch)| VmRef {
                 vm,
                 epoch,
-                ..VmRef::default()
+                without_lease: script.terms.without_lease,
+                lease_revision: script.terms.revision,
             })
             .collect();
         let revision = if script.confirmed_revision > 0 {

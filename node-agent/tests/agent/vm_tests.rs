@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use drover_node_agent::clock::boottime_ns;
+use drover_node_agent::grants::LeaseTerms;
 use drover_proto::Code;
 use drover_proto::v1::*;
 use nix::sys::signal::{Signal, kill};
@@ -30,12 +32,12 @@ fn stopping() -> HostDesired {
 pub async fn a_vm_is_started_granted_and_reported_running() {
     let world = World::new().await;
     // The heartbeat with the grant may already have been sent.
-    let before_ns = drover_node_agent::clock::boottime_ns();
+    let before_ns = boottime_ns();
     let _agent = world.agent().await;
     world.fleet.say(started);
     let info = world.until_state("e1-start", VmmState::Running).await;
     let lease_ns = LEASE_MS * 1_000_000;
-    let now_ns = drover_node_agent::clock::boottime_ns();
+    let now_ns = boottime_ns();
     assert!(
         (before_ns + lease_ns..=now_ns + lease_ns).contains(&info.deadline_boottime_ns),
         "not from the time of sending"
@@ -99,6 +101,31 @@ pub async fn a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_sta
         .fleet
         .until("it is told what it has", registered("ok"))
         .await;
+}
+
+/// The fake VMM ignores revisions, as those of earlier versions do.
+pub async fn older_terms_with_a_later_deadline_do_not_take_a_lease_away() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(started);
+    let runs_without_lease = async |without_lease, revision| {
+        let terms = LeaseTerms {
+            without_lease,
+            revision,
+        };
+        world.fleet.say(|script| script.terms = terms);
+        // A heartbeat that is sent from now on gets these terms.
+        let deadline_ns = boottime_ns() + LEASE_MS * 1_000_000;
+        let renewed = |info: &VmmInfo| info.deadline_boottime_ns > deadline_ns;
+        world
+            .until_vmm("e1-start", "granted again", renewed)
+            .await
+            .without_lease
+    };
+    assert!(runs_without_lease(true, 2).await);
+    assert!(!runs_without_lease(false, 3).await);
+    assert!(!runs_without_lease(true, 2).await, "the older terms have won");
+    assert!(runs_without_lease(true, 4).await);
 }
 
 pub async fn a_vm_runs_on_while_its_agent_is_restarted() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use drover_migration::Control;
 use drover_migration::target::Received;
-use drover_proto::v1::{MigrationPhase, Progress, Receipt, StartOutgoingRequest, VmmInfo};
+use drover_proto::v1::{GrantRequest, MigrationPhase, Progress, Receipt, StartOutgoingRequest, VmmInfo};
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::{info, warn};
 
@@ -366,7 +366,11 @@ impl Machine {
         if drover_failpoints::seeded_bug("resume-before-commit") {
             let hour = Duration::from_secs(3600).as_nanos();
             let deadline = boottime_ns() + u64::try_from(hour).expect("an hour fits");
-            core.permission.grant(self.config.epoch, deadline, false)?;
+            core.permission.grant(&GrantRequest {
+                epoch: self.config.epoch,
+                deadline_boottime_ns: deadline,
+                ..GrantRequest::default()
+            })?;
         }
         self.apply_run_permission(&mut core);
         Ok(())

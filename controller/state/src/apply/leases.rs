@@ -15,7 +15,7 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
 use crate::hosts::id_changed;
-use crate::levels::FAILOVER;
+use crate::levels::{FAILOVER, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl Tx<'_> {
@@ -35,8 +35,14 @@ impl Tx<'_> {
 
     /// The run was found on its host. Its VMM may have no lease, whatever the policy says, until it reports one.
     pub(super) fn assume_without_lease(&mut self, name: &str) {
+        // The VMM keeps a lease until the revision reaches the highest that it has seen, which the backup may not know.
+        // Each restore has a higher number, and leaves room for a million changes of the policy.
+        let floor = match self.state.feature_level >= RESTORED_LEASES {
+            true => u64::from(self.state.lineage().restores) << 20,
+            false => 0,
+        };
         let vm = self.vm_mut(name);
-        vm.lease_revision += 1;
+        vm.lease_revision = floor.max(vm.lease_revision + 1);
         let host = host_of(vm).to_owned();
         let installation = self.state.installation_of(&host).to_owned();
         let vm = self.vm_mut(name);
