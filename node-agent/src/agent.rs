@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{IdentityKind, Incoming, PkiError, Room};
+use drover_pki::{Credentials, IdentityKind, Incoming, PkiError, Room};
 use drover_proto::request_id;
 use drover_proto::v1::HostSpec;
 use drover_proto::v1::agent_server::AgentServer;
@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::codegen::http::Request;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::{Span, error};
 
@@ -24,11 +25,12 @@ use crate::controllers::ConnectError;
 use crate::host::owner::{self, Owner, OwnerError};
 use crate::host::pools;
 use crate::host::store::{Store, StoreError};
-use crate::image_transfer;
 use crate::inventory;
 use crate::lineage;
 use crate::loops;
+use crate::machine::{Hardware, KvmQuery, Machine, MachineError};
 use crate::supervisor::Supervisor;
+use crate::vmm_id::VmmId;
 
 /// Events that may wait for the supervisor; further senders wait.
 const EVENTS_MAX: usize = 256;
@@ -45,9 +47,6 @@ const CONNECTIONS: Room = Room {
 const STREAMS_MAX: u32 = 1024;
 /// Streams that a peer may reset by errors before its connection is closed.
 const RESETS_MAX: usize = 1024;
-
-/// A function that returns KVM's capabilities, such as [`inventory::kvm_caps`].
-pub type KvmQuery = fn() -> Result<Vec<String>, kvm_ioctls::Error>;
 
 /// Why the agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +93,45 @@ pub enum AgentError {
     Controllers(#[from] ConnectError),
 }
 
+impl From<MachineError> for AgentError {
+    fn from(error: MachineError) -> Self {
+        match error {
+            MachineError::Measure(error) => Self::Measure(error),
+            MachineError::Kvm(error) => Self::Kvm(error),
+        }
+    }
+}
+
+/// A data folder that belongs to this host and that no other agent uses.
+pub struct DataFolder {
+    installation: String,
+    store: Store,
+    /// The VMMs whose end may not have been reported.
+    found: Vec<VmmId>,
+}
+
+impl DataFolder {
+    /// Opens the configured folder, and creates it if it is missing.
+    pub fn open(config: &Config) -> Result<Self, AgentError> {
+        std::fs::create_dir_all(&config.data_dir).map_err(|source| OwnerError::Io {
+            path: config.data_dir.clone(),
+            source,
+        })?;
+        let owner = Owner {
+            cluster_id: config.cluster_id.clone(),
+            host: config.name.clone(),
+        };
+        // Check this before the folder's content is used.
+        let installation = owner::claim(&config.data_dir, &owner)?;
+        let (store, found) = Store::open(&config.data_dir)?;
+        Ok(Self {
+            installation,
+            store,
+            found,
+        })
+    }
+}
+
 /// A running agent. Dropping it ends the agent and leaves its VMMs running.
 pub struct Agent {
     addr: SocketAddr,
@@ -107,7 +145,7 @@ impl Agent {
     }
 
     /// As [`Agent::start`], with another source of KVM's capabilities. For tests that run no guest.
-    pub async fn start_with(config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
+    pub async fn start_with(mut config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
         let credentials = Arc::new(certificate::load(&config)?);
         let identity = credentials.identity();
         if identity.kind != IdentityKind::Host || identity.name != config.name {
@@ -119,47 +157,60 @@ impl Agent {
         if !config.vmm.is_file() {
             return Err(AgentError::Vmm(config.vmm));
         }
-        std::fs::create_dir_all(&config.data_dir).map_err(|source| OwnerError::Io {
-            path: config.data_dir.clone(),
-            source,
-        })?;
-        let owner = Owner {
-            cluster_id: config.cluster_id.clone(),
-            host: config.name.clone(),
-        };
-        // Check this before the folder's content is used.
-        let installation = owner::claim(&config.data_dir, &owner)?;
-        let (store, found) = Store::open(&config.data_dir)?;
+        let data = DataFolder::open(&config)?;
         let unusable = |source| AgentError::Listen {
             addr: config.listen,
             source,
         };
         let listener = TcpListener::bind(config.listen).await.map_err(unusable)?;
         let addr = listener.local_addr().map_err(unusable)?;
+        config.listen = addr;
         check_pools(&config);
-        let spec = HostSpec {
-            installation,
-            ..host_spec(&config, addr, kvm_caps)?
-        };
-        let context = Arc::new(Context::new(config, credentials.clone(), store, &spec).await?);
-        // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
-        let before = lineage::load_desired(&context.config.data_dir);
-        context.networks.set_gateways(&before.gateways);
-        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let machine = Machine::linux(&config, kvm_caps).await?;
+        let (mut agent, service) = Self::start_on(machine, config, credentials.clone(), data)?;
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
             .trace_fn(request_span)
-            .add_service(AgentServer::new(Console::new(context.clone())))
+            .add_routes(service)
             .serve_with_incoming(Incoming::new(listener, CONNECTIONS).secured(credentials));
-        let supervisor = Supervisor::new(context.clone(), found, events.clone(), inbox);
+        agent.tasks.spawn(async move {
+            if let Err(error) = server.await {
+                tracing::error!("the Agent service ended: {error}");
+            }
+        });
+        tracing::info!(%addr, "agent listening");
+        Ok(agent)
+    }
+
+    /// Adopts the machine's running VMMs and starts the tasks. Also returns the Agent service, which the caller must serve at
+    /// `config.listen`.
+    pub fn start_on(
+        machine: Machine,
+        config: Config,
+        credentials: Arc<Credentials>,
+        data: DataFolder,
+    ) -> Result<(Self, Routes), AgentError> {
+        let (addr, spec) = (
+            config.listen,
+            host_spec(&config, &machine.hardware, &data.installation),
+        );
+        let context = Arc::new(Context::new(
+            config,
+            credentials,
+            data.store,
+            data.installation,
+            machine,
+        )?);
+        // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
+        let before = lineage::load_desired(&context.config.data_dir);
+        context.networks.set_gateways(&before.gateways);
+        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let service = Routes::new(AgentServer::new(Console::new(context.clone())));
+        let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);
         let mut tasks = JoinSet::new();
-        let cleaned = context.clone();
-        tokio::spawn(async move { image_transfer::remove_leftovers(&cleaned).await });
-        let asking = context.clone();
-        tasks.spawn(async move { asking.installed.query().await });
         tasks.spawn(loops::heartbeat(context.clone()));
         tasks.spawn(certificate::keep_current(context.clone()));
         tasks.spawn(loops::register(context.clone(), spec));
@@ -175,13 +226,7 @@ impl Agent {
                 context.networks.run().await;
             }
         });
-        tasks.spawn(async move {
-            if let Err(error) = server.await {
-                tracing::error!("the Agent service ended: {error}");
-            }
-        });
-        tracing::info!(%addr, "agent listening");
-        Ok(Self { addr, tasks })
+        Ok((Self { addr, tasks }, service))
     }
 
     /// Where the Agent service listens.
@@ -214,45 +259,30 @@ fn check_pools(config: &Config) {
     }
 }
 
-fn host_spec(config: &Config, addr: SocketAddr, kvm_caps: KvmQuery) -> Result<HostSpec, AgentError> {
+/// The host, without what is determined before each registration.
+fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSpec {
     let mut advertise = config.advertise;
     if advertise.port() == 0 {
-        advertise.set_port(addr.port());
+        advertise.set_port(config.listen.port());
     }
-    Ok(HostSpec {
+    HostSpec {
         name: config.name.clone(),
         agent_addr: advertise.to_string(),
         migration_ip: config.migration_ip.to_string(),
-        capacity: Some(inventory::capacity(config.memory_mib, config.cpus).map_err(AgentError::Measure)?),
-        cpu_features: inventory::cpu_features().map_err(AgentError::Measure)?,
-        kvm_caps: kvm_caps().map_err(AgentError::Kvm)?,
+        capacity: Some(hardware.capacity),
+        cpu_features: hardware.cpu_features.clone(),
+        kvm_caps: hardware.kvm_caps.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        images: Vec::new(),
-        boot_id: inventory::boot_id().map_err(AgentError::Measure)?,
-        post_copy: String::new(),
-        pools: config.pools.keys().cloned().collect(),
-        // These are set before each registration.
-        device_model: 0,
-        optional_cpu_features: Vec::new(),
-        vmm: None,
-        networks: Vec::new(),
-        vxlan: String::new(),
-        networking: String::new(),
-        tunnel_mtu: 0,
-        nat: String::new(),
-        name_servers: Vec::new(),
-        forward_delays: Vec::new(),
+        boot_id: hardware.boot_id.clone(),
         vlans: true,
-        sandbox: String::new(),
-        exports: String::new(),
         supports_cloud_init: true,
         supports_unplugged_nics: true,
         supports_content_ids: true,
         supports_disk_boot: true,
         snapshots: true,
-        installation: String::new(),
-        certificate_until_s: 0,
-    })
+        installation: installation.to_owned(),
+        ..HostSpec::default()
+    }
 }
 
 /// Logs a controller's call under the id of the user's request that has caused it.

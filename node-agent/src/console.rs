@@ -8,6 +8,7 @@ use drover_pki::{IdentityKind, peer_identity};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::agent_server::Agent;
+use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
     ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, ImportImageRequest,
     LookAtExportRequest, LookAtExportResponse, ReadConsoleRequest, ReadConsoleResponse, RemoveImageRequest,
@@ -20,7 +21,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::Context;
 use crate::image_transfer;
-use crate::inventory::installed::probe_nbd_export;
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle};
 
 /// Longest time that a reader may wait for console output, ms.
@@ -134,7 +134,7 @@ impl Agent for Console {
         // If the client breaks off, the stream ends without `finished`, which tells the VMM so.
         let passed_on = tokio_stream::once(first).chain(requests.map_while(Result::ok));
         let line = DedicatedConnection::default();
-        let mut client = vmm.client_by(&line);
+        let mut client = VmmClient::new(self.context.processes.link(&vmm.folder, Some(&line)));
         let bound = PORT_TAKEN_IN + VMM_CALL_TIMEOUT;
         let answers = answered(&vmm, bound, client.connect_port(passed_on))
             .await?
@@ -160,7 +160,7 @@ impl Agent for Console {
         self.only_controllers(&request)?;
         let invalid = |why| ApiError::new(Code::InvalidArgument, format!("export {why}")).field("export");
         let export = request.get_ref().export.parse().map_err(invalid)?;
-        let found = probe_nbd_export(&self.context.config.vmm, &export).await?;
+        let found = self.context.processes.probe_export(&export).await?;
         Ok(Response::new(found))
     }
 
@@ -169,7 +169,7 @@ impl Agent for Console {
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<StoreImageResponse>, Status> {
         self.only_controllers(&request)?;
-        let stored = image_transfer::store(&self.context, request.into_inner()).await?;
+        let stored = image_transfer::store(&*self.context.storage, request.into_inner()).await?;
         Ok(Response::new(stored))
     }
 
@@ -178,8 +178,8 @@ impl Agent for Console {
         request: Request<RemoveImageRequest>,
     ) -> Result<Response<RemoveImageResponse>, Status> {
         self.only_controllers(&request)?;
-        let removed = image_transfer::remove(&self.context, request.into_inner()).await?;
-        Ok(Response::new(removed))
+        let existed = self.context.storage.remove_image(&request.get_ref().name).await?;
+        Ok(Response::new(RemoveImageResponse { existed }))
     }
 
     async fn forecast(&self, request: Request<ForecastRequest>) -> Result<Response<Forecast>, Status> {

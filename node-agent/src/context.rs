@@ -4,18 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use drover_pki::Credentials;
-use drover_proto::v1::{HostSpec, Settings};
-use tokio::sync::{Notify, OnceCell, Semaphore, watch};
+use drover_proto::v1::Settings;
+use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::config::Config;
 use crate::controllers::{ConnectError, Controllers};
 use crate::grants::Grants;
-use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::store::Store;
-use crate::inventory::digests::Digests;
-use crate::inventory::installed::InstalledVmm;
+use crate::machine::{Machine, Processes, Storage};
 use crate::network::Networks;
-use crate::sandbox::Sandbox;
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
@@ -38,16 +35,10 @@ pub struct Context {
     pub settings: watch::Sender<Option<Settings>>,
     /// The networks of the VMs' NICs.
     pub networks: Networks,
-    /// The sandbox settings.
-    pub sandbox: Sandbox,
-    /// The VMM program for new VMs.
-    pub installed: InstalledVmm,
-    /// The state of the pools.
-    pub pools: PoolMonitor,
-    /// The digests of the images.
-    pub digests: Arc<Digests>,
-    /// Set once incomplete images of an earlier agent are removed; imports wait for it.
-    pub images_cleaned: OnceCell<()>,
+    /// The VMM program and its processes.
+    pub processes: Arc<dyn Processes>,
+    /// The pools and images.
+    pub storage: Arc<dyn Storage>,
     /// The content ids of the volumes to import images into; an import whose id disappears is cancelled.
     pub imports: Arc<Mutex<BTreeSet<u64>>>,
     /// Limits concurrent imports, so that storage and threads remain available for VMs.
@@ -65,40 +56,31 @@ pub struct Context {
 }
 
 impl Context {
-    /// The state of an agent that starts. `spec`: the host as it will register.
-    pub async fn new(
+    /// The state of an agent that starts.
+    pub fn new(
         config: Config,
         credentials: Arc<Credentials>,
         store: Store,
-        spec: &HostSpec,
+        installation: String,
+        machine: Machine,
     ) -> Result<Self, ConnectError> {
-        let sandbox = Sandbox::from_config(config.sandbox, config.vmm_user.as_deref(), &config.data_dir);
         Ok(Self {
             controllers: Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?,
             credentials,
             store: Mutex::new(store),
             vmms: Mutex::default(),
             settings: watch::Sender::new(None),
-            networks: Networks::new(&config).await,
-            pools: PoolMonitor::start(&config.cluster_id, &config.pools),
-            digests: Arc::new(Digests::load(&config.data_dir)),
-            images_cleaned: OnceCell::new(),
+            networks: machine.networks,
+            processes: machine.processes,
+            storage: machine.storage,
             imports: Arc::default(),
             import_permits: Semaphore::new(CONCURRENT_IMPORTS_MAX),
             grants: watch::Sender::default(),
             heartbeat_now: Notify::new(),
             register_again: Notify::new(),
-            boot_id: spec.boot_id.clone(),
-            installation: spec.installation.clone(),
-            installed: InstalledVmm::new(&config.vmm, sandbox.query_option()),
-            sandbox,
+            boot_id: machine.hardware.boot_id,
+            installation,
             config,
         })
-    }
-
-    /// The pool of this name, if this host has it.
-    pub fn pool(&self, name: &str) -> Option<Pool> {
-        let folder = self.config.pools.get(name)?;
-        Some(Pool::new(&self.config.cluster_id, name, folder))
     }
 }

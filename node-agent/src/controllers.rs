@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use drover_pki::{Credentials, PkiError, controller_dns, tls_fault};
+use drover_pki::{Credentials, Link, PkiError, controller_dns, tls_fault};
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::{ApiError, Code};
 use nix::sys::socket::setsockopt;
@@ -39,7 +39,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::host::store::replace_private;
 
@@ -96,7 +96,7 @@ pub struct Controllers {
 
 struct Controller {
     addr: SocketAddr,
-    client: FleetClient<Channel>,
+    client: FleetClient<Link>,
     /// When it last failed to answer.
     failed: Mutex<Option<Instant>>,
     /// It is no longer a member.
@@ -137,7 +137,7 @@ impl Controller {
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let channel = credentials.channel(&endpoint, &controller_dns(None), move || connect(addr))?;
+        let channel = credentials.link(&endpoint, &controller_dns(None), move || connect(addr))?;
         Ok(Self {
             addr,
             client: FleetClient::new(channel).max_decoding_message_size(DESIRED_BYTES_MAX),
@@ -279,7 +279,7 @@ impl Controllers {
     /// The controllers' answer, or why there was none.
     pub async fn call<T, F, A>(&self, what: &'static str, attempt: Duration, call: F) -> Result<T, ApiError>
     where
-        F: Fn(FleetClient<Channel>) -> A,
+        F: Fn(FleetClient<Link>) -> A,
         A: Future<Output = Result<T, Status>>,
     {
         let attempt = self.attempt_timeout(what, attempt);
@@ -289,7 +289,7 @@ impl Controllers {
     /// Prepares a periodic call, see [`RepeatedCall::answer`].
     pub fn repeated_call<F, A>(&self, what: &'static str, call: F) -> RepeatedCall<'_, F, A>
     where
-        F: Fn(FleetClient<Channel>) -> A,
+        F: Fn(FleetClient<Link>) -> A,
     {
         RepeatedCall {
             controllers: self,
@@ -357,7 +357,7 @@ impl Controllers {
 
 impl<T, F, A> RepeatedCall<'_, F, A>
 where
-    F: Fn(FleetClient<Channel>) -> A,
+    F: Fn(FleetClient<Link>) -> A,
     A: Future<Output = Result<T, Status>>,
 {
     /// Makes the call and returns the first answer, even if it belongs to an earlier attempt that was sent after the last

@@ -2,7 +2,7 @@
 
 use drover_proto::v1::{HostDesired, Reason, VmDevices};
 
-use crate::host::process::ExitedVmmLock;
+use crate::machine::Exit;
 use crate::vmm_id::VmmId;
 
 /// An event for the supervisor.
@@ -40,8 +40,8 @@ pub enum VmmEvent {
     Changed,
     /// The controllers answered the commit with an abort.
     CommitRefused(Reason),
-    /// The process has exited or could not be started; with its lock if it was not a child of this agent.
-    Exited(Reason, Option<ExitedVmmLock>),
+    /// The process has exited or could not be started.
+    Exited(Exit),
 }
 
 /// The effect of a finished action.

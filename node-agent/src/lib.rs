@@ -12,7 +12,8 @@
 //! all state and decides with a pure function what to do next. A restarted agent loses nothing: whatever it must remember is
 //! on disk before it acts on it, and it asks the VMMs for the rest.
 //!
-//! [`agent`] starts all tasks. They share a [`context`], and tell the supervisor what happens by [`events`].
+//! [`agent`] starts all tasks. They share a [`context`], tell the supervisor what happens by [`events`], and reach processes,
+//! storage and network devices only through a [`machine`].
 //!
 //! The agent never decides which VMs may run. It forwards the grants of a leader with a quorum, which count from the time of
 //! its request.
@@ -33,6 +34,7 @@ pub mod inventory;
 mod leave;
 pub mod lineage;
 pub mod loops;
+pub mod machine;
 pub mod network;
 mod pause;
 pub mod reconcile;

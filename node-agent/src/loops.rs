@@ -6,21 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    ForwardDelay, HeartbeatRequest, HostSpec, RegisterHostRequest, RegisterHostResponse, Settings,
-    WatchDesiredRequest,
+    ForwardDelay, HeartbeatRequest, HostSpec, PoolStatus, RegisterHostRequest, RegisterHostResponse,
+    Settings, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::clock::boottime_ns;
 use crate::context::Context;
 use crate::error_logger::ErrorLogger;
 use crate::events::Event;
 use crate::grants::Grants;
-use crate::host::pools::PoolMonitor;
-use crate::inventory::images::Images;
-use crate::inventory::installed::Answer;
 use crate::lineage;
 
 /// Pause after a failed attempt.
@@ -43,11 +40,6 @@ const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a registration waits for the installed VMM to report its features; the rest follows in the next one.
 const VMM_SUPPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much longer it waits for those without which no VM can start here. Registered as missing, they would be hidden from
-/// guests in the whole cluster.
-const VMM_NEEDED_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the images folder is scanned.
-const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 fn retry_interval(fault: &ApiError) -> Duration {
     match fault.code {
@@ -79,7 +71,7 @@ pub async fn heartbeat(context: Arc<Context>) {
     };
     let mut call = context.controllers.repeated_call("heartbeat", |mut client| {
         let request = HeartbeatRequest {
-            pools: context.pools.statuses(),
+            pools: context.storage.pool_statuses(),
             ..request.clone()
         };
         // The lease starts now; a second attempt has its own, later start.
@@ -177,43 +169,14 @@ async fn revision_changed(grants: &mut tokio::sync::watch::Receiver<Grants>, see
 
 /// Registers the host, and again after its images, pools, VMM or networks have changed or if the controllers do not know it.
 pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
-    let pools = &context.pools;
+    let mut complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT;
     let mut pool_errors = ErrorLogger::new("pools");
-    let mut images = Images::new(&context.config.images_dir, &context.digests);
-    let (mut sandbox, mut support_deadline) = (Answer::Pending, Instant::now() + VMM_SUPPORT_TIMEOUT);
     let mut errors = ErrorLogger::new("register");
-    let mut image_errors = ErrorLogger::new("images folder");
     loop {
-        let scan_result;
-        (images, scan_result) = scan(images).await;
-        let readable = scan_result.map(|_| ()).map_err(|error| {
-            ApiError::new(
-                Code::Internal,
-                format!("{}: {error}", context.config.images_dir.display()),
-            )
-        });
-        image_errors.log(readable.as_ref().copied());
-        spec.images = images.list();
-        // A pool that has not answered by then is registered later.
-        let _ = timeout_at(support_deadline, pools.checked()).await;
-        spec.pools = pools.offered();
-        pool_errors.log(pool_problems(pools).as_ref().copied());
+        context.storage.describe(&mut spec, complete_by).await;
+        pool_errors.log(pool_problems(context.storage.pool_statuses()).as_ref().copied());
         spec.certificate_until_s = context.credentials.valid_until().own_s;
-        let installed = context
-            .installed
-            .support_by(support_deadline, support_deadline + VMM_NEEDED_TIMEOUT)
-            .await;
-        spec.vmm = installed.build();
-        spec.device_model = installed.device_model();
-        spec.optional_cpu_features = installed.cpu_features();
-        spec.sandbox = context.sandbox.status(&installed.sandbox);
-        if sandbox != installed.sandbox {
-            sandbox.clone_from(&installed.sandbox);
-            match spec.sandbox.as_str() {
-                "ok" => tracing::info!("VMM sandbox: complete"),
-                what => tracing::warn!("VMM sandbox: {what}"),
-            }
-        }
+        context.processes.describe(&mut spec, complete_by).await;
         let offer = context.networks.support();
         spec.networks.clone_from(&offer.networks);
         spec.vxlan = offer.vxlan.map_or_else(String::new, |ip| ip.to_string());
@@ -228,16 +191,6 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
                 seconds: u32::try_from(delay.as_secs()).unwrap_or(u32::MAX),
             })
             .collect();
-        spec.post_copy = if context.config.post_copy {
-            installed.post_copy()
-        } else {
-            "switched off on this host (post_copy in its agent's configuration)".to_owned()
-        };
-        spec.exports = if context.config.exports {
-            installed.exports()
-        } else {
-            "switched off on this host (exports in its agent's configuration)".to_owned()
-        };
         let outcome = register_once(&context, &spec).await;
         errors.log(outcome.as_ref().map(|_| ()));
         match outcome {
@@ -251,22 +204,11 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
                 continue;
             }
         }
-        loop {
-            tokio::select! {
-                () = context.register_again.notified() => break,
-                _ = context.installed.wait_for(|support| *support != installed) => {
-                    support_deadline = Instant::now() + VMM_SUPPORT_TIMEOUT;
-                    break;
-                }
-                () = sleep(IMAGES_SCAN_INTERVAL) => {
-                    let changed;
-                    (images, changed) = scan(images).await;
-                    let changed = changed.unwrap_or(false) || pools.offered() != spec.pools;
-                    if changed || context.networks.support() != offer {
-                        break;
-                    }
-                }
-            }
+        tokio::select! {
+            () = context.register_again.notified() => {}
+            () = context.processes.wait_for_change(&spec) => complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT,
+            () = context.storage.wait_for_change(&spec) => {}
+            () = context.networks.wait_for_change(&offer) => {}
         }
         // Limit the rate of registrations.
         sleep(RETRY_INTERVAL).await;
@@ -274,9 +216,8 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
 }
 
 /// Why some pools are not offered.
-fn pool_problems(pools: &PoolMonitor) -> Result<(), ApiError> {
+fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
     let problems: Vec<_> = pools
-        .statuses()
         .into_iter()
         .filter(|pool| !pool.problem.is_empty())
         .map(|pool| format!("pool {} is not offered: {}", pool.name, pool.problem))
@@ -285,15 +226,6 @@ fn pool_problems(pools: &PoolMonitor) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::new(Code::PoolNotFound, problems.join("; ")))
-}
-
-async fn scan(mut images: Images) -> (Images, std::io::Result<bool>) {
-    tokio::task::spawn_blocking(move || {
-        let changed = images.scan();
-        (images, changed)
-    })
-    .await
-    .expect("scanning does not panic and the runtime is running")
 }
 
 async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, ApiError> {
@@ -307,7 +239,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
     };
     let mut answer = ask_to_register(context, &request).await?;
     if answer.tell_runs {
-        request.runs = Some(lineage::runs(context));
+        request.runs = Some(lineage::report(context, &spec.pools).await);
         answer = ask_to_register(context, &request).await?;
     }
     let ours = &context.config.cluster_id;

@@ -16,11 +16,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::context::Context;
 use crate::controllers::REPORT_TIMEOUT;
-use crate::host::pools::Pool;
-use crate::host::{snapshots, volumes};
+use crate::host::snapshots;
+use crate::machine::Descriptors;
 use crate::pause::pause_point;
 use crate::reconcile::{progress_of, with_slots};
-use crate::sandbox;
 use crate::vmm_handle::{VmmHandle, call_vmm, wait_for_info};
 
 /// Time between two progress reports.
@@ -28,30 +27,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit of a progress report; after that it is outdated.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn pool(context: &Context, name: &str) -> Result<Pool, ApiError> {
-    context.pool(name).ok_or_else(|| {
-        let host = &context.config.name;
-        ApiError::new(
-            Code::PoolNotFound,
-            format!("{host} does not have the snapshot's pool {name:?}"),
-        )
-    })
-}
-
-/// Runs work that blocks on storage.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let ended = tokio::task::spawn_blocking(work).await;
-    ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
-}
-
 /// The folder of the snapshot to restore.
 pub fn folder(context: &Context, restore: &Restore) -> Result<PathBuf, ApiError> {
-    let snapshot = source(restore)?;
-    let pool = pool(context, &snapshot.pool)?;
-    snapshots::folder(&pool.folder, &context.config.cluster_id, &snapshot.id)
-        .map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    context.storage.snapshot_folder(source(restore)?)
 }
 
 fn source(restore: &Restore) -> Result<&Snapshot, ApiError> {
@@ -99,24 +77,13 @@ async fn try_to_take(
     snapshot: &Snapshot,
     slots: &[u32],
 ) -> Result<(), ApiError> {
-    let sandboxed = sandbox::is_sandboxed(&vmm.folder);
+    let sandboxed = context.processes.is_sandboxed(vmm);
     let takes_files = vmm.newest_info().is_some_and(|info| info.snapshot_files_handed);
     if sandboxed && !takes_files {
         let message = "the VM's VMM is too old for snapshots in its sandbox; upgrade it with ctl vm upgrade";
         return Err(ApiError::new(Code::SnapshotUnavailable, message));
     }
-    let pool = pool(context, &snapshot.pool)?;
-    let (cluster, id) = (context.config.cluster_id.clone(), snapshot.id.clone());
-    let sandboxed_slots = if sandboxed { slots.to_vec() } else { Vec::new() };
-    let (folder, files) = blocking(move || {
-        let pool = pool.claim(Code::SnapshotFailed)?;
-        let failed = |error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display()));
-        let folder = snapshots::make(pool, &cluster, &id).map_err(failed)?;
-        let files = sandboxed.then(|| snapshots::open_files(&folder, &sandboxed_slots));
-        let files = files.transpose().map_err(failed)?;
-        Ok((folder, files))
-    })
-    .await?;
+    let folder = context.storage.create_snapshot(snapshot).await?;
     let path_text = |path: PathBuf| {
         let text = path.to_str().map(str::to_owned);
         let invalid_path = || {
@@ -138,16 +105,16 @@ async fn try_to_take(
     };
     tracing::info!(vmm = %vmm.id, snapshot = snapshot.id, "taking the snapshot");
     pause_point("agent.before_snapshot").await;
-    if let Some(files) = files {
-        // The VMM did not accept the files: retry the whole step.
-        let retry = |fault: ApiError| match fault.code {
-            Code::Internal => ApiError::new(Code::HostUnreachable, fault.message),
-            _ => fault,
-        };
-        sandbox::pass_snapshot_files(&vmm.folder, files)
-            .await
-            .map_err(retry)?;
-    }
+    // The VMM did not accept the files: retry the whole step.
+    let retry = |fault: ApiError| match fault.code {
+        Code::Internal => ApiError::new(Code::HostUnreachable, fault.message),
+        _ => fault,
+    };
+    let files = Descriptors::Snapshot {
+        folder: &folder,
+        slots,
+    };
+    context.processes.pass(&vmm.folder, files).await.map_err(retry)?;
     call_vmm(vmm.client.clone().take_snapshot(request)).await?;
     pause_point("agent.after_snapshot").await;
     Ok(())
@@ -161,26 +128,13 @@ pub async fn complete(
     mut report: ReportSnapshotRequest,
 ) -> Result<(), ApiError> {
     pause_point("agent.before_naming").await;
-    if let Err(fault) = name(context, snapshot).await {
+    if let Err(fault) = context.storage.complete_snapshot(snapshot).await {
         tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "the snapshot failed: {fault}");
         report.set_news(SnapshotUpdate::Failed);
         report.reason = Some(fault.into());
     }
     pause_point("agent.after_naming").await;
     self::report(context, report, REPORT_TIMEOUT).await
-}
-
-async fn name(context: &Context, snapshot: &Snapshot) -> Result<(), ApiError> {
-    let pool = pool(context, &snapshot.pool)?.folder;
-    let (cluster, id) = (context.config.cluster_id.clone(), snapshot.id.clone());
-    blocking(move || {
-        let named = snapshots::name_manifest(&pool, &cluster, &id);
-        named.map_err(|error| {
-            let message = format!("the manifest of {id} in {}: {error}", pool.display());
-            ApiError::new(Code::SnapshotFailed, message)
-        })
-    })
-    .await
 }
 
 /// Cancels a snapshot that is no longer desired.
@@ -227,19 +181,7 @@ pub async fn begin(context: &Context, vmm: &VmmHandle, restore: u64) -> Result<b
 
 /// Removes what the controllers have ordered, and reports it.
 pub async fn remove(context: &Context, removal: &Removal) -> Result<(), ApiError> {
-    let pool = pool(context, &removal.pool)?;
-    let (cluster, order) = (context.config.cluster_id.clone(), removal.clone());
-    blocking(move || {
-        // Without its storage everything would seem to be removed already.
-        let pool = pool.claim(Code::Internal)?;
-        let removed = if order.snapshot.is_empty() {
-            volumes::remove_content(pool, &order.volume, order.content_id)
-        } else {
-            snapshots::remove(pool, &cluster, &order.snapshot)
-        };
-        removed.map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", pool.display())))
-    })
-    .await?;
+    context.storage.remove(removal).await?;
     tracing::info!(?removal, "removed");
     let report = ReportSnapshotRequest {
         news: SnapshotUpdate::Removed.into(),
@@ -261,9 +203,7 @@ pub async fn import_image(context: &Context, volume: &Volume) -> Result<(), ApiE
         Err(fault) if fault.code == Code::VmStopped => return Ok(()),
         Err(fault) => {
             // Without its storage the failure says nothing about the image.
-            if let Some(pool) = context.pool(&volume.pool) {
-                blocking(move || pool.claim(Code::DiskUnusable).map(|_| ())).await?;
-            }
+            context.storage.check_pool(&volume.pool).await?;
             tracing::warn!(
                 volume = volume.name,
                 image = volume.image,
@@ -277,11 +217,9 @@ pub async fn import_image(context: &Context, volume: &Volume) -> Result<(), ApiE
 }
 
 async fn import_with_progress(context: &Context, volume: &Volume) -> Result<(), ApiError> {
-    let pool = pool(context, &volume.pool)?;
-    let image = context.config.images_dir.join(&volume.image);
     let permit = context.import_permits.acquire().await;
     let _permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    let (imports, host) = (context.imports.clone(), context.config.name.clone());
+    let imports = context.imports.clone();
     if !imports
         .lock()
         .expect("the lock is never poisoned")
@@ -291,16 +229,13 @@ async fn import_with_progress(context: &Context, volume: &Volume) -> Result<(), 
     }
     tracing::info!(volume = volume.name, image = volume.image, "importing the image");
     let done = Arc::new(AtomicU64::new(0));
-    let (order, done_bytes) = (volume.clone(), done.clone());
-    let filled = blocking(move || {
-        let may_continue = |bytes| {
-            done_bytes.store(bytes, Ordering::Relaxed);
-            let imports = imports.lock().expect("the lock is never poisoned");
-            imports.contains(&order.content_id)
-        };
-        let pool = pool.claim(Code::DiskUnusable)?;
-        volumes::import_image(pool, &order, &image, &host, &may_continue)
-    });
+    let (content_id, done_bytes) = (volume.content_id, done.clone());
+    let may_continue = move |bytes: u64| {
+        done_bytes.store(bytes, Ordering::Relaxed);
+        let imports = imports.lock().expect("the lock is never poisoned");
+        imports.contains(&content_id)
+    };
+    let filled = context.storage.import_image(volume, Arc::new(may_continue));
     let reporting = async {
         loop {
             let progress = SnapshotProgress {
@@ -368,25 +303,27 @@ pub async fn restore_disks(
             ApiError::new(Code::VolumeNotFound, message).field("disks")
         })?;
         let source = folder.join(snapshots::disk_name(disk.slot));
-        work.push((pool(context, &volume.pool)?, volume, source));
+        work.push((volume, source));
     }
-    let bytes_total: u64 = work.iter().map(|(_, volume, _)| volume.size_bytes).sum();
+    let bytes_total: u64 = work.iter().map(|(volume, _)| volume.size_bytes).sum();
     let done = Arc::new(AtomicU64::new(0));
-    let (host, copy_vmm, done_bytes) = (context.config.name.clone(), vmm.clone(), done.clone());
-    let copied = blocking(move || {
+    let copied = async {
         let mut before = 0;
-        for (pool, volume, source) in work {
-            let may_continue = |bytes: u64| {
+        for (volume, source) in work {
+            let (done_bytes, copy_vmm) = (done.clone(), vmm.clone());
+            let may_continue = Arc::new(move |bytes: u64| {
                 done_bytes.store(before + bytes, Ordering::Relaxed);
                 !copy_vmm.cancelled.load(Ordering::SeqCst)
-            };
-            let pool = pool.claim(Code::DiskUnusable)?;
-            volumes::restore_content(pool, &volume, &source, (&host, &copy_vmm.id), &may_continue)?;
+            });
+            context
+                .storage
+                .restore_content(&volume, &source, &vmm.id, may_continue)
+                .await?;
             before += volume.size_bytes;
-            done_bytes.store(before, Ordering::Relaxed);
+            done.store(before, Ordering::Relaxed);
         }
-        Ok(())
-    });
+        Ok::<(), ApiError>(())
+    };
     let reporting = async {
         loop {
             let progress = SnapshotProgress {
@@ -458,12 +395,13 @@ mod tests {
     use std::path::Path;
 
     use drover_pki::{ClusterCa, Credentials, IdentityKind};
-    use drover_proto::v1::{HostSpec, VmDisk, VmSpec};
+    use drover_proto::v1::{VmDisk, VmSpec};
     use serde_json::json;
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::host::store::Store;
+    use crate::machine::Machine;
     use crate::vmm_id::VmmId;
 
     const BYTES: u64 = 1 << 20;
@@ -487,7 +425,8 @@ mod tests {
         });
         let config = serde_json::from_value(config).unwrap();
         let (store, _) = Store::open(&dir.join("data")).unwrap();
-        let context = Context::new(config, credentials, store, &HostSpec::default()).await;
+        let machine = Machine::linux(&config, || Ok(Vec::new())).await.unwrap();
+        let context = Context::new(config, credentials, store, String::new(), machine);
         Arc::new(context.unwrap())
     }
 
@@ -524,7 +463,8 @@ mod tests {
             pool: "default".into(),
             ..Snapshot::default()
         };
-        let vmm = VmmHandle::new(VmmId::start("vm1", 1), dir.path().join("vm1"));
+        let link = context.processes.link(&dir.path().join("vm1"), None);
+        let vmm = VmmHandle::new(VmmId::start("vm1", 1), dir.path().join("vm1"), link);
         // Its snapshot is in the other pool, which is mounted.
         mark(dir.path(), "other");
         let kept = snapshots::make(&dir.path().join("other"), "test", "s6").unwrap();

@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 use self::act::execute;
 use crate::context::Context;
 use crate::events::{Effect, Event, VmmEvent};
-use crate::host::process::{self, ExitedVmmLock};
 use crate::lineage;
+use crate::machine::Exit;
 use crate::network::plan::Nic;
 use crate::reconcile::action::Action;
 use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
@@ -48,7 +48,7 @@ const DESTROY_GRACE: Duration = Duration::from_secs(3);
 struct VmmRecord {
     vmm: Arc<VmmHandle>,
     starting: bool,
-    gone: Option<Reason>,
+    exit: Option<Exit>,
     commit_refused: bool,
     outgoing_started: Option<String>,
     switch_requested: Option<String>,
@@ -60,7 +60,6 @@ struct VmmRecord {
     snapshot_started: Option<String>,
     snapshot_reported: Option<String>,
     destroying_since: Option<Instant>,
-    _lock: Option<ExitedVmmLock>,
 }
 
 /// The task that owns the state of this host's VMMs.
@@ -102,23 +101,15 @@ impl Supervisor {
 
     fn adopt(&mut self, id: VmmId) {
         let vmm = self.handle_for(&id);
-        match process::try_lock(&vmm.folder) {
-            Ok(Some(lock)) => {
-                let reason = vmm::exit_reason(&vmm.folder, "while no agent watched");
-                tracing::warn!(vmm = %id, "adopted, has exited: {}", reason.message);
-                vmm.exited.store(true, Ordering::SeqCst);
-                self.add_vmm(vmm, false).gone = Some(reason);
-                self.vmms.get_mut(&id).expect("it was inserted above")._lock = Some(lock);
-            }
-            taken => {
-                if let Err(error) = taken {
-                    tracing::error!(vmm = %id, "cannot check its lock: {error}; assuming that it runs");
-                }
-                tracing::info!(vmm = %id, "adopted, is running");
-                self.context.networks.add_vmm(&id, &vmm.folder);
-                self.add_vmm(vmm.clone(), false);
-                self.supervise(vmm, None);
-            }
+        if let Some(exit) = self.context.processes.adopt(&vmm) {
+            tracing::warn!(vmm = %id, "adopted, has exited: {}", exit.reason.message);
+            vmm.exited.store(true, Ordering::SeqCst);
+            self.add_vmm(vmm, false).exit = Some(exit);
+        } else {
+            tracing::info!(vmm = %id, "adopted, is running");
+            self.context.networks.add_vmm(&id, &vmm.folder);
+            self.add_vmm(vmm.clone(), false);
+            self.supervise(vmm, None);
         }
     }
 
@@ -129,7 +120,8 @@ impl Supervisor {
             .lock()
             .expect("the lock is never poisoned")
             .folder(id);
-        let vmm = VmmHandle::new(id.clone(), folder);
+        let link = self.context.processes.link(&folder, None);
+        let vmm = VmmHandle::new(id.clone(), folder, link);
         self.context
             .vmms
             .lock()
@@ -142,7 +134,7 @@ impl Supervisor {
         self.vmms.entry(vmm.id.clone()).or_insert(VmmRecord {
             vmm,
             starting,
-            gone: None,
+            exit: None,
             commit_refused: false,
             outgoing_started: None,
             switch_requested: None,
@@ -153,7 +145,6 @@ impl Supervisor {
             snapshot_started: None,
             snapshot_reported: None,
             destroying_since: None,
-            _lock: None,
         })
     }
 
@@ -221,9 +212,7 @@ impl Supervisor {
                         tracing::info!(vmm = %id, "its migration was aborted: {}", reason.message);
                         record.commit_refused = true;
                     }
-                    VmmEvent::Exited(reason, lock) => {
-                        (record.gone, record._lock) = (Some(reason), lock);
-                    }
+                    VmmEvent::Exited(exit) => record.exit = Some(exit),
                 }
             }
             Event::BackoffEnded(id, name) => {
@@ -430,8 +419,8 @@ impl Supervisor {
 
 impl VmmRecord {
     fn observe(&self, nics: Vec<Nic>, addresses: BTreeMap<String, Vec<String>>) -> ObservedVmm {
-        let process = match (&self.gone, self.vmm.newest_info()) {
-            (Some(reason), _) => ProcessState::Exited(reason.clone()),
+        let process = match (&self.exit, self.vmm.newest_info()) {
+            (Some(exit), _) => ProcessState::Exited(exit.reason.clone()),
             (None, Some(info)) => ProcessState::Responsive(status_of(&info)),
             (None, None) if self.starting => ProcessState::Starting,
             (None, None) => ProcessState::Unresponsive,

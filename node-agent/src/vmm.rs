@@ -19,7 +19,6 @@
 mod devices;
 mod setup;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,7 +29,6 @@ use drover_proto::v1::{
     VmmInfo, VmmState, WatchInfoRequest,
 };
 use drover_proto::{ApiError, Code};
-use tokio::process::Child;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,8 +40,8 @@ use crate::context::Context;
 use crate::controllers::REPORT_TIMEOUT;
 use crate::events::{Event, VmmEvent};
 use crate::grants::{LeaseTerms, deadline_ns};
-use crate::host::process::{self, ExitedVmmLock};
 use crate::host::store::{is_restored, note_granted, was_granted};
+use crate::machine::Exit;
 use crate::pause::pause_point;
 use crate::reports::{Report, Reported};
 use crate::snapshots;
@@ -87,17 +85,14 @@ pub async fn supervise(
             let _ = events.send(event).await;
         }
     };
-    let mut child = None;
-    if let Some(desired) = fresh {
-        match start(&context, &vmm, &desired).await {
-            Ok(started) => child = Some(started),
-            Err(fault) => {
-                tracing::error!(vmm = %vmm.id, "cannot start it: {fault}");
-                context.networks.detach(&vmm.id);
-                vmm.exited.store(true, Ordering::SeqCst);
-                return notify(VmmEvent::Exited(fault.into(), None)).await;
-            }
-        }
+    if let Some(desired) = fresh
+        && let Err(fault) = start(&context, &vmm, &desired).await
+    {
+        tracing::error!(vmm = %vmm.id, "cannot start it: {fault}");
+        context.networks.detach(&vmm.id);
+        vmm.exited.store(true, Ordering::SeqCst);
+        let reason = fault.into();
+        return notify(VmmEvent::Exited(Exit { reason, lock: None })).await;
     }
     let tasks = async {
         tokio::join!(
@@ -106,49 +101,19 @@ pub async fn supervise(
             commit_when_ready(&context, &vmm, &notify),
             report(&context, &vmm),
             report_progress(&context, &vmm),
-            refill_tun_fds(&vmm),
-            reconnect_nbd(&vmm),
+            refill_tun_fds(&context, &vmm),
+            reconnect_nbd(&context, &vmm),
             snapshots::report_progress(&context, &vmm),
         )
     };
-    let (reason, lock) = tokio::select! {
-        gone = wait_for_exit(&vmm, child) => gone,
+    let exit = tokio::select! {
+        exit = context.processes.wait_for_exit(&vmm) => exit,
         _ = tasks => unreachable!("these tasks never end"),
     };
-    tracing::info!(vmm = %vmm.id, "exited: {}", reason.message);
+    tracing::info!(vmm = %vmm.id, "exited: {}", exit.reason.message);
     vmm.exited.store(true, Ordering::SeqCst);
-    context.sandbox.remove_groups(&vmm.id);
     context.networks.detach(&vmm.id);
-    notify(VmmEvent::Exited(reason, lock)).await;
-}
-
-async fn wait_for_exit(vmm: &VmmHandle, child: Option<Child>) -> (Reason, Option<ExitedVmmLock>) {
-    let (how, lock) = match child {
-        Some(mut child) => {
-            let ended = child.wait().await;
-            vmm.child.store(0, Ordering::SeqCst);
-            match ended {
-                Ok(status) => (status.to_string(), None),
-                Err(error) => (format!("waiting for it failed: {error}"), None),
-            }
-        }
-        None => loop {
-            match process::wait_for_exit(&vmm.folder).await {
-                Ok(lock) => break ("its lock is free".to_owned(), Some(lock)),
-                Err(error) => {
-                    tracing::error!(vmm = %vmm.id, "cannot wait for its lock: {error}");
-                    sleep(WATCH_MARGIN).await;
-                }
-            }
-        },
-    };
-    (exit_reason(&vmm.folder, &how), lock)
-}
-
-/// The reason to report for a VMM that exited unexpectedly.
-pub fn exit_reason(folder: &Path, how: &str) -> Reason {
-    let said = process::last_error(folder).map_or_else(String::new, |line| format!("; in its log: {line}"));
-    ApiError::new(Code::VmmDied, format!("the VMM's process ended ({how}){said}")).into()
+    notify(VmmEvent::Exited(exit)).await;
 }
 
 /// Reports the devices of a running VMM.
@@ -212,6 +177,8 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     let mut epoch_confirmed = vmm.epoch_confirmed.subscribe();
     let vm = (vmm.id.vm.clone(), vmm.id.epoch);
     let mut granted_ns = 0;
+    // Need not outlive the agent: the next one sends all its heartbeats after the answers that this one has received.
+    let mut highest_revision = 0;
     loop {
         let (deadline_ns, terms) = {
             let grants = grants.borrow_and_update();
@@ -221,10 +188,11 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
             }
         };
         if *epoch_confirmed.borrow_and_update() && deadline_ns > granted_ns && deadline_ns > boottime_ns() {
-            match grant(vmm, deadline_ns, terms.without_lease).await {
+            highest_revision = terms.revision.max(highest_revision);
+            match grant(vmm, terms.request(vmm.id.epoch, deadline_ns, highest_revision)).await {
                 Ok(info) => {
                     granted_ns = deadline_ns;
-                    if !info.without_lease {
+                    if !terms.without_lease && !info.without_lease {
                         vmm.lease_revision.send_if_modified(|lease_revision| {
                             std::mem::replace(lease_revision, terms.revision) != terms.revision
                         });
@@ -245,17 +213,12 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-async fn grant(vmm: &VmmHandle, deadline_boottime_ns: u64, without_lease: bool) -> Result<VmmInfo, ApiError> {
+async fn grant(vmm: &VmmHandle, request: GrantRequest) -> Result<VmmInfo, ApiError> {
     let needs_confirmation = vmm.id.migration().is_some() || is_restored(&vmm.folder);
     if needs_confirmation && !was_granted(&vmm.folder) {
         note_granted(&vmm.folder)
             .map_err(|error| ApiError::new(Code::Internal, format!("cannot record the grant: {error}")))?;
     }
-    let request = GrantRequest {
-        epoch: vmm.id.epoch,
-        deadline_boottime_ns,
-        without_lease,
-    };
     call_vmm(vmm.client.clone().grant(request)).await
 }
 
@@ -273,7 +236,13 @@ async fn commit_when_ready<F: Future<Output = ()>>(
         if answer.committed {
             vmm.epoch_confirmed.send_replace(true);
             let until_ns = deadline_ns(sent_ns, answer.lease_ms);
-            while let Err(fault) = grant(vmm, until_ns, false).await {
+            // A lease is safe under any policy, so this grant needs no revision.
+            let request = GrantRequest {
+                epoch: vmm.id.epoch,
+                deadline_boottime_ns: until_ns,
+                ..GrantRequest::default()
+            };
+            while let Err(fault) = grant(vmm, request).await {
                 tracing::warn!(vmm = %vmm.id, "the VMM did not accept the grant after the commit: {fault}");
                 sleep(SOCKET_RETRY_INTERVAL).await;
                 if boottime_ns() >= until_ns {

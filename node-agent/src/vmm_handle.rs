@@ -1,27 +1,21 @@
 //! Access to one VMM: its client, and what the agent knows of it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_pki::Link;
 use drover_proto::v1::VmmInfo;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::{ApiError, Code};
-use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
-use tower::service_fn;
 
-use crate::host::process;
 use crate::host::store::{is_restored, was_granted};
 use crate::vmm_id::VmmId;
 
-/// A placeholder: the connector opens the VMM's socket instead.
-const VMM: &str = "http://vmm.drover";
 /// Time limit of a call that a VMM answers from memory.
 pub const VMM_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of a call that must succeed even on an overloaded host.
@@ -34,7 +28,7 @@ pub struct VmmHandle {
     /// Its folder.
     pub folder: PathBuf,
     /// Its gRPC client.
-    pub client: VmmClient<Channel>,
+    pub client: VmmClient<Link>,
     /// Its last info.
     pub info: watch::Sender<Option<VmmInfo>>,
     /// Whether the epoch is known to belong to this VMM.
@@ -43,8 +37,6 @@ pub struct VmmHandle {
     pub lease_revision: watch::Sender<u64>,
     /// The VMM is no longer desired: do not start it.
     pub cancelled: AtomicBool,
-    /// The process id while it is an unreaped child of this agent, else 0.
-    pub child: AtomicU32,
     /// The process has exited.
     pub exited: AtomicBool,
     /// Held while the VM's state is reported, so that reports arrive in order.
@@ -52,17 +44,16 @@ pub struct VmmHandle {
 }
 
 impl VmmHandle {
-    /// Access to the VMM in `folder`. Must be called inside a tokio runtime.
-    pub fn new(id: VmmId, folder: PathBuf) -> Arc<Self> {
+    /// Access to the VMM in `folder`, whose socket is behind `link`.
+    pub fn new(id: VmmId, folder: PathBuf, link: Link) -> Arc<Self> {
         let needs_confirmation = id.migration().is_some() || is_restored(&folder);
         let epoch_confirmed = !needs_confirmation || was_granted(&folder);
         Arc::new(Self {
-            client: client_in(&folder, Endpoint::from_static(VMM)),
+            client: VmmClient::new(link),
             info: watch::Sender::new(None),
             epoch_confirmed: watch::Sender::new(epoch_confirmed),
             lease_revision: watch::Sender::new(0),
             cancelled: AtomicBool::new(false),
-            child: AtomicU32::new(0),
             exited: AtomicBool::new(false),
             reporting: Mutex::new(()),
             id,
@@ -70,25 +61,10 @@ impl VmmHandle {
         })
     }
 
-    /// A client with a dedicated connection, which closes with `line`.
-    pub fn client_by(&self, line: &DedicatedConnection) -> VmmClient<Channel> {
-        client_in(&self.folder, Endpoint::from_static(VMM).executor(line.tasks()))
-    }
-
     /// The last info, if the VMM ever answered.
     pub fn newest_info(&self) -> Option<VmmInfo> {
         self.info.borrow().clone()
     }
-}
-
-/// A client for the socket in a VMM's folder; connects on the first call.
-fn client_in(folder: &Path, endpoint: Endpoint) -> VmmClient<Channel> {
-    let folder = folder.to_owned();
-    let connect = service_fn(move |_| {
-        let folder = folder.clone();
-        async move { process::connect(&folder).await.map(TokioIo::new) }
-    });
-    VmmClient::new(endpoint.connect_with_connector_lazy(connect))
 }
 
 /// Waits until the info matches `what`.

@@ -1,7 +1,5 @@
 //! Runs the actions: calls to VMMs and controllers, and changes on the host.
 
-use std::sync::atomic::Ordering;
-
 use drover_proto::v1::{
     DestroyRequest, OutcomeRequest, PowerButtonRequest, Reason, ReportVmRequest, StartOutgoingRequest,
     SwitchToPostCopyRequest, VmState, VmmInfo, VmmState,
@@ -11,19 +9,20 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR, LOCAL_PREFIX};
 use crate::context::Context;
 use crate::controllers::REPORT_TIMEOUT;
 use crate::events::Effect;
-use crate::host::process;
+use crate::machine::Descriptors;
 use crate::pause::pause_point;
 use crate::reconcile::action::{Action, Detach, HotplugDevice};
 use crate::reconcile::{content_of, name_of_removal};
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
 use crate::vmm_id::VmmId;
-use crate::{sandbox, snapshots, vmm};
+use crate::{snapshots, vmm};
 
 /// The socket on which the target of a VMM upgrade listens, in the target's folder.
 const HANDOVER_SOCKET: &str = "handover.sock";
 
 /// Tells the source VMM the outcome of its migration. `kill`: it was asked to end before and still runs.
 async fn report_outcome(
+    context: &Context,
     vmm: &VmmHandle,
     migration: String,
     committed: bool,
@@ -31,7 +30,7 @@ async fn report_outcome(
 ) -> Result<(), ApiError> {
     pause_point("agent.before_outcome").await;
     if kill {
-        force_kill(vmm).await;
+        force_kill(context, vmm).await;
     }
     let request = OutcomeRequest { migration, committed };
     with_timeout(VMM_CALL_TIMEOUT, vmm.client.clone().outcome(request))
@@ -61,7 +60,7 @@ pub(super) async fn execute(
             Some(vmm),
         ) => {
             tracing::info!(vmm = %id, migration, committed, "reporting the migration's outcome to the source");
-            report_outcome(vmm, migration, committed, kill).await?;
+            report_outcome(context, vmm, migration, committed, kill).await?;
             Ok(if committed {
                 Effect::CommitDelivered(id)
             } else {
@@ -79,11 +78,11 @@ pub(super) async fn execute(
         (Action::CommitPostCopy { id, migration }, Some(vmm)) => {
             tracing::info!(vmm = %id, migration, "committed: the source now sends the remaining pages");
             // A post-copy source must not be killed: the target still needs its pages.
-            report_outcome(vmm, migration, true, false).await?;
+            report_outcome(context, vmm, migration, true, false).await?;
             Ok(Effect::CommitDelivered(id))
         }
         (Action::Destroy { reason, .. }, Some(vmm)) => {
-            destroy(vmm, reason, kill).await?;
+            destroy(context, vmm, reason, kill).await?;
             Ok(Effect::Nothing)
         }
         (Action::Attach { id, revision, device }, Some(vmm)) => {
@@ -254,7 +253,9 @@ async fn start_outgoing(
     }
     tracing::info!(vmm = %vmm.id, migration = request.migration, to = request.target_addr, "migrates");
     pause_point("agent.before_outgoing").await;
-    sandbox::pass_migration_fds(&vmm.folder, &context.credentials.files(), &request).await?;
+    let tls = context.credentials.files();
+    let descriptors = Descriptors::Migration(&tls, &request);
+    context.processes.pass(&vmm.folder, descriptors).await?;
     call_vmm(vmm.client.clone().start_outgoing(request)).await?;
     Ok(())
 }
@@ -278,13 +279,13 @@ fn handover_socket(context: &Context, target: &VmmId) -> Result<String, ApiError
 }
 
 /// Asks the VMM to end. `kill`: it was asked before and still runs.
-async fn destroy(vmm: &VmmHandle, reason: Reason, kill: bool) -> Result<(), ApiError> {
+async fn destroy(context: &Context, vmm: &VmmHandle, reason: Reason, kill: bool) -> Result<(), ApiError> {
     let handed_over = |info: VmmInfo| info.state() == VmmState::HandedOver;
     if vmm.newest_info().is_some_and(handed_over) {
         pause_point("agent.before_outcome").await;
     }
     if kill {
-        force_kill(vmm).await;
+        force_kill(context, vmm).await;
     }
     let request = DestroyRequest { reason: Some(reason) };
     with_timeout(VMM_CALL_TIMEOUT, vmm.client.clone().destroy(request)).await?;
@@ -292,12 +293,8 @@ async fn destroy(vmm: &VmmHandle, reason: Reason, kill: bool) -> Result<(), ApiE
 }
 
 /// Kills the process of a VMM that has ignored its request to end.
-async fn force_kill(vmm: &VmmHandle) {
-    let pid = match vmm.child.load(Ordering::SeqCst) {
-        0 => process::listener_pid(&vmm.folder).await,
-        child => Ok(child),
-    };
-    match pid.and_then(|pid| process::force_kill(pid).map(|()| pid)) {
+async fn force_kill(context: &Context, vmm: &VmmHandle) {
+    match context.processes.kill(vmm).await {
         Ok(pid) => tracing::error!(vmm = %vmm.id, pid, "killed, because it ignored the request to end"),
         Err(error) => {
             tracing::error!(vmm = %vmm.id, "it ignores the request to end and cannot be killed: {error}")

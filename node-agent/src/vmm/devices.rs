@@ -13,9 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::context::Context;
-use crate::host::volumes::{self, Files};
+use crate::machine::Descriptors;
 use crate::pause::pause_point;
-use crate::sandbox;
 use crate::vmm_handle::{VmmHandle, call_vmm, wait_for_info};
 use crate::vmm_id::VmmId;
 
@@ -25,33 +24,6 @@ const NBD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const NIC_QUEUES_MAX: usize = 8;
 /// Length of a disk's default serial number, which is the start of its volume's name (ASCII).
 const SERIAL_CHARS_MAX: usize = 20;
-
-/// The volume's files on this host; creates or grows them if allowed.
-pub(super) async fn volume_files(
-    context: &Context,
-    creator: &VmmId,
-    volume: Volume,
-    writes: bool,
-) -> Result<Files, ApiError> {
-    let refused = |code, message: String| ApiError::new(code, message).field("disks");
-    let pool = context.pool(&volume.pool).ok_or_else(|| {
-        let (host, pool, name) = (&context.config.name, &volume.pool, &volume.name);
-        refused(
-            Code::PoolNotFound,
-            format!("{host} does not have pool {pool:?} of volume {name}"),
-        )
-    })?;
-    let (host, creator) = (context.config.name.clone(), creator.clone());
-    let files = tokio::task::spawn_blocking(move || {
-        let folder = pool
-            .claim(Code::DiskUnusable)
-            .map_err(|fault| fault.field("disks"))?;
-        volumes::files(folder, &volume, &host, &creator, writes)
-    });
-    files
-        .await
-        .map_err(|error| refused(Code::Internal, error.to_string()))?
-}
 
 /// The id under which a running VM may create files for unused volumes. Even a VM that migrated here counts as started here.
 fn run_id(vmm: &VmmHandle) -> VmmId {
@@ -99,7 +71,10 @@ pub async fn attach_disk(
     };
     tracing::info!(vmm = %vmm.id, slot = disk.slot, volume = disk.volume, "attaching a disk");
     if !volume.is_on_export() {
-        let files = volume_files(context, &run_id(vmm), volume, !disk.read_only).await?;
+        let files = context
+            .storage
+            .volume_files(&volume, &run_id(vmm), !disk.read_only)
+            .await?;
         request.path = path_text(&files.content)?;
         request.fence = files
             .fence
@@ -107,13 +82,24 @@ pub async fn attach_disk(
             .map(path_text)
             .transpose()?
             .unwrap_or_default();
-        sandbox::pass_file(&vmm.folder, &request.path, request.read_only).await?;
+        let (path, read_only) = (request.path.as_str(), request.read_only);
+        context
+            .processes
+            .pass(&vmm.folder, Descriptors::File { path, read_only })
+            .await?;
         if !request.fence.is_empty() {
-            sandbox::pass_file(&vmm.folder, &request.fence, false).await?;
+            let (path, read_only) = (request.fence.as_str(), false);
+            context
+                .processes
+                .pass(&vmm.folder, Descriptors::File { path, read_only })
+                .await?;
         }
     } else {
         (request.path, request.size_bytes) = (volume.export, volume.size_bytes);
-        let passed = sandbox::pass_nbd_connection(&vmm.folder, &request.path).await;
+        let passed = context
+            .processes
+            .pass(&vmm.folder, Descriptors::Export(&request.path))
+            .await;
         passed.map_err(|fault| ApiError::new(Code::DiskUnusable, fault.message))?;
     }
     let attached = call_vmm(vmm.client.clone().attach_disk(request)).await.map(drop);
@@ -144,7 +130,10 @@ pub async fn attach_nic(
     };
     tracing::info!(vmm = %vmm.id, slot = nic.slot, mac = nic.mac, network = nic.network, "attaching a NIC");
     // Half of them become queues of the TAP, the others are for the resume after a lease expired: see `refill_tun_fds`.
-    sandbox::pass_tun_fds(&vmm.folder, 2 * queues).await?;
+    context
+        .processes
+        .pass(&vmm.folder, Descriptors::Tun(2 * queues))
+        .await?;
     let attached = call_vmm(vmm.client.clone().attach_nic(request)).await.map(drop);
     pause_point("agent.after_attach").await;
     attached
@@ -159,7 +148,7 @@ pub async fn resize(
     path: String,
 ) -> Result<(), ApiError> {
     let size_bytes = volume.size_bytes;
-    volume_files(context, &run_id(vmm), volume, false).await?;
+    context.storage.volume_files(&volume, &run_id(vmm), false).await?;
     let request = ResizeDiskRequest {
         slot,
         path,
@@ -176,13 +165,17 @@ fn nic_queues(info: &VmmInfo) -> usize {
 
 /// Replaces used TAP descriptors. A VM whose lease expires releases its TAPs, and a sandboxed VMM needs one new descriptor
 /// for each queue when the VM runs again.
-pub(super) async fn refill_tun_fds(vmm: &VmmHandle) {
+pub(super) async fn refill_tun_fds(context: &Context, vmm: &VmmHandle) {
     loop {
         let info = wait_for_info(vmm, |info| info.state() == VmmState::Running).await;
         let queues = nic_queues(&info);
         let devices = info.devices.unwrap_or_default().devices;
         let nics = devices.iter().filter(|device| device.kind == "nic").count();
-        if let Err(fault) = sandbox::pass_tun_fds(&vmm.folder, nics * queues).await {
+        if let Err(fault) = context
+            .processes
+            .pass(&vmm.folder, Descriptors::Tun(nics * queues))
+            .await
+        {
             tracing::warn!(vmm = %vmm.id, "{fault}");
         }
         wait_for_info(vmm, |info| info.state() != VmmState::Running).await;
@@ -190,7 +183,7 @@ pub(super) async fn refill_tun_fds(vmm: &VmmHandle) {
 }
 
 /// Reconnects to NBD exports for a sandboxed VMM, which cannot open connections itself: passes one for each request.
-pub(super) async fn reconnect_nbd(vmm: &VmmHandle) {
+pub(super) async fn reconnect_nbd(context: &Context, vmm: &VmmHandle) {
     let mut passed: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let is_requested = |device: &VmmDevice| {
@@ -208,9 +201,9 @@ pub(super) async fn reconnect_nbd(vmm: &VmmHandle) {
         // Connect to all at once, so that one unreachable server does not delay the others.
         let mut attempts = JoinSet::new();
         for device in due(&info) {
-            let folder = vmm.folder.clone();
+            let (processes, folder) = (context.processes.clone(), vmm.folder.clone());
             attempts.spawn(async move {
-                let outcome = sandbox::pass_nbd_connection(&folder, &device.path).await;
+                let outcome = processes.pass(&folder, Descriptors::Export(&device.path)).await;
                 (device, outcome)
             });
         }

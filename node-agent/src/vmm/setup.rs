@@ -11,15 +11,13 @@ use drover_vmm_config::{
     BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig, FenceConfig, Incoming,
     NicConfig, Restore,
 };
-use tokio::process::Child;
 use tokio::time::sleep;
 
-use super::devices::{serial_of, volume_files};
+use super::devices::serial_of;
 use crate::context::Context;
-use crate::host::process;
 use crate::host::seed::{self, SEED_FILE, SEED_SERIAL};
 use crate::host::store::{note_restored, write_private};
-use crate::inventory::installed::VmmSupport;
+use crate::machine::Installed;
 use crate::network::NICS_FILE;
 use crate::network::plan::Nic;
 use crate::pause::pause_point;
@@ -37,7 +35,7 @@ pub(super) async fn start(
     context: &Arc<Context>,
     vmm: &Arc<VmmHandle>,
     desired: &VmDesired,
-) -> Result<Child, ApiError> {
+) -> Result<(), ApiError> {
     if vmm.id.migration().is_some() {
         pause_point("agent.before_prepare").await;
     }
@@ -57,11 +55,11 @@ pub(super) async fn start(
         snapshots::restore_disks(context, vmm, desired, restore).await?;
     }
     config.disks = disks(context, &vmm.id, spec, &desired.volumes).await?;
-    config.device_model = offered_device_model(desired.device_model, installed.device_model());
-    config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features());
+    config.device_model = offered_device_model(desired.device_model, installed.device_model);
+    config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features);
     let nics = context.networks.attach(&vmm.id, desired, spec.vcpus > 1).await?;
     config.nics = nics.iter().map(nic_config).collect::<Result<_, _>>()?;
-    config.sandbox = context.sandbox.vmm_config(&installed.sandbox)?;
+    config.sandbox = installed.sandbox;
     let seed = desired.seed.clone();
     if seed.is_some() {
         config.disks.push(DiskConfig {
@@ -98,32 +96,25 @@ pub(super) async fn start(
             }
             let text = config.to_json().map_err(|error| failed(CONFIG_FILE, &error))?;
             write_private(&folder.join(CONFIG_FILE), text.as_bytes())
-                .map_err(|error| failed(CONFIG_FILE, &error))
+                .map_err(|error| failed(CONFIG_FILE, &error))?;
+            Ok(config)
         }
     });
-    prepared.await.map_err(|error| failed("marker", &error))??;
-    let groups = context.sandbox.groups(&vmm.id, spec.memory_mib)?;
-    let child = process::spawn(&context.config.vmm, &vmm.folder, groups)
-        .map_err(|error| failed(&context.config.vmm.display().to_string(), &error))?;
-    vmm.child.store(child.id().unwrap_or(0), Ordering::SeqCst);
-    tracing::info!(vmm = %vmm.id, pid = child.id(), "started");
+    let config = prepared.await.map_err(|error| failed("marker", &error))??;
+    context.processes.start(&vmm, &config)?;
     if vmm.id.migration().is_none() {
         context.heartbeat_now.notify_one(); // Get its first grant while it starts.
     }
-    Ok(child)
+    Ok(())
 }
 
 /// Waits until the installed VMM has reported its features. On a slow host that can take a while.
-async fn installed(context: &Context, vmm: &VmmHandle) -> Result<VmmSupport, ApiError> {
-    let sandboxed = context.sandbox.is_enabled();
-    let support = context
-        .installed
-        .wait_for(|support| support.is_sufficient(sandboxed));
-    tokio::pin!(support);
+async fn installed(context: &Context, vmm: &VmmHandle) -> Result<Installed, ApiError> {
+    let mut installed = context.processes.installed();
     let mut warned = false;
     while !vmm.cancelled.load(Ordering::SeqCst) {
         tokio::select! {
-            support = &mut support => return Ok(support),
+            installed = &mut installed => return installed,
             () = sleep(CANCEL_CHECK_INTERVAL) => {}
         }
         if !std::mem::replace(&mut warned, true) {
@@ -168,7 +159,9 @@ fn vmm_config(
         let path = config.images_dir.join(name);
         let is_name = !name.contains('/') && !name.starts_with('.');
         // An incoming or restored VM does not boot, so it needs no image file.
-        if is_name && (id.migration().is_some() || desired.restore.is_some() || path.is_file()) {
+        if is_name
+            && (id.migration().is_some() || desired.restore.is_some() || context.storage.has_image(name))
+        {
             return Ok(Some(path));
         }
         let message = format!(
@@ -265,7 +258,7 @@ async fn disks(
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
-            let files = volume_files(context, id, volume.clone(), writes).await?;
+            let files = context.storage.volume_files(volume, id, writes).await?;
             let fence = files.fence.map(|path| FenceConfig {
                 path: Some(path),
                 writers,

@@ -1,0 +1,259 @@
+//! [`Storage`] on Linux: finds the folders, and runs the file operations of [`crate::host`] on threads, because storage may
+//! hang.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use drover_proto::v1::{
+    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{OnceCell, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{MayContinue, Storage};
+use crate::config::Config;
+use crate::error_logger::ErrorLogger;
+use crate::host::pools::{Pool, PoolMonitor};
+use crate::host::volumes::{self, Files};
+use crate::host::{image_store, snapshots};
+use crate::inventory::digests::Digests;
+use crate::inventory::images::Images;
+use crate::vmm_id::VmmId;
+
+/// How often the images folder is scanned.
+const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The folders that the configuration names.
+pub struct LinuxStorage {
+    config: Arc<Config>,
+    pools: PoolMonitor,
+    images: Arc<Mutex<(Images, ErrorLogger)>>,
+    digests: Arc<Digests>,
+    /// Set once incomplete images of an earlier agent are removed; imports wait for it.
+    images_cleaned: Arc<OnceCell<()>>,
+}
+
+/// Runs work that blocks on storage.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let ended = spawn_blocking(work).await;
+    ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+}
+
+/// Removes the incomplete images that an earlier agent left behind, once.
+async fn remove_leftovers(config: Arc<Config>, cleaned: Arc<OnceCell<()>>) {
+    let remove = move || {
+        if let Err(error) = image_store::remove_leftovers(&config.images_dir, &config.name) {
+            let dir = config.images_dir.display();
+            tracing::warn!("cannot remove incomplete images from {dir}: {error}");
+        }
+    };
+    cleaned
+        .get_or_init(|| async { drop(spawn_blocking(remove).await) })
+        .await;
+}
+
+impl LinuxStorage {
+    /// Starts to remove incomplete images. `pools` tells which pools are usable.
+    pub fn start(config: &Config, pools: PoolMonitor) -> Self {
+        let (config, images_cleaned) = (Arc::new(config.clone()), Arc::new(OnceCell::new()));
+        tokio::spawn(remove_leftovers(config.clone(), images_cleaned.clone()));
+        let digests = Arc::new(Digests::load(&config.data_dir));
+        let images = Images::new(&config.images_dir, &digests);
+        Self {
+            pools,
+            images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
+            digests,
+            images_cleaned,
+            config,
+        }
+    }
+
+    /// The pool of this name, to which `owner` belongs.
+    fn pool(&self, name: &str, owner: &str) -> Result<Pool, ApiError> {
+        let folder = self.config.pools.get(name).ok_or_else(|| {
+            let message = format!("{} does not have pool {name:?} of {owner}", self.config.name);
+            ApiError::new(Code::PoolNotFound, message)
+        })?;
+        Ok(Pool::new(&self.config.cluster_id, name, folder))
+    }
+
+    fn pool_of_volume(&self, volume: &Volume) -> Result<Pool, ApiError> {
+        self.pool(&volume.pool, &format!("volume {}", volume.name))
+    }
+
+    fn pool_of_snapshot(&self, snapshot: &Snapshot) -> Result<Pool, ApiError> {
+        self.pool(&snapshot.pool, &format!("snapshot {}", snapshot.id))
+    }
+
+    /// The images; those of the last scan if their folder cannot be read.
+    async fn scan_images(&self) -> Vec<Image> {
+        let (config, images) = (self.config.clone(), self.images.clone());
+        let scan = move || {
+            let (images, errors) = &mut *images.lock().unwrap_or_else(PoisonError::into_inner);
+            let unreadable = |error| {
+                ApiError::new(
+                    Code::Internal,
+                    format!("{}: {error}", config.images_dir.display()),
+                )
+            };
+            errors.log(images.scan().map_err(unreadable).as_ref().map(|_| ()));
+            images.list()
+        };
+        spawn_blocking(scan)
+            .await
+            .expect("scanning does not panic and the runtime is running")
+    }
+}
+
+#[tonic::async_trait]
+impl Storage for LinuxStorage {
+    async fn describe(&self, spec: &mut HostSpec, complete_by: Instant) {
+        spec.images = self.scan_images().await;
+        // A pool that has not answered by then is registered later.
+        let _ = timeout_at(complete_by, self.pools.checked()).await;
+        spec.pools = self.pools.offered();
+    }
+
+    async fn wait_for_change(&self, spec: &HostSpec) {
+        loop {
+            sleep(IMAGES_SCAN_INTERVAL).await;
+            if self.scan_images().await != spec.images || self.pools.offered() != spec.pools {
+                return;
+            }
+        }
+    }
+
+    fn pool_statuses(&self) -> Vec<PoolStatus> {
+        self.pools.statuses()
+    }
+
+    async fn check_pool(&self, name: &str) -> Result<(), ApiError> {
+        let Ok(pool) = self.pool(name, "") else {
+            return Ok(());
+        };
+        blocking(move || pool.claim(Code::DiskUnusable).map(drop)).await
+    }
+
+    async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        let pool = self.pool(name, "this cluster")?;
+        let (config, name) = (self.config.clone(), name.to_owned());
+        blocking(move || {
+            let folder = pool.claim(Code::Internal)?;
+            let failed = |error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display()));
+            let last_snapshot = snapshots::last_number(folder, &config.cluster_id).map_err(failed)?;
+            Ok((volumes::list(folder, &name).map_err(failed)?, last_snapshot))
+        })
+        .await
+    }
+
+    async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
+        let of_disks = |fault: ApiError| fault.field("disks");
+        let pool = self.pool_of_volume(volume).map_err(of_disks)?;
+        let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
+        blocking(move || {
+            let folder = pool.claim(Code::DiskUnusable).map_err(of_disks)?;
+            volumes::files(folder, &volume, &config.name, &creator, writes)
+        })
+        .await
+    }
+
+    async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
+        let pool = self.pool_of_volume(volume)?;
+        let (config, volume) = (self.config.clone(), volume.clone());
+        blocking(move || {
+            let (folder, image) = (
+                pool.claim(Code::DiskUnusable)?,
+                config.images_dir.join(&volume.image),
+            );
+            volumes::import_image(folder, &volume, &image, &config.name, &*may_continue)
+        })
+        .await
+    }
+
+    async fn restore_content(
+        &self,
+        volume: &Volume,
+        source: &Path,
+        creator: &VmmId,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let pool = self.pool_of_volume(volume)?;
+        let (config, volume) = (self.config.clone(), volume.clone());
+        let (source, creator) = (source.to_owned(), creator.clone());
+        blocking(move || {
+            let folder = pool.claim(Code::DiskUnusable)?;
+            volumes::restore_content(folder, &volume, &source, (&config.name, &creator), &*may_continue)
+                .map(drop)
+        })
+        .await
+    }
+
+    fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        let pool = self.pool_of_snapshot(snapshot)?;
+        snapshots::folder(&pool.folder, &self.config.cluster_id, &snapshot.id)
+            .map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    }
+
+    async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        let pool = self.pool_of_snapshot(snapshot)?;
+        let (config, id) = (self.config.clone(), snapshot.id.clone());
+        blocking(move || {
+            let pool = pool.claim(Code::SnapshotFailed)?;
+            snapshots::make(pool, &config.cluster_id, &id)
+                .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
+        })
+        .await
+    }
+
+    async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
+        let pool = self.pool_of_snapshot(snapshot)?.folder;
+        let (config, id) = (self.config.clone(), snapshot.id.clone());
+        blocking(move || {
+            snapshots::name_manifest(&pool, &config.cluster_id, &id).map_err(|error| {
+                let message = format!("the manifest of {id} in {}: {error}", pool.display());
+                ApiError::new(Code::SnapshotFailed, message)
+            })
+        })
+        .await
+    }
+
+    async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
+        let pool = self.pool(&removal.pool, "the files to remove")?;
+        let (config, order) = (self.config.clone(), removal.clone());
+        blocking(move || {
+            // Without its storage everything would seem to be removed already.
+            let pool = pool.claim(Code::Internal)?;
+            let removed = if order.snapshot.is_empty() {
+                volumes::remove_content(pool, &order.volume, order.content_id)
+            } else {
+                snapshots::remove(pool, &config.cluster_id, &order.snapshot)
+            };
+            removed.map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", pool.display())))
+        })
+        .await
+    }
+
+    fn has_image(&self, name: &str) -> bool {
+        self.config.images_dir.join(name).is_file()
+    }
+
+    async fn store_image(
+        &self,
+        first: ImportImageRequest,
+        pieces: mpsc::Receiver<ImportImageRequest>,
+    ) -> Result<bool, ApiError> {
+        remove_leftovers(self.config.clone(), self.images_cleaned.clone()).await;
+        let (config, digests) = (self.config.clone(), self.digests.clone());
+        blocking(move || image_store::store(&config.images_dir, &config.name, &digests, &first, pieces)).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<bool, ApiError> {
+        let (config, name) = (self.config.clone(), name.to_owned());
+        blocking(move || image_store::remove(&config.images_dir, &name)).await
+    }
+}

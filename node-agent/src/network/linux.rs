@@ -1,0 +1,353 @@
+//! [`NetworkDevices`] on Linux: one pass that makes the kernel's rules, devices and peers the desired ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::config::NetworksConfig;
+use super::links::{self, Kernel};
+use super::listeners::Listeners;
+use super::plan::{self, Link, Names, Nic};
+use super::support::{HostDevices, NetworkSupport};
+use super::{DesiredNetworks, NetworkDevices, gateway, packet, rules, tap};
+use crate::config::Config;
+use crate::sandbox;
+
+/// Unchanged rules are written again after this time: a reloaded firewall may have flushed them.
+const RULES_INTERVAL: Duration = Duration::from_secs(10);
+/// Between two checks that start processes, such as that of the host's own firewall.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Rounds of one pass: unfinished devices are removed, then come devices, ports, and steps that need a removal.
+const ROUNDS_MAX: usize = 5;
+/// CAP_NET_ADMIN, in a set of capabilities (capabilities(7)).
+const NET_ADMIN: u64 = 1 << 12;
+
+pub(super) struct LinuxDevices {
+    config: NetworksConfig,
+    names: Names,
+    listeners: Listeners,
+    /// Locked while devices or rules are changed.
+    kernel: tokio::sync::Mutex<KernelAccess>,
+}
+
+/// The connection to the kernel, and the last applied rules and checks.
+struct KernelAccess {
+    /// The user that owns the TAPs.
+    tap_owner: u32,
+    kernel: Option<Kernel>,
+    rules: AppliedRules,
+    /// Whether `nft` has accepted a sample of the rules.
+    can_filter: bool,
+    /// Why the host's own firewall drops bridged packets, if it does.
+    firewall: Recent<Option<String>>,
+    /// See [`NetworkSupport::nat`].
+    nat: Recent<String>,
+    /// The rules for gateways.
+    nat_rules: AppliedRules,
+}
+
+/// The last rules that `nft` has accepted, and when.
+#[derive(Default)]
+struct AppliedRules(Option<(String, Instant)>);
+
+impl AppliedRules {
+    /// Whether they only removed the tables.
+    fn are_gone(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|(script, _)| !script.contains("chain"))
+    }
+
+    /// Applies the script if it is new, or if its tables may have been flushed since.
+    async fn apply(&mut self, script: String) -> io::Result<()> {
+        let is_same = |(last, _): &&(String, Instant)| *last == script;
+        if let Some((_, since)) = self.0.as_ref().filter(is_same)
+            && (self.are_gone() || since.elapsed() < RULES_INTERVAL)
+        {
+            return Ok(());
+        }
+        rules::apply(&script, false).await?;
+        self.0 = Some((script, Instant::now()));
+        Ok(())
+    }
+}
+
+/// The result of a check that starts processes, and is therefore only repeated now and then.
+struct Recent<T>(Option<(T, Instant)>);
+
+impl<T: Clone> Recent<T> {
+    async fn get(&mut self, check: impl Future<Output = T>) -> T {
+        if let Some((result, since)) = &self.0
+            && since.elapsed() < CHECK_INTERVAL
+        {
+            return result.clone();
+        }
+        let result = check.await;
+        self.0 = Some((result.clone(), Instant::now()));
+        result
+    }
+}
+
+#[tonic::async_trait]
+impl NetworkDevices for LinuxDevices {
+    async fn support(&self) -> NetworkSupport {
+        if self.config.is_empty() {
+            return NetworkSupport::default();
+        }
+        let mut access = self.kernel.lock().await;
+        match self.existing_devices(&mut access).await {
+            Ok((links, addresses)) => {
+                let devices = HostDevices {
+                    names: &self.names,
+                    links: &links,
+                    addresses: &addresses,
+                };
+                for uplink in devices.uplinks_down(&self.config) {
+                    if let Err(error) = access.raise(uplink).await {
+                        tracing::warn!(uplink = uplink.name, "an uplink cannot be set up: {error}");
+                    }
+                }
+                let firewall = access.firewall.get(rules::drops_bridged()).await;
+                let mut support = devices.support(&self.config, firewall.as_deref());
+                support.nat = access.nat.get(gateway::support(&self.names)).await;
+                support.name_servers = name_servers();
+                support
+            }
+            Err(error) => NetworkSupport {
+                networking: error.to_string(),
+                ..NetworkSupport::default()
+            },
+        }
+    }
+
+    async fn reconcile(&self, desired: &DesiredNetworks) -> BTreeMap<String, String> {
+        let mut access = self.kernel.lock().await;
+        match self.try_reconcile(&mut access, desired).await {
+            Ok(problems) => problems,
+            Err(error) => {
+                access.kernel = None; // The connection itself may be broken.
+                BTreeMap::from([(String::new(), error.to_string())])
+            }
+        }
+    }
+
+    fn guest_addresses(&self, nic: &Nic) -> Vec<String> {
+        self.listeners.addresses(nic)
+    }
+
+    async fn guest_addresses_changed(&self) {
+        self.listeners.changed().await;
+    }
+}
+
+impl LinuxDevices {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            config: config.networks.clone(),
+            names: Names::new(&config.cluster_id, &config.name),
+            listeners: Listeners::default(),
+            kernel: tokio::sync::Mutex::new(KernelAccess {
+                tap_owner: sandbox::tap_owner(config.sandbox, config.vmm_user.as_deref()),
+                kernel: None,
+                rules: AppliedRules::default(),
+                can_filter: false,
+                firewall: Recent(None),
+                nat: Recent(None),
+                nat_rules: AppliedRules::default(),
+            }),
+        }
+    }
+
+    /// The host's devices and addresses.
+    ///
+    /// # Errors
+    /// The agent cannot make any network, and why.
+    async fn existing_devices(
+        &self,
+        access: &mut KernelAccess,
+    ) -> io::Result<(Vec<Link>, Vec<(u32, IpAddr)>)> {
+        if !net_admin()? {
+            return Err(io::Error::other("the agent has no CAP_NET_ADMIN"));
+        }
+        tap::usable().map_err(|error| io::Error::new(error.kind(), format!("/dev/net/tun: {error}")))?;
+        links::can_disable_ipv6().map_err(|error| {
+            let message = format!(
+                "the host cannot keep out of guests' networks: /proc/sys/net: {error} (ProtectKernelTunables=no in the agent's unit)"
+            );
+            io::Error::new(error.kind(), message)
+        })?;
+        if !access.can_filter {
+            let sample = Nic {
+                tap: format!("{}0", self.names.tap_prefix()),
+                mac: [0x52, 0x54, 0, 0, 0, 1],
+                ip: Some([10, 0, 0, 1].into()),
+                ..Nic::placeholder("", None, 1500)
+            };
+            let tunnel = rules::Tunnel {
+                vni: 1,
+                port: 4789,
+                local: [10, 0, 0, 1].into(),
+                peers: Some([[10, 0, 0, 2].into()].into()),
+            };
+            let ports = [sample.tap.clone()].into();
+            rules::apply(
+                &rules::script(&self.names, [&sample].into_iter(), &ports, &[tunnel]),
+                true,
+            )
+            .await?;
+            access.can_filter = true;
+        }
+        let kernel = access.kernel()?;
+        Ok((kernel.links().await?, kernel.addresses().await?))
+    }
+
+    async fn try_reconcile(
+        &self,
+        access: &mut KernelAccess,
+        vmms: &DesiredNetworks,
+    ) -> io::Result<BTreeMap<String, String>> {
+        let mut wanted = plan::desired_devices(&self.names, &self.config, &vmms.nics);
+        plan::add_gateways(&self.names, &self.config, &vmms.gateways, &mut wanted);
+        wanted.keep_all_taps = !vmms.unreadable.is_empty();
+        let kernel = access.kernel()?;
+        let mut links = kernel.links().await?;
+        let no_nics = vmms.nics.values().all(Vec::is_empty) && wanted.gateways.is_empty();
+        let nothing_to_do = no_nics && !links.iter().any(|link| self.names.owns(&link.name));
+        if nothing_to_do && (self.config.is_empty() || access.rules.are_gone()) {
+            return Ok(BTreeMap::new());
+        }
+        let peers = &vmms.peers;
+        let tunnels: Vec<rules::Tunnel> = wanted
+            .vxlans
+            .values()
+            .map(|tunnel| rules::Tunnel::from_vxlan(tunnel, peers.as_ref()))
+            .collect();
+        access
+            .rules
+            .apply(rules::script(
+                &self.names,
+                vmms.nics.values().flatten(),
+                &wanted.isolated_ports(&self.names),
+                &tunnels,
+            ))
+            .await?;
+        let kernel = access.kernel()?;
+        let mut problems = BTreeMap::new();
+        for _ in 0..ROUNDS_MAX {
+            let (steps, remaining) = plan::steps(&self.names, &wanted, &links);
+            problems = remaining;
+            if steps.is_empty() {
+                break;
+            }
+            let mut has_changed = false;
+            for step in &steps {
+                match kernel.apply(step).await {
+                    Ok(()) => has_changed = true,
+                    Err(error) => drop(problems.insert(device_of(step).to_owned(), error.to_string())),
+                }
+            }
+            links = kernel.links().await?;
+            if !has_changed {
+                break;
+            }
+        }
+        let nics = vmms.nics.iter();
+        let nics = nics.flat_map(|(key, nics)| nics.iter().map(move |nic| (key, nic)));
+        self.listeners.reconcile(&self.names, nics, &links);
+        self.listeners.report_due();
+        if let Some(peers) = peers {
+            for (name, tunnel) in &wanted.vxlans {
+                let Some(link) = links.iter().find(|link| link.name == *name) else {
+                    continue;
+                };
+                let desired = peers.get(&tunnel.network).cloned().unwrap_or_default();
+                if let Err(error) = set_peers(kernel, link.index, &desired).await {
+                    problems.insert(name.clone(), format!("its peers: {error}"));
+                }
+            }
+        }
+        if let Err(error) = access.open_gateways(&self.names, &wanted, &links).await {
+            let all = wanted.gateways.keys().cloned();
+            problems.extend(all.map(|name| (name, error.to_string())));
+        }
+        Ok(problems)
+    }
+}
+
+impl KernelAccess {
+    /// Applies the gateways' rules, and announces their addresses.
+    async fn open_gateways(
+        &mut self,
+        names: &Names,
+        wanted: &plan::DesiredDevices,
+        links: &[Link],
+    ) -> io::Result<()> {
+        let script = gateway::script(names, wanted.gateways.iter());
+        self.nat_rules.apply(script).await?;
+        for (name, gateway) in &wanted.gateways {
+            let Some(link) = links.iter().find(|link| link.name == *name) else {
+                continue;
+            };
+            gateway::forward_packets()?;
+            self.kernel()?.add_address(link.index, gateway).await?;
+            packet::PacketSocket::open(link.index)?.send(&gateway::announcement(gateway))?;
+        }
+        Ok(())
+    }
+
+    fn kernel(&mut self) -> io::Result<&Kernel> {
+        if self.kernel.is_none() {
+            self.kernel = Some(Kernel::connect(self.tap_owner)?);
+        }
+        self.kernel
+            .as_ref()
+            .ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    async fn raise(&mut self, link: &Link) -> io::Result<()> {
+        self.kernel()?.raise(link).await
+    }
+}
+
+async fn set_peers(kernel: &Kernel, tunnel: u32, desired: &BTreeSet<IpAddr>) -> io::Result<()> {
+    let existing = kernel.peers(tunnel).await?;
+    for address in desired.difference(&existing) {
+        kernel.add_peer(tunnel, *address).await?;
+    }
+    for address in existing.difference(desired) {
+        kernel.remove_peer(tunnel, *address).await?;
+    }
+    Ok(())
+}
+
+fn device_of(step: &plan::Step) -> &str {
+    use plan::Step;
+    match step {
+        Step::MakeBridge(name, _)
+        | Step::MakeVxlan(name, _)
+        | Step::MakeVlan(name, _)
+        | Step::MakeTap(name, _)
+        | Step::MakeGateway(name, _) => name,
+        Step::Attach { port: link, .. } | Step::Detach(link) | Step::Up(link) | Step::Remove(link) => {
+            &link.name
+        }
+    }
+}
+
+/// The name servers of this host. If a local resolver forwards to them, those behind it.
+fn name_servers() -> Vec<IpAddr> {
+    let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+    let texts = files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
+    let mut found = texts.map(|text| gateway::name_servers(&text));
+    found.find(|servers| !servers.is_empty()).unwrap_or_default()
+}
+
+/// Whether this process may change networks.
+fn net_admin() -> io::Result<bool> {
+    let status = std::fs::read_to_string("/proc/thread-self/status")?;
+    let effective = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    Ok(effective.is_some_and(|set| set & NET_ADMIN != 0))
+}
