@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Host, HostState, SetHostBmcRequest};
+use drover_proto::v1::{BmcLogin, Host, HostState, SetHostBmcRequest};
 use drover_proto::{ApiError, Code};
 
 use super::on_leader::Call;
-use crate::bmc::{Power, Redfish};
+use crate::bmc::Power;
 
 /// How much longer than others a call may take that probes a BMC.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -20,7 +20,13 @@ pub(super) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host
         Some(host.state() == HostState::Up)
     });
     if !asked.url.is_empty() && is_up.is_some() {
-        let bmc = Redfish::new(&asked.url, &asked.user, &asked.password, &asked.certificate)?;
+        let login = BmcLogin {
+            host: asked.name.clone(),
+            user: asked.user.clone(),
+            password: asked.password.clone(),
+            certificate: asked.certificate.clone(),
+        };
+        let bmc = call.api.bmcs.open(&asked.url, &login)?;
         let power = bmc.power().await.map_err(|fault| fault.field("url"))?;
         if is_up == Some(true) && power == Power::Off {
             let message = format!(

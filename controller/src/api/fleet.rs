@@ -10,26 +10,29 @@ use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
     AbortMigrationRequest, AbortMigrationResponse, AdvanceMigration, BeginRestoreRequest,
     BeginRestoreResponse, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest, DrainPhase,
-    FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostDesired, HostState, HostUp, Migration,
-    MigrationPhase, RegisterHostRequest, RegisterHostResponse, RenewCertificateRequest,
+    FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostDesired, HostState, HostUp, Lineage,
+    Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, RenewCertificateRequest,
     RenewCertificateResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
     ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
     VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::State;
-use drover_state::levels::{FAILOVER, NETWORKS};
+use drover_state::levels::{FAILOVER, NETWORKS, TAKEOVER_CHECKS};
+use drover_state::{State, check_host_ids};
 use prost::Message;
 use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 
 use super::caller::Service;
 use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
+use super::lineage::check_call;
 use super::on_leader::Call;
 use super::progress::Side;
 use super::registration::register_host;
 use super::sanitize;
-use super::{Api, authority, now_ms, reach, snapshots, wait_of};
+use super::{Api, authority, reach, snapshots, wait_of};
+
+const REGISTER_PATH: &str = "/drover.v1.Fleet/RegisterHost";
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -52,21 +55,32 @@ impl Api {
         shared
             .consensus
             .read(|state| refuse_removed(state, &request, &shared.cluster))?;
-        shared.on_leader(Service::Fleet, path, request, wait, local).await
+        // A registration has its own rules.
+        let known = Lineage::from_metadata(request.metadata()).filter(|_| path != REGISTER_PATH);
+        let check = || check_call(shared.consensus.read(State::lineage), known);
+        check()?;
+        let answer = shared.on_leader(Service::Fleet, path, request, wait, local).await;
+        // A backup may have been restored in the meantime.
+        check()?;
+        answer
     }
 }
 
 #[tonic::async_trait]
 impl Fleet for Api {
     async fn register_host(&self, request: Request<RegisterHostRequest>) -> Answer<RegisterHostResponse> {
-        let path = "/drover.v1.Fleet/RegisterHost";
-        self.agent_call(path, request, Duration::ZERO, register_host)
+        self.agent_call(REGISTER_PATH, request, Duration::ZERO, register_host)
             .await
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Answer<HeartbeatResponse> {
-        self.agent_call("/drover.v1.Fleet/Heartbeat", request, Duration::ZERO, heartbeat)
-            .await
+        let known = Lineage::from_metadata(request.metadata());
+        let path = "/drover.v1.Fleet/Heartbeat";
+        let mut answer = self.agent_call(path, request, Duration::ZERO, heartbeat).await?;
+        // The agent may have registered before the cluster had a lineage.
+        let own = self.shared.consensus.read(State::lineage);
+        answer.get_mut().register |= known.is_some_and(|known| known != own);
+        Ok(answer)
     }
 
     async fn watch_desired(&self, request: Request<WatchDesiredRequest>) -> Answer<HostDesired> {
@@ -153,7 +167,8 @@ async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, A
         let is_done = match drain.phase() {
             // A drain that a user has started continues, with this deadline.
             DrainPhase::Moving => {
-                let ends_in_time = drain.deadline_ms <= now_ms().saturating_add(request.within_ms);
+                let now_ms = call.api.consensus.now_ms(state);
+                let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
                 drain.on_stuck() == request.on_stuck() && (request.within_ms == 0 || ends_in_time)
             }
             DrainPhase::Empty => drain.boot_id == spec.boot_id,
@@ -203,10 +218,14 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
                 .host(host)
                 .map_or(Ok(()), drover_state::check_not_switching_off)
         })?;
-        let up = HostUp {
+        let mut up = HostUp {
             host: host.to_owned(),
             boot_id: request.boot_id.clone(),
+            installation: request.installation.clone(),
         };
+        if call.api.consensus.read(State::feature_level) < TAKEOVER_CHECKS {
+            up.installation.clear();
+        }
         call.propose("", Kind::HostUp(up)).await?;
         may_answer(&call, host)?;
     }
@@ -218,15 +237,21 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
         .into_iter()
         .map(|peer| peer.addr)
         .collect();
-    Ok(call.api.consensus.read(|state| HeartbeatResponse {
-        controllers: controllers.clone(),
-        lease_ms: state.settings().lease_ms,
-        grants: drover_state::grants(state, host),
-        revision: drover_state::desired(state, host).revision,
-        leader: call.api.consensus.me().addr.clone(),
-        register: !request.installation.is_empty() && lacks_installation(state, host),
-        authority: state.authority_id().to_vec(),
-    }))
+    call.api.consensus.read(|state| {
+        // Another agent may have become the host since the first check.
+        if !drover_failpoints::seeded_bug("no-takeover-check") {
+            is_known(state)?;
+        }
+        Ok(HeartbeatResponse {
+            controllers: controllers.clone(),
+            lease_ms: state.settings().lease_ms,
+            grants: drover_state::grants(state, host),
+            revision: drover_state::desired(state, host).revision,
+            leader: call.api.consensus.me().addr.clone(),
+            register: !request.installation.is_empty() && lacks_installation(state, host),
+            authority: state.authority_id().to_vec(),
+        })
+    })
 }
 
 /// A host gets no grants while it is being declared down.
@@ -248,18 +273,15 @@ async fn watch_desired(call: Call, request: WatchDesiredRequest) -> Result<HostD
         let message = "the cluster is being restored from a backup and waits for reports of its hosts";
         return Err(ApiError::new(Code::Recovering, message));
     }
-    let (boot_id, installation) = (&request.boot_id, &request.installation);
-    call.api
-        .consensus
-        .read(|state| is_known_as(state, &request.host, boot_id, installation))?;
     let mut changed = call.api.consensus.changed();
     let until = tokio::time::Instant::now() + wait_of(request.wait_ms);
     loop {
         changed.borrow_and_update();
-        let desired = call
-            .api
-            .consensus
-            .read(|state| drover_state::desired(state, &request.host));
+        let desired = call.api.consensus.read(|state| {
+            // Another agent may become the host while this one waits. A new boot must first end the runs of the last one.
+            check_host_ids(state, &request.host, &request.boot_id, &request.installation)
+                .map(|()| drover_state::desired(state, &request.host))
+        })?;
         if desired.revision != request.seen_revision || tokio::time::Instant::now() >= until {
             return Ok(desired);
         }

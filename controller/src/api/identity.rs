@@ -1,29 +1,13 @@
 //! Identifies hosts. The certificate proves the name of an agent; two ids prove that it is the agent that the cluster
-//! knows by that name: the boot id of the kernel, and the installation id in the agent's data folder.
-//!
-//! ```text
-//!   host is up    only the same boot and installation may act for it; a copied machine, a second agent or a new data folder is refused
-//!   host is down  the next agent that registers becomes the host; earlier runs are over, and the old agent is refused
-//! ```
-//!
-//! An empty id, from an older agent, matches any.
+//! knows by that name: see [`drover_state::check_takeover`].
 
 use drover_pki::{Identity, IdentityKind, peer_identity, peer_issued_s};
-use drover_proto::v1::HostSpec;
 use drover_proto::{ApiError, Code};
 use drover_state::levels::INSTALLATIONS;
-use drover_state::{State, id_changed};
+use drover_state::{State, check_host_ids};
 use tonic::Request;
 
 use super::on_leader::Call;
-
-/// Whether this agent may register: only if VMs of a previous one can no longer run.
-pub(super) fn may_register(state: &State, spec: &HostSpec) -> Result<(), ApiError> {
-    if !state.host_is_up(&spec.name) {
-        return Ok(());
-    }
-    check_ids(state, &spec.name, &spec.boot_id, &spec.installation)
-}
 
 /// Whether the ids match the known host. A new boot id is accepted if the host is declared down, because it has
 /// rebooted.
@@ -34,28 +18,7 @@ pub(super) fn is_known_as(
     installation: &str,
 ) -> Result<(), ApiError> {
     let is_up = state.host_is_up(host);
-    check_ids(state, host, if is_up { boot_id } else { "" }, installation)
-}
-
-fn check_ids(state: &State, host: &str, boot_id: &str, installation: &str) -> Result<(), ApiError> {
-    let Some(known) = state.host(host).and_then(|host| host.spec.as_ref()) else {
-        return Ok(());
-    };
-    let what = if id_changed(&known.installation, installation) {
-        "another agent, or an agent with another data folder"
-    } else if id_changed(&known.boot_id, boot_id) {
-        "another machine, or another boot of the same one"
-    } else {
-        return Ok(());
-    };
-    let settings = state.settings();
-    let timeout_ms = settings.lease_ms.saturating_add(settings.drift_margin_ms);
-    let message = format!(
-        "{host} is already registered by the agent at {}, and this is {what}. If the other agent has stopped, this one is accepted {} s after its last heartbeat; otherwise give this one another name and its own certificate",
-        known.agent_addr,
-        timeout_ms.div_ceil(1_000)
-    );
-    Err(ApiError::new(Code::HostNameTaken, message).field("host"))
+    check_host_ids(state, host, if is_up { boot_id } else { "" }, installation)
 }
 
 /// Refuses a certificate that was issued before its host was removed. A host that returns needs a new one.
@@ -106,7 +69,8 @@ pub(super) fn lacks_installation(state: &State, host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::command::Kind;
-    use drover_proto::v1::{HostDown, RaiseFeatureLevel};
+    use drover_proto::v1::{HostDown, HostSpec, RaiseFeatureLevel};
+    use drover_state::check_takeover;
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster};
@@ -130,19 +94,19 @@ mod tests {
 
         let others = [("boot-1", "b"), ("boot-2", "a")];
         for (boot_id, installation) in others {
-            let refused = may_register(&state, &spec(boot_id, installation)).unwrap_err();
+            let refused = check_takeover(&state, "host1", boot_id, installation).unwrap_err();
             assert_eq!(refused.code, Code::HostNameTaken);
             assert!(is_known_as(&state, "host1", boot_id, installation).is_err());
         }
         for (boot_id, installation) in [("boot-1", "a"), ("", ""), ("boot-1", "")] {
-            assert_eq!(may_register(&state, &spec(boot_id, installation)), Ok(()));
+            assert_eq!(check_takeover(&state, "host1", boot_id, installation), Ok(()));
             assert_eq!(is_known_as(&state, "host1", boot_id, installation), Ok(()));
         }
 
         let host = "host1".to_owned();
         apply(&mut state, Kind::HostDown(HostDown { host }));
         for (boot_id, installation) in others {
-            assert_eq!(may_register(&state, &spec(boot_id, installation)), Ok(()));
+            assert_eq!(check_takeover(&state, "host1", boot_id, installation), Ok(()));
         }
         assert_eq!(
             is_known_as(&state, "host1", "boot-2", "a"),

@@ -12,7 +12,7 @@
 //!
 //! What it does not do: it reads no clock; callers pass the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,20 @@ pub struct Leases {
 #[derive(Debug, Default)]
 struct Table {
     term: u64,
+    /// Lease plus margin, as of the last check.
+    timeout: Option<Duration>,
     hosts: BTreeMap<String, Lease>,
+}
+
+/// Most hosts have fallen silent at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MassSilence {
+    /// The last heartbeat of the first host whose lease has expired.
+    pub since: Instant,
+    /// Hosts that fell silent at about that time, including those that have returned.
+    pub lost: u32,
+    /// These and the other hosts that are up.
+    pub hosts: u32,
 }
 
 #[derive(Debug)]
@@ -40,6 +53,8 @@ struct Lease {
     received: Instant,
     /// When this leader last received a heartbeat or a registration.
     heard: Option<Instant>,
+    /// The start of the last long silence that a heartbeat has ended.
+    last_silence: Option<Instant>,
     /// A HostDown entry is being written: no grants until it is applied.
     going_down: bool,
     /// The host's pools, as of its last heartbeat.
@@ -49,11 +64,11 @@ struct Lease {
 impl Leases {
     /// The leader of `term` received a heartbeat of the host at `now`.
     pub fn note(&self, term: u64, host: &str, now: Instant) {
-        if let Some(lease) = self
-            .lock_for_term(term)
-            .as_mut()
-            .and_then(|table| table.lease(host, now))
-        {
+        let mut table = self.lock_for_term(term);
+        let Some(table) = table.as_mut() else { return };
+        let timeout = table.timeout;
+        if let Some(lease) = table.lease(host, now) {
+            lease.last_silence = timeout.and_then(|timeout| lease.silence(timeout, now));
             lease.received = lease.received.max(now);
             lease.heard = lease.heard.max(Some(now));
         }
@@ -100,8 +115,40 @@ impl Leases {
         lease.is_some_and(|lease| !lease.going_down)
     }
 
+    /// Whether the lease of one of `hosts` has expired, and most of them fell silent together with it. Takes the arguments of
+    /// [`Leases::begin_host_down`]; call it first. One host alone is never a mass silence.
+    pub fn mass_silence<'a>(
+        &self,
+        term: u64,
+        hosts: impl IntoIterator<Item = (&'a str, bool)>,
+        timeout: Duration,
+        now: Instant,
+    ) -> Option<MassSilence> {
+        let table = self.lock_for_term(term);
+        let table = table.as_ref()?;
+        let leases: Vec<(&Lease, bool)> = hosts
+            .into_iter()
+            .filter_map(|(host, up)| Some((table.hosts.get(host)?, up)))
+            .collect();
+        let expired = leases
+            .iter()
+            .filter(|(lease, up)| *up && !lease.going_down && lease.has_expired(timeout, now));
+        let since = expired.map(|(lease, _)| lease.received).min()?;
+        let (mut lost, mut hosts) = (0, 0);
+        for (lease, up) in leases {
+            let silence = lease.silence(timeout, now);
+            // A host that was down before this term has only the time of the first check.
+            let is_lost = (up || lease.heard.is_some())
+                && silence.is_some_and(|from| from + long_silence(timeout) >= since);
+            lost += u32::from(is_lost);
+            hosts += u32::from(is_lost || up);
+        }
+        (lost > 1 && lost * 2 > hosts).then_some(MassSilence { since, lost, hosts })
+    }
+
     /// Returns the `hosts` (name, whether it is up in the state) without a heartbeat for `timeout` (lease + margin),
     /// and those whose HostDown entry has an unknown outcome. They get no grants until [`Leases::finish_host_down`].
+    /// Forgets all other hosts: they were removed.
     pub fn begin_host_down<'a>(
         &self,
         term: u64,
@@ -113,16 +160,19 @@ impl Leases {
         let Some(table) = table.as_mut() else {
             return Vec::new();
         };
-        let mut expired = Vec::new();
+        table.timeout = Some(timeout);
+        let (mut expired, mut known) = (Vec::new(), BTreeSet::new());
         for (host, up) in hosts {
+            known.insert(host);
             let Some(lease) = table.lease(host, now) else {
                 continue;
             };
-            if lease.going_down || (up && now.saturating_duration_since(lease.received) > timeout) {
+            if lease.going_down || (up && lease.has_expired(timeout, now)) {
                 lease.going_down = true;
                 expired.push(host.to_owned());
             }
         }
+        table.hosts.retain(|host, _| known.contains(host.as_str()));
         expired
     }
 
@@ -140,11 +190,28 @@ impl Leases {
         if table.term < term {
             *table = Table {
                 term,
-                hosts: BTreeMap::new(),
+                ..Table::default()
             };
         }
         let current = table.term == term;
         TermGuard { table, current }
+    }
+}
+
+/// A silence that is longer than this is no pause between two heartbeats, whose interval is at most half a lease.
+pub(crate) fn long_silence(timeout: Duration) -> Duration {
+    timeout / 2
+}
+
+impl Lease {
+    fn has_expired(&self, timeout: Duration, now: Instant) -> bool {
+        now.saturating_duration_since(self.received) > timeout
+    }
+
+    /// The start of the current long silence, or else of the last one.
+    fn silence(&self, timeout: Duration, now: Instant) -> Option<Instant> {
+        let is_silent = now.saturating_duration_since(self.received) > long_silence(timeout);
+        is_silent.then_some(self.received).or(self.last_silence)
     }
 }
 
@@ -176,6 +243,7 @@ impl Table {
                 Lease {
                     received: now,
                     heard: None,
+                    last_silence: None,
                     going_down: false,
                     pools: Vec::new(),
                 },

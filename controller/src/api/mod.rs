@@ -22,6 +22,7 @@
 //! | `backup` | backup and restore of the cluster |
 //! | `fleet` | the service `Fleet` |
 //! | `registration` | registers hosts |
+//! | `lineage` | refuses agents of another or a later cluster |
 //! | `identity` | checks which agent may act for a host |
 //! | `sanitize` | removes control characters from reports |
 //! | `authority` | issues certificates for hosts |
@@ -58,6 +59,7 @@ mod images;
 mod join_tokens;
 pub mod leader_memory;
 pub mod leases;
+mod lineage;
 mod log_in;
 mod migrations;
 mod on_leader;
@@ -91,6 +93,7 @@ pub(crate) use self::caller::{Caller, Service};
 use self::channels::Channels;
 pub use self::leader_memory::LeaderMemory;
 pub(crate) use self::vms::is_asked_for;
+use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
 
 /// Bytes of a client's request: the largest has 64 KiB for a console.
@@ -111,6 +114,7 @@ pub(crate) struct Shared {
     cluster: String,
     credentials: Arc<Credentials>,
     memory: Arc<LeaderMemory>,
+    bmcs: Arc<dyn Bmcs>,
     channels: Channels,
     ids: AtomicU64,
     ids_prefix: String,
@@ -122,7 +126,12 @@ pub(crate) struct Shared {
 
 impl Api {
     /// Creates the services of the cluster to which `credentials` belong.
-    pub fn new(consensus: Consensus, credentials: Arc<Credentials>, memory: Arc<LeaderMemory>) -> Self {
+    pub fn new(
+        consensus: Consensus,
+        credentials: Arc<Credentials>,
+        memory: Arc<LeaderMemory>,
+        bmcs: Arc<dyn Bmcs>,
+    ) -> Self {
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let ids_prefix = format!("{}-{:x}", consensus.me().name, started.as_nanos());
         Self {
@@ -132,6 +141,7 @@ impl Api {
                 credentials,
                 consensus,
                 memory,
+                bmcs,
                 ids: AtomicU64::new(0),
                 ids_prefix,
                 api_addr: OnceLock::new(),
@@ -187,12 +197,6 @@ fn new_id(prefix: &str, number: u64) -> String {
 /// The requested wait, limited.
 fn wait_of(wait_ms: u32) -> Duration {
     Duration::from_millis(wait_ms.into()).min(WAIT_MAX)
-}
-
-/// Unix milliseconds.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Waits at a pause point without blocking the runtime. Does nothing without the feature `chaos`.

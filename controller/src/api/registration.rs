@@ -11,14 +11,14 @@ use std::time::Instant;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptHost, HostRuns, HostSpec, Lineage, RegisterHostRequest, RegisterHostResponse, VmRef, VmRun,
+    AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, VmRef, VmRun,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
 use prost::Message;
 
-use super::identity::may_register;
+use super::lineage::check_registration;
 use super::on_leader::Call;
 use crate::pieces::pieces;
 
@@ -53,12 +53,16 @@ pub(super) async fn register_host(
         if state.feature_level() < OPTIONAL_CPU_FEATURES {
             spec.optional_cpu_features.clear();
         }
-        may_register(state, &spec)?;
-        check_lineage(state, request.lineage, request.has_runs)?;
+        drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
+        check_registration(state.lineage(), request.lineage, request.has_runs)?;
         check_has_vms(state, &spec.name, request.has_runs)?;
         Ok::<_, ApiError>(state.awaits_report_of(&spec.name))
     })?;
     let host = spec.name.clone();
+    if call.api.consensus.read(|state| state.host(&host).is_none()) {
+        // A host of this name may have been removed just now; its expired lease must not count.
+        call.api.memory.leases.note(call.term, &host, Instant::now());
+    }
     match request.runs {
         _ if !awaits_runs => drop(call.propose("", Kind::RegisterHost(spec)).await?),
         None if request.lineage.is_none() => {
@@ -90,24 +94,6 @@ pub(super) async fn register_host(
     })
 }
 
-/// Refuses a host whose VMs belong to another cluster, or to a newer restore of this one.
-fn check_lineage(state: &State, known: Option<Lineage>, has_runs: bool) -> Result<(), ApiError> {
-    let (known, own) = (known.unwrap_or_default(), state.lineage());
-    // A cluster that was restored from a very old backup has no lineage of its own.
-    let has_none = own.formed_ms == 0 && own.restores > 0;
-    if !has_runs || known.formed_ms == 0 || has_none {
-        return Ok(());
-    }
-    let why = if known.formed_ms != own.formed_ms {
-        "VMs of another cluster with this id are running here. They keep running until its backup is restored in this one (`ctl cluster restore`)"
-    } else if known.restores > own.restores {
-        "the cluster was restored from a backup since, so these controllers are outdated: stop them"
-    } else {
-        return Ok(());
-    };
-    Err(ApiError::new(Code::Denied, why).field("lineage"))
-}
-
 /// Refuses an unknown host with VMs while this cluster has none: the VMs must belong to another cluster.
 fn check_has_vms(state: &State, host: &str, has_runs: bool) -> Result<(), ApiError> {
     let is_known = state.host(host).is_some() || state.removed_ms(host).is_some();
@@ -118,8 +104,9 @@ fn check_has_vms(state: &State, host: &str, has_runs: bool) -> Result<(), ApiErr
     Err(ApiError::new(Code::Denied, why).field("has_runs"))
 }
 
-async fn adopt(call: &Call, spec: HostSpec, runs: HostRuns) -> Result<(), ApiError> {
+async fn adopt(call: &Call, spec: HostSpec, mut runs: HostRuns) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
+        state.keep_pool_news(&mut runs);
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
     });
@@ -132,14 +119,24 @@ async fn adopt(call: &Call, spec: HostSpec, runs: HostRuns) -> Result<(), ApiErr
     }
     let all: Vec<VmRef> = runs.vms.iter().map(named).collect();
     let seen = runs.highest.chunks(EPOCHS_AT_ONCE_MAX).map(|highest| HostRuns {
-        vms: Vec::new(),
         highest: highest.to_vec(),
+        ..HostRuns::default()
     });
     let reported = split_runs(runs.vms).into_iter().map(|vms| HostRuns {
         vms,
-        highest: Vec::new(),
+        ..HostRuns::default()
     });
-    for runs in reported.chain(seen) {
+    // The pools come first: they show which runs are outdated.
+    let pools = pieces(runs.volumes, RUNS_BYTES_MAX, Message::encoded_len);
+    let pools = pools.into_iter().map(|volumes| HostRuns {
+        volumes,
+        ..HostRuns::default()
+    });
+    let numbers = (runs.last_snapshot > 0).then(|| HostRuns {
+        last_snapshot: runs.last_snapshot,
+        ..HostRuns::default()
+    });
+    for runs in pools.chain(numbers).chain(reported).chain(seen) {
         let piece = AdoptHost {
             spec: Some(spec.clone()),
             runs: Some(runs),
@@ -173,7 +170,7 @@ fn split_runs(runs: Vec<VmRun>) -> Vec<Vec<VmRun>> {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::RaiseFeatureLevel;
+    use drover_proto::v1::{Lineage, RaiseFeatureLevel};
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster};
@@ -189,12 +186,14 @@ mod tests {
         assert_eq!(state.lineage(), Lineage::default());
         let of = |formed_ms, restores| Some(Lineage { formed_ms, restores });
         assert_eq!(
-            check_lineage(&state, of(7, 0), true).unwrap_err().code,
+            check_registration(state.lineage(), of(7, 0), true)
+                .unwrap_err()
+                .code,
             Code::Denied
         );
-        assert_eq!(check_lineage(&state, of(7, 0), false), Ok(()));
-        assert_eq!(check_lineage(&state, of(0, 0), true), Ok(()));
-        assert_eq!(check_lineage(&state, None, true), Ok(()));
+        assert_eq!(check_registration(state.lineage(), of(7, 0), false), Ok(()));
+        assert_eq!(check_registration(state.lineage(), of(0, 0), true), Ok(()));
+        assert_eq!(check_registration(state.lineage(), None, true), Ok(()));
         // An agent without a lineage on an unknown host.
         assert!(check_has_vms(&state, "host9", true).is_err());
         assert_eq!(check_has_vms(&state, "host9", false), Ok(()));

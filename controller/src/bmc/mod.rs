@@ -1,35 +1,39 @@
-//! Switches off lost hosts through their BMC, as `apply/bmc` in `drover_state` decides.
+//! Switches lost hosts off and on again through their BMC, as `apply/bmc` in `drover_state` decides.
 //!
 //! Only the leader does this. A new leader starts over with the orders in the state; a host that is already off is
 //! found off.
 
+mod driver;
 mod redfish;
 mod tls;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{EndSwitchOff, OrderSwitchOff};
+use drover_proto::v1::{EndSwitchOff, EndSwitchOn, OrderSwitchOff};
 use drover_proto::{ApiError, Code};
-use drover_state::SwitchOff;
+use drover_state::levels::SWITCH_ONS;
+use drover_state::{PowerChange, PowerOrder, State};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-pub use self::redfish::{Power, Redfish, Reset};
+pub use self::driver::{Bmc, Bmcs, Power, Reset};
+pub use self::redfish::{Redfish, RedfishBmcs};
 use crate::consensus::Consensus;
 
-/// BMCs take seconds to answer and hosts to switch off. After this the result is unknown, and leases decide.
-const SWITCH_OFF_TIMEOUT: Duration = Duration::from_secs(30);
+/// BMCs take seconds to answer and hosts to switch off. After this the result is unknown.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two reads of the power state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Never returns.
-pub(crate) async fn switch_off_lost_hosts(consensus: Consensus) {
+pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
     let mut leadership = consensus.leadership();
     let mut changed = consensus.changed();
     let mut orders = JoinSet::new();
-    let mut in_progress: BTreeMap<(String, u64), AbortHandle> = BTreeMap::new();
+    let mut in_progress: BTreeMap<(String, PowerChange), AbortHandle> = BTreeMap::new();
     loop {
         if leadership.borrow_and_update().is_none() {
             orders.abort_all();
@@ -39,13 +43,13 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus) {
             }
         }
         changed.borrow_and_update();
-        let wanted = consensus.read(drover_state::switch_offs);
+        let wanted = consensus.read(drover_state::power_orders);
         in_progress.retain(|_, order| !order.is_finished());
         for order in wanted {
-            let key = (order.login.host.clone(), order.since_ms);
+            let key = (order.login.host.clone(), order.change);
             in_progress
                 .entry(key)
-                .or_insert_with(|| orders.spawn(execute(consensus.clone(), order)));
+                .or_insert_with(|| orders.spawn(execute(consensus.clone(), bmcs.clone(), order)));
         }
         tokio::select! {
             alive = changed.changed() => if alive.is_err() { return },
@@ -55,57 +59,74 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus) {
     }
 }
 
-async fn execute(consensus: Consensus, order: SwitchOff) {
+async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, order: PowerOrder) {
+    let host = &order.login.host;
+    let recorded = match order.change {
+        PowerChange::Off { since_ms } => execute_off(&consensus, &*bmcs, &order, since_ms).await,
+        PowerChange::On => {
+            let end = EndSwitchOn {
+                host: host.clone(),
+                reason: switch_on(&*bmcs, &order).await.err().map(Into::into),
+            };
+            consensus.propose_as_leader(Kind::EndSwitchOn(end)).await
+        }
+    };
+    if let Err(fault) = recorded {
+        // If the order is still in the state, it is started again.
+        tracing::info!(host, change = ?order.change, %fault, "power order was interrupted");
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Switches the host off and records the result.
+async fn execute_off(
+    consensus: &Consensus,
+    bmcs: &dyn Bmcs,
+    order: &PowerOrder,
+    since_ms: u64,
+) -> Result<(), ApiError> {
     let host = &order.login.host;
     tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
-    let off = switch_off(&consensus, &order).await;
-    if off.as_ref().is_err_and(|fault| fault.code != Code::BmcFailed) {
-        // The host has returned or another controller leads; otherwise the order is started again.
-        sleep(POLL_INTERVAL).await;
-        return;
-    }
+    let failure = match switch_off(consensus, bmcs, order, since_ms).await {
+        Err(fault) if fault.code != Code::BmcFailed => return Err(fault),
+        off => off.err(),
+    };
+    // Below this level the state does not record that the host must be switched on again.
+    let switches_on = failure.is_none() && consensus.read(State::feature_level) < SWITCH_ONS;
     let end = EndSwitchOff {
         host: host.clone(),
-        since_ms: order.since_ms,
-        reason: off.as_ref().err().cloned().map(Into::into),
+        since_ms,
+        reason: failure.map(Into::into),
     };
-    let noted = consensus.propose_as_leader(Kind::EndSwitchOff(end)).await;
-    match (off, noted) {
-        // Switch the host on again, so that it can run VMs if it is intact.
-        (Ok(bmc), Ok(())) => {
-            if let Err(fault) = bmc.reset(Reset::On).await {
-                tracing::warn!(host, %fault, "host was switched off, but could not be switched on again");
-            }
-        }
-        (Err(_), Ok(())) => {}
-        (_, Err(fault)) => {
-            tracing::warn!(host, %fault, "the result of switching the host off could not be saved");
-            sleep(POLL_INTERVAL).await;
-        }
+    consensus.propose_as_leader(Kind::EndSwitchOff(end)).await?;
+    if switches_on && let Err(fault) = switch_on(bmcs, order).await {
+        tracing::warn!(host, %fault, "host was switched off, but could not be switched on again");
     }
+    Ok(())
 }
 
 /// Returns when the BMC reports that the host is off.
 ///
 /// # Errors
-/// `bmc_failed`: the power state is unknown. Others: the order is no longer valid, or this controller does not lead.
-async fn switch_off(consensus: &Consensus, order: &SwitchOff) -> Result<Redfish, ApiError> {
-    let login = &order.login;
-    let bmc = Redfish::new(&order.url, &login.user, &login.password, &login.certificate)
-        .map_err(|fault| ApiError::new(Code::BmcFailed, fault.message))?;
-    // Wait until other hosts that were lost at the same time are declared down, too.
+/// `bmc_failed`: the power state is unknown. Others: the order is not valid now, or this controller does not lead.
+async fn switch_off(
+    consensus: &Consensus,
+    bmcs: &dyn Bmcs,
+    order: &PowerOrder,
+    since_ms: u64,
+) -> Result<(), ApiError> {
+    let bmc = open(bmcs, order)?;
+    // The host may be about to return, or other hosts about to be lost.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    let until = Instant::now() + SWITCH_OFF_TIMEOUT;
+    let until = Instant::now() + SWITCH_TIMEOUT;
     let mut is_ordered = false;
     loop {
         let polled = match bmc.power().await {
-            Ok(Power::Off) => return Ok(bmc),
+            Ok(Power::Off) => return Ok(()),
             Ok(Power::Other(_)) if !is_ordered => {
-                let order = OrderSwitchOff {
-                    host: login.host.clone(),
-                    since_ms: order.since_ms,
-                };
+                let host = order.login.host.clone();
+                let order = OrderSwitchOff { host, since_ms };
                 consensus.propose_as_leader(Kind::OrderSwitchOff(order)).await?;
                 bmc.reset(Reset::ForceOff).await.map(|()| is_ordered = true)
             }
@@ -120,4 +141,25 @@ async fn switch_off(consensus: &Consensus, order: &SwitchOff) -> Result<Redfish,
             _ => sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Switches the host on, so that it can run VMs if it is intact. A previous leader may have done so already.
+async fn switch_on(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<(), ApiError> {
+    let bmc = open(bmcs, order)?;
+    let until = Instant::now() + SWITCH_TIMEOUT;
+    loop {
+        let switched = match bmc.power().await {
+            Ok(Power::Off) => bmc.reset(Reset::On).await,
+            on_or_unknown => on_or_unknown.map(drop),
+        };
+        if switched.is_ok() || Instant::now() >= until {
+            return switched;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn open(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<Box<dyn Bmc>, ApiError> {
+    bmcs.open(&order.url, &order.login)
+        .map_err(|fault| ApiError::new(Code::BmcFailed, fault.message))
 }

@@ -9,6 +9,7 @@ use axum::http::uri::{PathAndQuery, Scheme};
 use axum::http::{Method, Request, StatusCode, Uri};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use drover_proto::v1::BmcLogin;
 use drover_proto::{ApiError, Code};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -18,6 +19,7 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use super::driver::{Bmc, Bmcs, Power, Reset};
 use super::tls::Tls;
 
 const SYSTEMS: &str = "/redfish/v1/Systems";
@@ -26,30 +28,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The description of a system has a few KiB.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// The power state that a BMC reports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Power {
-    /// The machine is off.
-    Off,
-    /// Any other state, as the BMC calls it.
-    Other(String),
-}
+/// Reaches BMCs by Redfish.
+pub struct RedfishBmcs;
 
-/// A reset command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reset {
-    /// Switch off immediately.
-    ForceOff,
-    /// Switch on.
-    On,
-}
-
-impl Reset {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::ForceOff => "ForceOff",
-            Self::On => "On",
-        }
+impl Bmcs for RedfishBmcs {
+    fn open(&self, url: &str, login: &BmcLogin) -> Result<Box<dyn Bmc>, ApiError> {
+        let bmc = Redfish::new(url, &login.user, &login.password, &login.certificate)?;
+        Ok(Box::new(bmc))
     }
 }
 
@@ -238,9 +223,11 @@ impl Redfish {
             path: path.clone(),
         })
     }
+}
 
-    /// Reads the power state.
-    pub async fn power(&self) -> Result<Power, ApiError> {
+#[tonic::async_trait]
+impl Bmc for Redfish {
+    async fn power(&self) -> Result<Power, ApiError> {
         let system = self.system().await?;
         if system.reset.is_none() {
             return Err(failed(format!(
@@ -251,8 +238,7 @@ impl Redfish {
         Ok(system.power)
     }
 
-    /// Switches the machine off or on.
-    pub async fn reset(&self, to: Reset) -> Result<(), ApiError> {
+    async fn reset(&self, to: Reset) -> Result<(), ApiError> {
         let system = self.system().await?;
         let Some(reset) = system.reset else {
             return Err(failed(format!(
@@ -260,7 +246,11 @@ impl Redfish {
                 self.address, system.path
             )));
         };
-        let order = json!({ "ResetType": to.as_str() });
+        let reset_type = match to {
+            Reset::ForceOff => "ForceOff",
+            Reset::On => "On",
+        };
+        let order = json!({ "ResetType": reset_type });
         self.ask(Method::POST, &reset, Some(&order)).await.map(drop)
     }
 }

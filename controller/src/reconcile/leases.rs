@@ -3,28 +3,90 @@
 //! A new leader has received no heartbeats yet, so it waits a full lease and margin for every host. While a HostDown
 //! entry is being written, the host gets no grants: see `api::leases`.
 //!
+//! If most hosts fell silent together, a grace period begins before any of them is declared down. Each leader times it from
+//! the start, on its monotonic clock.
+//!
 //! What it does not do: it never declares a host up; the host's next heartbeat does.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{HostDown, HostState};
+use drover_proto::v1::{BeginGracePeriod, EndGracePeriod, HostDown, HostState};
 use drover_proto::{ApiError, Code};
 use drover_state::State;
+use drover_state::levels::GRACE_PERIODS;
 
 use super::{Clock, Reconciler};
 use crate::api::leader_memory::LeaderMemory;
+use crate::api::leases::long_silence;
 
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
+    /// When this leader last planned a grace period, and whether that has begun. It covers all hosts that were silent then.
+    planned: Option<(Instant, bool)>,
+    /// The id of the grace period, and since when it elapses.
+    elapsing: Option<(u64, Instant)>,
 }
 
 impl Leases {
     pub(super) fn new(memory: Arc<LeaderMemory>) -> Self {
-        Self { memory, term: 0 }
+        Self {
+            memory,
+            term: 0,
+            planned: None,
+            elapsing: None,
+        }
     }
+
+    fn begin_grace_period(&mut self, state: &State, now: Instant) -> Option<Kind> {
+        if state.feature_level() < GRACE_PERIODS || drover_failpoints::seeded_bug("no-grace-after-mass-loss")
+        {
+            return None;
+        }
+        let leases = &self.memory.leases;
+        let silence = leases.mass_silence(self.term, hosts(state), timeout(state), now)?;
+        let is_covered = matches!(self.planned, Some((at, true)) if silence.since < at);
+        if is_covered && state.grace_period().is_some() {
+            return None;
+        }
+        self.planned = Some((now, false));
+        Some(Kind::BeginGracePeriod(BeginGracePeriod {
+            lost: silence.lost,
+            hosts: silence.hosts,
+        }))
+    }
+
+    /// A grace period elapses while some host answers, and starts over if none does. It ends early if all do.
+    fn end_grace_period(&mut self, state: &State, now: Instant) -> Option<Kind> {
+        let elapsing = self.elapsing.take();
+        let id = state.grace_period()?;
+        let (leases, within) = (&self.memory.leases, long_silence(timeout(state)));
+        let answers = |(host, up): (&str, bool)| up && leases.is_responsive(host, within, now);
+        if !hosts(state).any(answers) {
+            return None;
+        }
+        let since = elapsing
+            .filter(|(of, _)| *of == id)
+            .map_or(now, |(_, since)| since);
+        self.elapsing = Some((id, since));
+        let has_elapsed =
+            now.saturating_duration_since(since) >= Duration::from_millis(state.grace_period_ms());
+        (has_elapsed || hosts(state).all(answers)).then_some(Kind::EndGracePeriod(EndGracePeriod { id }))
+    }
+}
+
+/// The name of each host, and whether it is up.
+fn hosts(state: &State) -> impl Iterator<Item = (&str, bool)> {
+    state.hosts().filter_map(|host| {
+        let spec = host.spec.as_ref()?;
+        Some((spec.name.as_str(), host.state() == HostState::Up))
+    })
+}
+
+fn timeout(state: &State) -> Duration {
+    Duration::from_millis(state.host_timeout_ms())
 }
 
 impl Reconciler for Leases {
@@ -33,20 +95,20 @@ impl Reconciler for Leases {
     const IN_RECOVERY: bool = true;
 
     fn begin(&mut self, term: u64) {
-        self.term = term;
+        (self.term, self.planned, self.elapsing) = (term, None, None);
     }
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
-        let settings = state.settings();
-        let timeout = Duration::from_millis(settings.lease_ms.saturating_add(settings.drift_margin_ms));
-        let hosts = state.hosts().filter_map(|host| {
-            let spec = host.spec.as_ref()?;
-            Some((spec.name.as_str(), host.state() == HostState::Up))
-        });
-        let expired = self
-            .memory
-            .leases
-            .begin_host_down(self.term, hosts, timeout, now.instant);
+        // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
+        if let Some(begin) = self.begin_grace_period(state, now.instant) {
+            return vec![begin];
+        }
+        let end = self.end_grace_period(state, now.instant);
+        let leases = &self.memory.leases;
+        let expired = leases.begin_host_down(self.term, hosts(state), timeout(state), now.instant);
+        if expired.is_empty() {
+            return end.into_iter().collect();
+        }
         expired
             .into_iter()
             .map(|host| Kind::HostDown(HostDown { host }))
@@ -55,18 +117,16 @@ impl Reconciler for Leases {
 
     fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
         let unknown = matches!(outcome, Err(fault) if fault.code == Code::NoLeader);
-        if let Kind::HostDown(down) = kind
-            && !unknown
-        {
-            self.memory.leases.finish_host_down(self.term, &down.host);
+        match kind {
+            Kind::HostDown(down) if !unknown => self.memory.leases.finish_host_down(self.term, &down.host),
+            Kind::BeginGracePeriod(_) => self.planned = self.planned.map(|(at, _)| (at, outcome.is_ok())),
+            _ => {}
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster};
 

@@ -1,4 +1,6 @@
 //! Ends the quarantine of a host after an hour without a failure. Administrators can do so earlier: `ctl host release`.
+//!
+//! It also ends when no other host is usable any more.
 
 use std::time::Duration;
 
@@ -16,11 +18,14 @@ impl Reconciler for Quarantine {
     const PERIOD: Duration = Duration::from_secs(60);
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        // During a grace period the other hosts are expected back.
+        let is_needed = !state.has_usable_host() && state.grace_period().is_none();
         let hosts = state.hosts().filter(|host| {
             let since_ms = host.quarantined_ms;
             since_ms != 0
                 && host.state() == HostState::Up
-                && now.unix_ms.saturating_sub(since_ms) >= LOSSES_WITHIN_MS
+                && (is_needed && host.cordon.is_none()
+                    || now.unix_ms.saturating_sub(since_ms) >= LOSSES_WITHIN_MS)
         });
         let release = |name: &String| {
             Kind::ReleaseHost(ReleaseHostRequest {
@@ -56,7 +61,7 @@ mod tests {
             apply_at(&mut state, 1_000, Kind::HostDown(HostDown { host }));
             let up = HostUp {
                 host: "host1".into(),
-                boot_id: String::new(),
+                ..HostUp::default()
             };
             apply_at(&mut state, 2_000, Kind::HostUp(up));
         }
@@ -70,6 +75,28 @@ mod tests {
         assert_eq!(commands.len(), 1);
         apply(&mut state, commands[0].clone());
         assert!(!is_quarantined(&state));
+    }
+
+    #[test]
+    fn a_quarantine_ends_when_no_other_host_is_usable() {
+        let mut state = cluster();
+        let level = FEATURE_LEVEL;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let down = |host: &str| Kind::HostDown(HostDown { host: host.into() });
+        for _ in 0..3 {
+            apply_at(&mut state, 1, down("host1"));
+            let up = HostUp {
+                host: "host1".into(),
+                ..HostUp::default()
+            };
+            apply_at(&mut state, 1, Kind::HostUp(up));
+        }
+        apply(&mut state, down("host2"));
+        assert!(Quarantine.plan(&state, now()).is_empty());
+        apply(&mut state, down("host3"));
+        let commands = Quarantine.plan(&state, now());
+        apply(&mut state, commands[0].clone());
+        assert!(state.has_usable_host());
     }
 
     fn apply_at(state: &mut State, now_ms: u64, kind: Kind) {

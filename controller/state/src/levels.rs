@@ -56,6 +56,32 @@ pub const ACCESS: u32 = 1;
 /// A migration to a named host is refused if that host is in quarantine. Below this level only a selected target is checked.
 pub const QUARANTINED_TARGETS: u32 = 2;
 
+/// A grace period after most hosts were lost together; quarantine spares the last usable hosts and VMs whose host returns.
+pub const GRACE_PERIODS: u32 = 2;
+
+/// `apply` refuses another boot or installation under the name of a host that is up.
+pub const TAKEOVER_CHECKS: u32 = 2;
+
+/// The state records that a host must be switched on again.
+pub const SWITCH_ONS: u32 = 2;
+
+/// The cluster's time is corrected by an entry, and wrong clocks are reported.
+pub const CLUSTER_TIME: u32 = 2;
+
+/// A drain does not start a VM again, or bring it back, after its user has stopped or deleted it.
+pub const DRAINS_YIELD: u32 = 2;
+
+/// A restore gives adopted runs a higher lease revision than any that their VMMs can have seen.
+pub const RESTORED_LEASES: u32 = 2;
+
+/// After a restore of the cluster, VMs that no host reports are held and the pools' volumes are adopted. No run begins while
+/// another VM may write to its volume. A snapshot is restored only into volumes that its VM still has, and cancelling that
+/// brings the VM's specification back.
+pub const SAFE_RESTORES: u32 = 2;
+
+/// Every backup that can be made can be restored. Below this level only those of up to half the size.
+pub const LARGE_BACKUPS: u32 = 2;
+
 /// The level that a controller needs to apply the command.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
@@ -64,6 +90,7 @@ pub fn level_of(kind: &Kind) -> u32 {
             FAILOVER
         }
         Kind::Batch(_) => BATCHES,
+        Kind::SetClock(_) => CLUSTER_TIME,
         Kind::CordonHost(_)
         | Kind::UncordonHost(_)
         | Kind::DrainHost(_)
@@ -81,8 +108,16 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::AddController(_) | Kind::AdmitController(_) | Kind::ForgetController(_) => EXCHANGES,
         Kind::SetAuthority(_) => AUTHORITY,
         Kind::SetHostBmc(_) | Kind::OrderSwitchOff(_) | Kind::EndSwitchOff(_) => BMCS,
+        Kind::EndSwitchOn(_) => SWITCH_ONS,
+        Kind::BeginGracePeriod(_) | Kind::EndGracePeriod(_) => GRACE_PERIODS,
+        Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
         Kind::SetNetwork(_) | Kind::NoteControllers(_) => NETWORKS,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,
+        Kind::AdoptHost(report)
+            if (report.runs.as_ref()).is_some_and(|runs| !runs.volumes.is_empty() || runs.last_snapshot != 0) =>
+        {
+            SAFE_RESTORES
+        }
         Kind::RestoreCluster(_) | Kind::AdoptHost(_) | Kind::EndRecovery(_) => RECOVERY,
         Kind::CreateUser(_)
         | Kind::ChangeUser(_)

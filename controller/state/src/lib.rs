@@ -30,6 +30,7 @@ mod essentials;
 mod fields;
 mod gateways;
 mod hosts;
+mod identity;
 mod images;
 mod labels;
 pub mod levels;
@@ -50,12 +51,13 @@ mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
 pub use apply::{
-    Effect, SwitchOff, apply, has_disk_problem, into_result, is_disk_locked, is_permanent, known_answer,
-    may_restart, needs_failover, refusal, switch_offs,
+    Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent, known_answer,
+    may_restart, needs_failover, power_orders, refusal,
 };
 pub use cloud::{snapshot_without_secrets, without_secrets};
 pub use desired::{desired, grants};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
+pub use identity::{check_host_ids, check_takeover};
 pub use images::{image_problem, is_compressed};
 pub use labels::changed_labels;
 pub use revision::{Revised, revision};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use drover_proto::v1::{
-    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CommandResponse, Event, Host, HostState,
-    JoinToken, Lineage, Migration, MigrationPhase, Network, Policy, Recovery, RequestRecord, Settings,
+    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, ClusterClock, CommandResponse, Event, Host, HostState,
+    JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy, Recovery, RequestRecord, RestoredBackup, Settings,
     Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
 };
 
@@ -40,6 +40,8 @@ pub struct State {
     pub(crate) last_controller: u64,
     pub(crate) lineage: Lineage,
     pub(crate) recovery: Option<Recovery>,
+    pub(crate) mass_loss: Option<MassLoss>,
+    pub(crate) restored_backup: Option<RestoredBackup>,
     /// The received part of a backup that is being restored.
     pub(crate) restoring: Vec<u8>,
     pub(crate) authority: Option<Authority>,
@@ -51,6 +53,7 @@ pub struct State {
     pub(crate) join_tokens: BTreeMap<String, JoinToken>,
     /// The newest, oldest first.
     pub(crate) audit: VecDeque<AuditRecord>,
+    pub(crate) clock: ClusterClock,
 }
 
 /// The newest responses by request id, oldest first.
@@ -97,6 +100,8 @@ impl Default for State {
             last_controller: 0,
             lineage: Lineage::default(),
             recovery: None,
+            mass_loss: None,
+            restored_backup: None,
             restoring: Vec::new(),
             authority: None,
             bmc_logins: BTreeMap::new(),
@@ -105,6 +110,7 @@ impl Default for State {
             tokens: BTreeMap::new(),
             join_tokens: BTreeMap::new(),
             audit: VecDeque::new(),
+            clock: ClusterClock::default(),
         }
     }
 }
@@ -336,6 +342,12 @@ pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
     vm.spec
         .as_ref()
         .expect("every VM in the state was created with a spec")
+}
+
+/// The VM's specification, and the one that returns if its pending restore is cancelled. The volumes and addresses of both
+/// belong to it.
+pub(crate) fn specs_of(vm: &Vm) -> impl Iterator<Item = &VmSpec> {
+    vm.spec.iter().chain(&vm.spec_before_restore)
 }
 
 /// Whether the VM uses capacity on its host: a VMM may exist there.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{Lineage, Policy, Removal, RemovedHost, StateSnapshot, VmRef};
+use drover_proto::v1::{ClusterClock, Lineage, Policy, Removal, RemovedHost, StateSnapshot, VmRef};
 use prost::Message;
 
 use crate::levels::FEATURE_LEVEL;
@@ -78,6 +78,8 @@ impl State {
             last_controller: self.last_controller,
             lineage: Some(self.lineage).filter(|lineage| *lineage != Lineage::default()),
             recovery: self.recovery.clone(),
+            mass_loss: self.mass_loss,
+            restored_backup: self.restored_backup,
             restoring: self.restoring.clone(),
             authority: self.authority.clone(),
             bmc_logins: self.bmc_logins.values().cloned().collect(),
@@ -86,6 +88,7 @@ impl State {
             tokens: self.tokens.values().cloned().collect(),
             join_tokens: self.join_tokens.values().cloned().collect(),
             audit: self.audit.iter().cloned().collect(),
+            clock: Some(self.clock.clone()).filter(|clock| *clock != ClusterClock::default()),
         }
         .encode_to_vec()
     }
@@ -203,6 +206,8 @@ impl State {
             last_controller: snapshot.last_controller,
             lineage: snapshot.lineage.unwrap_or_default(),
             recovery: snapshot.recovery,
+            mass_loss: snapshot.mass_loss,
+            restored_backup: snapshot.restored_backup,
             restoring: snapshot.restoring,
             authority: snapshot.authority,
             bmc_logins: keyed(snapshot.bmc_logins, HOSTS_MAX, "BMC logins", |login| {
@@ -217,6 +222,7 @@ impl State {
                 Some(token.id.clone())
             })?,
             audit: snapshot.audit.into(),
+            clock: snapshot.clock.unwrap_or_default(),
         })
     }
 }

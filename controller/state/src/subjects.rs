@@ -24,6 +24,9 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::SetAuthority(_) => ("SetAuthority", cluster()),
         Kind::RestoreCluster(_) => ("RestoreCluster", cluster()),
         Kind::EndRecovery(_) => ("EndRecovery", cluster()),
+        Kind::BeginGracePeriod(_) => ("BeginGracePeriod", cluster()),
+        Kind::EndGracePeriod(_) => ("EndGracePeriod", cluster()),
+        Kind::SetClock(_) => ("SetClock", cluster()),
         Kind::NoteControllers(_) => ("NoteControllers", cluster()),
         Kind::AddController(of) => ("AddController", controller(&of.name)),
         Kind::AdmitController(of) => ("AdmitController", controller(&of.name)),
@@ -50,6 +53,7 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::SetHostBmc(of) => ("SetHostBmc", host(&of.name)),
         Kind::OrderSwitchOff(of) => ("OrderSwitchOff", host(&of.host)),
         Kind::EndSwitchOff(of) => ("EndSwitchOff", host(&of.host)),
+        Kind::EndSwitchOn(of) => ("EndSwitchOn", host(&of.host)),
         Kind::RemoveHost(of) => ("RemoveHost", host(&of.name)),
 
         Kind::CreateVm(of) => (

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::callers::{agent, beat, create, desired, fault, host_spec, report, user};
 use crate::support::{Cluster, soon, until, usual};
 use drover_capabilities::{Capability, require};
-use drover_controller::bmc::{Power, Redfish};
+use drover_controller::bmc::{Bmc as _, Power, Redfish};
 use drover_pki::{IdentityKind, IssuedCert};
 use drover_proto::Code;
 use drover_proto::v1::{self, VmState};

@@ -7,6 +7,7 @@
 use drover_proto::v1::{FailOverVm, Reason, RestartPolicy, SetVmAvailabilityRequest, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
+use super::grace_period::fails_over;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields;
 use crate::hosts::is_being_switched_off;
@@ -76,6 +77,9 @@ impl Tx<'_> {
         }
         if set.priority != 0 {
             spec.priority = set.priority;
+            if let Some(before_restore) = &mut vm.spec_before_restore {
+                before_restore.priority = set.priority;
+            }
         }
         if before != (spec.restart, spec.priority) {
             vm.changed_ms = now_ms;
@@ -144,15 +148,16 @@ pub fn may_restart(state: &State, vm: &Vm) -> bool {
     is_highly_available(vm) && (state.feature_level >= FAILOVER || vm.restarts < RESTARTS_MAX)
 }
 
-/// Whether the VM must start on another host: its own is down, and no hand-over in progress can still save the run.
+/// Whether the VM must start on another host: its own is down, and neither a grace period nor a hand-over in progress can
+/// still save the run.
 pub fn needs_failover(state: &State, vm: &Vm) -> bool {
     let may_be_saved = || {
         let migration = state.migration(&vm.migration);
         migration.is_some_and(|migration| !is_committed(migration))
     };
     vm.state() == VmState::Unknown
-        && is_highly_available(vm)
-        && !vm.without_lease
+        && fails_over(vm)
+        && state.grace_period().is_none()
         && !state.host_is_up(host_of(vm))
         && !is_being_switched_off(state, host_of(vm))
         && !may_be_saved()

@@ -7,14 +7,18 @@
 //! ```
 //!
 //! The order is a log entry. Only the leader can switch a host off, and only if the host has not returned before that
-//! entry; after it, the host cannot return.
+//! entry; after it, the host cannot return. No order is given during a grace period. A host that is off must be switched on
+//! again; this is in the state too, so that a new leader does it.
 
-use drover_proto::v1::{Bmc, BmcLogin, EndSwitchOff, HostState, OrderSwitchOff, SetHostBmcRequest, VmState};
+use drover_proto::v1::{
+    Bmc, BmcLogin, EndSwitchOff, EndSwitchOn, HostState, OrderSwitchOff, SetHostBmcRequest, VmState,
+};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
+use crate::levels::SWITCH_ONS;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::State;
 use crate::vm_checks::is_highly_available;
@@ -24,23 +28,41 @@ const BMC: &str = "its BMC";
 /// The certificate of a BMC or of its CA, PEM.
 const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
 
-/// A host that must be switched off now.
+/// What a BMC must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PowerChange {
+    /// Switch the host off.
+    Off {
+        /// When this was scheduled, which identifies the order.
+        since_ms: u64,
+    },
+    /// Switch the host on again.
+    On,
+}
+
+/// A host that must be switched off or on now.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SwitchOff {
-    /// When it was scheduled, which identifies the order.
-    pub since_ms: u64,
+pub struct PowerOrder {
+    /// Off or on.
+    pub change: PowerChange,
     /// The URL of its BMC.
     pub url: String,
     /// The credentials, with the host's name.
     pub login: BmcLogin,
 }
 
-/// All hosts that must be switched off or are being switched off.
-pub fn switch_offs(state: &State) -> Vec<SwitchOff> {
+/// All hosts that must be switched off or on, including those for which this is in progress.
+pub fn power_orders(state: &State) -> Vec<PowerOrder> {
     let with_login = state.bmc_logins.values().filter_map(|login| {
         let bmc = state.host(&login.host)?.bmc.as_ref()?;
-        (bmc.switching_off_ms > 0).then(|| SwitchOff {
-            since_ms: bmc.switching_off_ms,
+        let change = match bmc.switching_off_ms {
+            0 if bmc.switching_on => PowerChange::On,
+            0 => return None,
+            _ if !bmc.ordered && state.grace_period().is_some() => return None,
+            since_ms => PowerChange::Off { since_ms },
+        };
+        Some(PowerOrder {
+            change,
             url: bmc.url.clone(),
             login: login.clone(),
         })
@@ -84,6 +106,7 @@ impl Tx<'_> {
         } else {
             host.bmc = Some(Bmc {
                 url: asked.url.clone(),
+                switching_on: host.bmc.as_ref().is_some_and(|bmc| bmc.switching_on),
                 ..Bmc::default()
             });
             let login = BmcLogin {
@@ -105,17 +128,17 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// Refused if the host is up again, or if most hosts are down: then the controllers are probably the ones that are
-    /// cut off.
+    /// Refused if the host is up again, during a grace period, or if most hosts are down: then the controllers are probably the
+    /// ones that are cut off.
     pub(super) fn order_switch_off(&mut self, order: &OrderSwitchOff) -> Applied {
         let name = &order.host;
-        let lost = self
-            .state
-            .hosts
-            .values()
-            .filter(|host| host.state() == HostState::Down);
-        let (lost, all) = (lost.count(), self.state.hosts.len());
+        let (lost, all) = (self.state.hosts_down(), self.state.hosts.len());
+        let in_grace_period = self.state.grace_period().is_some();
         let bmc = self.pending_switch_off(name, order.since_ms)?;
+        if !bmc.ordered && in_grace_period {
+            let message = format!("most hosts were lost together: {name} may return during the grace period");
+            return Err(ApiError::new(Code::HostDown, message).field("host"));
+        }
         if !bmc.ordered && lost * 2 > all {
             let message = format!(
                 "{lost} of {all} hosts are lost: this may be a network failure, and their VMs may still be running"
@@ -142,7 +165,9 @@ impl Tx<'_> {
 
     pub(super) fn end_switch_off(&mut self, end: &EndSwitchOff) -> Applied {
         let name = &end.host;
+        let records_switch_on = self.state.feature_level >= SWITCH_ONS;
         let bmc = self.pending_switch_off(name, end.since_ms)?;
+        bmc.switching_on = records_switch_on && end.reason.is_none();
         (bmc.switching_off_ms, bmc.ordered) = (0, false);
         bmc.problem = end.reason.as_ref().map(bounded);
         if let Some(why) = &end.reason {
@@ -161,6 +186,24 @@ impl Tx<'_> {
             if !(has_lease && is_highly_available(about) || self.block_if_suspect(&vm)) {
                 self.release_lost_run(&vm, name, BMC);
             }
+        }
+        Ok(self.host_response(name))
+    }
+
+    pub(super) fn end_switch_on(&mut self, end: &EndSwitchOn) -> Applied {
+        let name = &end.host;
+        let bmc = self.known_host("host", name)?.bmc.as_mut();
+        if !bmc.is_some_and(|bmc| std::mem::take(&mut bmc.switching_on)) {
+            return Ok(self.host_response(name));
+        }
+        if let Some(why) = &end.reason {
+            let message = format!(
+                "{name} could not be switched on again: {}. Switch it on by hand",
+                bounded(why).message
+            );
+            self.host_event("host.not_switched_on", name, message);
+        } else {
+            self.host_event("host.switched_on", name, format!("{name} was switched on again"));
         }
         Ok(self.host_response(name))
     }
@@ -255,7 +298,7 @@ mod tests {
             };
             change(&mut state, Kind::SetHostBmc(bmc)).unwrap();
         }
-        assert_eq!(switch_offs(&state), []);
+        assert_eq!(power_orders(&state), []);
         change(&mut state, Kind::HostDown(HostDown { host: "host1".into() })).unwrap();
         state
     }
@@ -278,14 +321,10 @@ mod tests {
     #[test]
     fn a_lost_hosts_vms_wait_until_it_is_off_and_then_all_of_them_may_start_elsewhere() {
         let mut state = host1_is_lost();
-        let orders = switch_offs(&state);
+        let orders = power_orders(&state);
         assert_eq!(
-            (
-                orders.len(),
-                orders[0].since_ms,
-                orders[0].login.password.as_str()
-            ),
-            (1, 7, "secret")
+            (orders.len(), orders[0].change, orders[0].login.password.as_str()),
+            (1, PowerChange::Off { since_ms: 7 }, "secret")
         );
         assert!(
             !needs_failover(&state, state.vm("a").unwrap()),
@@ -324,7 +363,7 @@ mod tests {
     fn a_host_without_vms_and_most_of_all_hosts_are_not_switched_off() {
         let mut state = host1_is_lost();
         change(&mut state, Kind::HostDown(HostDown { host: "host2".into() })).unwrap();
-        assert_eq!(switch_offs(&state).len(), 1);
+        assert_eq!(power_orders(&state).len(), 1);
         let refused = change(&mut state, order()).unwrap_err();
         assert!(refused.message.contains("2 of 2 hosts are lost"), "{refused}");
     }
@@ -337,6 +376,6 @@ mod tests {
         assert_eq!(state.vm("b").unwrap().state(), VmState::Unknown);
         let problem = state.host("host1").unwrap().bmc.as_ref().unwrap().problem.clone();
         assert_eq!(problem.unwrap().message, "no route");
-        assert_eq!(switch_offs(&state), []);
+        assert_eq!(power_orders(&state), []);
     }
 }

@@ -7,10 +7,12 @@
 use drover_proto::v1::{CommandResponse, Host, HostDown, HostSpec, HostState, HostUp, InitCluster, VmState};
 use drover_proto::{ApiError, Code};
 
+use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
 use crate::hosts::{check_not_switching_off, id_changed};
-use crate::levels::{NETWORKS, RECOVERY};
+use crate::identity::{check_host_ids, check_takeover};
+use crate::levels::{GRACE_PERIODS, NETWORKS, RECOVERY, TAKEOVER_CHECKS};
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
 use crate::state::{epoch_of, host_of};
 use crate::{fields, validate};
@@ -62,9 +64,17 @@ impl Tx<'_> {
         })
     }
 
+    /// The leader has checked the ids of the agent, but another agent's entry may have been committed since.
+    fn checks_takeovers(&self) -> bool {
+        self.state.feature_level >= TAKEOVER_CHECKS && !drover_failpoints::seeded_bug("no-takeover-check")
+    }
+
     pub(super) fn register_host(&mut self, spec: &HostSpec) -> Applied {
         let spec = validate::host_spec(spec)?;
         let name = spec.name.clone();
+        if self.checks_takeovers() {
+            check_takeover(self.state, &name, &spec.boot_id, &spec.installation)?;
+        }
         let Some(host) = self.state.hosts.get_mut(&name) else {
             if self.state.hosts.len() >= HOSTS_MAX {
                 let message =
@@ -131,12 +141,12 @@ impl Tx<'_> {
 
     /// The VM's agent cannot report its state any more.
     fn on_host_lost(&mut self, name: &str, host: &str) {
-        let vm = self.vm_mut(name);
+        let Some(vm) = self.state.vm(name) else { return };
         let (state, without_lease) = (vm.state(), vm.without_lease);
         let why = if without_lease {
             host_lost_message(vm)
         } else {
-            format!("{host} is down")
+            host_down_message(self.state, vm)
         };
         let why = reason(Code::HostDown, why);
         match state {
@@ -154,6 +164,11 @@ impl Tx<'_> {
 
     pub(super) fn host_up(&mut self, up: &HostUp) -> Applied {
         let now_ms = self.now_ms;
+        if self.checks_takeovers() {
+            check_takeover(self.state, &up.host, &up.boot_id, &up.installation)?;
+            // Only a registration changes the installation.
+            check_host_ids(self.state, &up.host, "", &up.installation)?;
+        }
         let host = self.known_host("host", &up.host)?;
         check_not_switching_off(host)?;
         let rebooted = detect_reboot(host, &up.host, "boot_id", &up.boot_id)?;
@@ -167,12 +182,13 @@ impl Tx<'_> {
             host.set_state(HostState::Up);
             host.changed_ms = now_ms;
             if let Some(bmc) = &mut host.bmc {
-                bmc.switching_off_ms = 0;
+                (bmc.switching_off_ms, bmc.switching_on) = (0, false);
             }
             if host.quarantined_ms != 0 {
                 host.quarantined_ms = now_ms;
             }
             self.host_event("host.up", &up.host, format!("{} is up again", up.host));
+            self.extend_grace_period(&up.host);
         }
         if rebooted {
             self.host_rebooted(&up.host);
@@ -198,6 +214,10 @@ impl Tx<'_> {
                         &name,
                         format!("{name}: its host {} is up again", up.host),
                     );
+                    if self.state.feature_level >= GRACE_PERIODS {
+                        // The host has not crashed, so the VM was not the cause.
+                        self.vm_mut(&name).hosts_lost = 0;
+                    }
                     if self.vm_mut(&name).left_alone {
                         self.update_lease(&name);
                     }

@@ -2,18 +2,22 @@
 //!
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
-//! subject: `hosts`, `bmc`, `controllers`, `policy`, `drains`, `leases`, `quarantine`, `vms`, `changes`, `availability`,
-//! `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`, `access`, `join_tokens`; `audit`
-//! writes the audit log.
+//! subject: `hosts`, `bmc`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`, `quarantine`, `vms`,
+//! `changes`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`,
+//! `adoption`, `pool_reports`, `conflicts`, `access`, `join_tokens`; `audit` writes the audit log.
 
 mod access;
+mod adoption;
 mod audit;
 mod availability;
 mod bmc;
 mod changes;
+mod clock;
+mod conflicts;
 mod controllers;
 mod devices;
 mod drains;
+mod grace_period;
 mod hosts;
 mod join_tokens;
 mod leases;
@@ -21,6 +25,7 @@ mod memory;
 mod migrations;
 mod networks;
 mod policy;
+mod pool_reports;
 mod quarantine;
 mod recovery;
 mod snapshots;
@@ -28,7 +33,7 @@ mod vms;
 mod volumes;
 
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
-pub use bmc::{SwitchOff, switch_offs};
+pub use bmc::{PowerChange, PowerOrder, power_orders};
 pub use devices::has_disk_problem;
 
 use drover_proto::v1::command::Kind;
@@ -75,8 +80,8 @@ pub fn apply(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
 
 fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
     let mut tx = Tx {
+        now_ms: state.time_at(command.now_ms),
         state,
-        now_ms: command.now_ms,
         caller: &command.caller,
         effects: Vec::new(),
     };
@@ -86,6 +91,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
             let response = tx
                 .check_unchanged(command)
                 .and_then(|()| tx.kind(command.kind.as_ref()))
+                .inspect(|_| tx.note_decision(command.kind.as_ref()))
                 .unwrap_or_else(|fault| refusal(&fault));
             tx.update_gateways(command.kind.as_ref());
             remember(tx.state, command, &response);
@@ -220,6 +226,7 @@ impl Tx<'_> {
         match kind {
             Some(Kind::InitCluster(init)) => self.init_cluster(init),
             Some(Kind::RegisterHost(spec)) => self.register_host(spec),
+            Some(Kind::SetClock(set)) => self.set_clock(set),
             Some(Kind::HostDown(down)) => self.host_down(down),
             Some(Kind::HostUp(up)) => self.host_up(up),
             Some(Kind::RaiseFeatureLevel(raise)) => self.raise_feature_level(raise.level),
@@ -239,6 +246,9 @@ impl Tx<'_> {
             Some(Kind::SetHostBmc(set)) => self.set_host_bmc(set),
             Some(Kind::OrderSwitchOff(order)) => self.order_switch_off(order),
             Some(Kind::EndSwitchOff(end)) => self.end_switch_off(end),
+            Some(Kind::EndSwitchOn(end)) => self.end_switch_on(end),
+            Some(Kind::BeginGracePeriod(begin)) => Ok(self.begin_grace_period(*begin)),
+            Some(Kind::EndGracePeriod(end)) => Ok(self.end_grace_period(*end)),
             Some(Kind::RestoreCluster(piece)) => self.restore_cluster(piece),
             Some(Kind::AdoptHost(report)) => self.adopt_host(report),
             Some(Kind::EndRecovery(end)) => self.end_recovery(end),
@@ -251,7 +261,7 @@ impl Tx<'_> {
             )),
             Some(Kind::CreateVm(create)) => self.create_vm(create),
             Some(Kind::StartVm(start)) => self.start_vm(&start.name),
-            Some(Kind::StopVm(stop)) => self.stop_vm(&stop.name),
+            Some(Kind::StopVm(stop)) => self.stop_for_user(&stop.name, |tx| tx.stop_vm(&stop.name)),
             Some(Kind::DeleteVm(delete)) => self.delete_vm(&delete.name),
             Some(Kind::PlaceVm(place)) => self.place_vm(place),
             Some(Kind::VmPending(pending)) => self.vm_pending(pending),
@@ -276,7 +286,9 @@ impl Tx<'_> {
             Some(Kind::DetachDisk(detach)) => self.detach_disk(detach),
             Some(Kind::AttachNic(attach)) => self.attach_nic(attach),
             Some(Kind::DetachNic(detach)) => self.detach_nic(detach),
-            Some(Kind::ShutdownVm(shutdown)) => self.shutdown_vm(shutdown),
+            Some(Kind::ShutdownVm(shutdown)) => {
+                self.stop_for_user(&shutdown.name, |tx| tx.shutdown_vm(shutdown))
+            }
             Some(Kind::ForceOffVm(force)) => self.force_off_vm(force),
             Some(Kind::SetVmMemory(set)) => self.set_vm_memory(set),
             Some(Kind::CreateSnapshot(create)) => self.create_snapshot(create),

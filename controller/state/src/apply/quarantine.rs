@@ -2,21 +2,44 @@
 //! through the cluster.
 
 use drover_proto::Code;
-use drover_proto::v1::{ReleaseHostRequest, VmState};
+use drover_proto::v1::{Host, HostState, ReleaseHostRequest, VmState};
 
+use super::grace_period::fails_over;
 use super::{Applied, Tx, reason};
-use crate::levels::FAILOVER;
+use crate::levels::{FAILOVER, GRACE_PERIODS};
 use crate::limits::{HOST_LOSSES_MAX, LOSSES_WITHIN_MS, SUSPECT_HOSTS_MAX, SUSPECT_MS};
-use crate::state::host_of;
-use crate::vm_checks::is_highly_available;
+use crate::state::{State, host_of};
+
+impl State {
+    /// Whether any host is up and neither cordoned nor in quarantine.
+    pub fn has_usable_host(&self) -> bool {
+        self.hosts()
+            .any(|host| host.state() == HostState::Up && host.cordon.is_none() && !is_quarantined(host))
+    }
+
+    /// Whether a host that is down may be quarantined: another one is usable, and at least half of all stay out of quarantine.
+    fn can_spare_host(&self) -> bool {
+        let quarantined = self.hosts().filter(|host| is_quarantined(host)).count();
+        self.has_usable_host() && (quarantined + 1) * 2 <= self.hosts.len()
+    }
+
+    fn counts_losses(&self) -> bool {
+        self.feature_level >= FAILOVER && self.grace_period().is_none()
+    }
+}
+
+fn is_quarantined(host: &Host) -> bool {
+    host.quarantined_ms != 0
+}
 
 impl Tx<'_> {
     /// Counts the loss of a host.
     pub(super) fn record_host_loss(&mut self, name: &str) {
-        if self.state.feature_level < FAILOVER {
+        if !self.state.counts_losses() {
             return;
         }
         let now_ms = self.now_ms;
+        let is_needed = self.state.feature_level >= GRACE_PERIODS && !self.state.can_spare_host();
         // A cordoned host may go down for maintenance.
         let Some(host) = self
             .state
@@ -30,6 +53,10 @@ impl Tx<'_> {
             .retain(|lost_ms| now_ms.saturating_sub(*lost_ms) < LOSSES_WITHIN_MS);
         host.lost_ms.push(now_ms);
         if host.lost_ms.len() < HOST_LOSSES_MAX || host.quarantined_ms != 0 {
+            return;
+        }
+        if is_needed {
+            host.lost_ms.remove(0);
             return;
         }
         host.lost_ms.clear();
@@ -52,19 +79,26 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// Counts a VM whose host was lost shortly after its start. After several in a row, the VM is not restarted
-    /// automatically.
+    /// Counts a VM whose host was lost shortly after its start. After several different hosts in a row, the VM is not
+    /// restarted automatically.
     pub(super) fn count_host_loss(&mut self, name: &str) {
-        if self.state.feature_level < FAILOVER {
+        if !self.state.counts_losses() {
             return;
         }
         let now_ms = self.now_ms;
+        let counts_distinct = self.state.feature_level >= GRACE_PERIODS;
         let vm = self.vm_mut(name);
         let soon = now_ms.saturating_sub(vm.started_ms) < SUSPECT_MS;
-        vm.hosts_lost = if soon { vm.hosts_lost + 1 } else { 0 };
+        if !soon {
+            vm.hosts_lost = 0;
+        } else if vm.hosts_lost == 0 || vm.last_lost_host != host_of(vm) {
+            vm.hosts_lost += 1;
+        }
+        if counts_distinct {
+            vm.last_lost_host = host_of(vm).to_owned();
+        }
         // VMs without high availability are not restarted automatically anyway.
-        let is_held = is_highly_available(vm) && !vm.without_lease && vm.state() == VmState::Unknown;
-        if is_held {
+        if fails_over(vm) && vm.state() == VmState::Unknown {
             self.block_if_suspect(name);
         }
     }

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
 
 mod access;
+mod adoption;
+mod clock;
 mod cloud;
 mod common;
 mod cpu;
@@ -15,6 +17,7 @@ mod images;
 mod join_tokens;
 mod leases;
 mod lifecycle;
+mod losses;
 mod memory;
 mod migration;
 mod networks;
@@ -25,6 +28,7 @@ mod preflight;
 mod properties;
 mod reboots;
 mod recovery;
+mod releases;
 mod snapshots;
 mod upgrade;
 mod volumes;

@@ -1,0 +1,130 @@
+//! The grace period after most hosts were lost together. The cause is then probably the controllers' network, and the
+//! frozen guests can continue where they are. During the period no VM fails over, no host is switched off, and no loss counts
+//! towards a quarantine.
+//!
+//! ```text
+//!   most hosts are silent ──> grace period ── first host returns ──> last grace period ── elapsed ──> normal operation
+//!                                  │ elapsed                                ^
+//!                                  └──> failover to the remaining hosts ────┘ first host returns while most are down
+//! ```
+//!
+//! What it does not do: it measures no time. The leader does, and ends each period with an entry.
+
+use drover_proto::Code;
+use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, HostState, MassLoss, Vm, VmState};
+
+use super::{Tx, reason};
+use crate::state::{State, host_of};
+use crate::vm_checks::is_highly_available;
+
+impl State {
+    /// The id of the current grace period, if there is one.
+    pub fn grace_period(&self) -> Option<u64> {
+        self.mass_loss.map(|loss| loss.grace_period).filter(|id| *id != 0)
+    }
+
+    /// How long a host may be silent before it is declared down, ms.
+    pub fn host_timeout_ms(&self) -> u64 {
+        self.settings
+            .lease_ms
+            .saturating_add(self.settings.drift_margin_ms)
+    }
+
+    /// The length of a grace period, ms. It elapses only while the leader hears of some host. Longer than the host timeout, so
+    /// that all silent hosts are declared down within it, also by a new leader.
+    pub fn grace_period_ms(&self) -> u64 {
+        self.host_timeout_ms().saturating_mul(2)
+    }
+
+    pub(super) fn hosts_down(&self) -> usize {
+        self.hosts()
+            .filter(|host| host.state() == HostState::Down)
+            .count()
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn begin_grace_period(&mut self, begin: BeginGracePeriod) -> CommandResponse {
+        let cause = format!("{} of {} hosts were lost together", begin.lost, begin.hosts);
+        self.start_grace_period(&cause, false);
+        applied()
+    }
+
+    /// The first host that returns starts the period again, because the others are likely to follow.
+    pub(super) fn extend_grace_period(&mut self, returned: &str) {
+        let Some(loss) = self.state.mass_loss.filter(|loss| !loss.host_returned) else {
+            return;
+        };
+        let most_were_down = (self.state.hosts_down() + 1) * 2 > self.state.hosts.len();
+        if loss.grace_period != 0 || most_were_down {
+            self.start_grace_period(&format!("{returned} is the first host to return"), true);
+        } else {
+            self.state.mass_loss = None;
+        }
+    }
+
+    fn start_grace_period(&mut self, cause: &str, host_returned: bool) {
+        self.state.mass_loss = Some(MassLoss {
+            grace_period: self.state.next_event,
+            host_returned,
+        });
+        let message = format!(
+            "{cause}: failover waits {} s for lost hosts to return, and longer while no host answers",
+            self.state.grace_period_ms().div_ceil(1_000)
+        );
+        let subject = format!("cluster/{}", self.state.cluster_id);
+        self.event("cluster.failover_paused", subject, message);
+        self.explain_waiting_vms();
+    }
+
+    pub(super) fn end_grace_period(&mut self, end: EndGracePeriod) -> CommandResponse {
+        if self.state.grace_period() != Some(end.id) {
+            return CommandResponse::default();
+        }
+        let (down, all) = (self.state.hosts_down(), self.state.hosts.len());
+        let none_returned = self.state.mass_loss.is_some_and(|loss| !loss.host_returned);
+        self.state.mass_loss = (none_returned && down * 2 > all).then(MassLoss::default);
+        let message = format!("the grace period is over: {down} of {all} hosts are down");
+        let subject = format!("cluster/{}", self.state.cluster_id);
+        self.event("cluster.failover_resumed", subject, message);
+        self.explain_waiting_vms();
+        applied()
+    }
+
+    fn explain_waiting_vms(&mut self) {
+        let state = &*self.state;
+        let waiting = state.vms.iter().filter(|(_, vm)| {
+            vm.state() == VmState::Unknown && fails_over(vm) && !state.host_is_up(host_of(vm))
+        });
+        let messages: Vec<(String, String)> = waiting
+            .map(|(name, vm)| (name.clone(), host_down_message(state, vm)))
+            .collect();
+        for (name, message) in messages {
+            self.vm_mut(&name).reason = Some(reason(Code::HostDown, message));
+        }
+    }
+}
+
+/// Whether the VM starts elsewhere by itself when its host is lost.
+pub(super) fn fails_over(vm: &Vm) -> bool {
+    is_highly_available(vm) && !vm.without_lease
+}
+
+/// Explains the state of a VM with a lease whose host is down.
+pub(super) fn host_down_message(state: &State, vm: &Vm) -> String {
+    let host = host_of(vm);
+    if state.grace_period().is_none() || !fails_over(vm) {
+        return format!("{host} is down");
+    }
+    format!(
+        "{host} is down, and most hosts were lost together: the VM continues if {host} returns, or starts elsewhere {} s after the first host is back",
+        state.grace_period_ms().div_ceil(1_000)
+    )
+}
+
+fn applied() -> CommandResponse {
+    CommandResponse {
+        current: true,
+        ..CommandResponse::default()
+    }
+}

@@ -1,0 +1,47 @@
+//! Decides which agent may act for a host, by the boot id of its kernel and the installation id in its data folder.
+//!
+//! ```text
+//!   host is up    only the same boot and installation may act for it; a copied machine, a second agent or a new data folder is refused
+//!   host is down  the next agent that registers becomes the host; earlier runs are over, and the old agent is refused
+//! ```
+//!
+//! An empty id, from an older agent, matches any.
+
+use drover_proto::{ApiError, Code};
+
+use crate::hosts::id_changed;
+use crate::state::State;
+
+/// Whether an agent with these ids may become the host: only if VMs of a previous one can no longer run.
+///
+/// # Errors
+/// `host_name_taken`
+pub fn check_takeover(state: &State, host: &str, boot_id: &str, installation: &str) -> Result<(), ApiError> {
+    if !state.host_is_up(host) {
+        return Ok(());
+    }
+    check_host_ids(state, host, boot_id, installation)
+}
+
+/// Whether the ids are those of the host, if it is known.
+///
+/// # Errors
+/// `host_name_taken`
+pub fn check_host_ids(state: &State, host: &str, boot_id: &str, installation: &str) -> Result<(), ApiError> {
+    let Some(known) = state.host(host).and_then(|host| host.spec.as_ref()) else {
+        return Ok(());
+    };
+    let what = if id_changed(&known.installation, installation) {
+        "another agent, or an agent with another data folder"
+    } else if id_changed(&known.boot_id, boot_id) {
+        "another machine, or another boot of the same one"
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "{host} is already registered by the agent at {}, and this is {what}. If the other agent has stopped, this one is accepted {} s after its last heartbeat; otherwise give this one another name and its own certificate",
+        known.agent_addr,
+        state.host_timeout_ms().div_ceil(1_000)
+    );
+    Err(ApiError::new(Code::HostNameTaken, message).field("host"))
+}
