@@ -20,6 +20,7 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
+use crate::levels::DRAINS_YIELD;
 use crate::limits::{DRAIN_MS, DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::state::{host_of, is_committed, is_ended, occupies};
 
@@ -221,6 +222,10 @@ impl Tx<'_> {
         if !matches!(phase, DrainPhase::Moving | DrainPhase::Returning) {
             return Err(wrong_drain_phase("host", name, "is not being drained"));
         }
+        // The VM was deleted since this was proposed.
+        if self.state.feature_level >= DRAINS_YIELD && !note.stays && self.state.vm(&note.vm).is_none() {
+            return Ok(self.host_response(name));
+        }
         if note.stays && phase == DrainPhase::Returning {
             if let Some(why) = &note.reason {
                 let message = format!("{} does not return to {name}: {}", note.vm, why.message);
@@ -310,8 +315,50 @@ impl Tx<'_> {
         let stopped = drain.vms.extract_if(.., |vm| vm.stopped);
         let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
         for vm in stopped {
-            // It may have been deleted since.
+            // It may be being deleted.
             let _ = self.start_vm(&vm);
+        }
+    }
+
+    /// Applies a user's `stop` of a VM. It counts even if a drain has stopped the VM already.
+    pub(super) fn stop_for_user(&mut self, vm: &str, stop: impl FnOnce(&mut Self) -> Applied) -> Applied {
+        let response = stop(self)?;
+        self.cancel_restart_after_drain(vm);
+        Ok(response)
+    }
+
+    /// The VM stays stopped when a drain ends that had shut it down.
+    pub(super) fn cancel_restart_after_drain(&mut self, vm: &str) {
+        if self.state.feature_level < DRAINS_YIELD {
+            return;
+        }
+        for drain in self
+            .state
+            .hosts
+            .values_mut()
+            .filter_map(|host| host.drain.as_mut())
+        {
+            for entry in drain.vms.iter_mut().filter(|entry| entry.vm == vm) {
+                entry.stopped = false;
+            }
+        }
+    }
+
+    /// Removes a deleted VM from all drains, so that they leave a new VM of this name alone.
+    pub(super) fn forget_in_drains(&mut self, vm: &str) {
+        if self.state.feature_level < DRAINS_YIELD {
+            return;
+        }
+        let mut returning = Vec::new();
+        for (name, host) in &mut self.state.hosts {
+            let Some(drain) = &mut host.drain else { continue };
+            drain.vms.retain(|entry| entry.vm != vm);
+            if drain.phase() == DrainPhase::Returning {
+                returning.push(name.clone());
+            }
+        }
+        for name in returning {
+            self.remove_returning_vm(&name, vm);
         }
     }
 

@@ -205,6 +205,9 @@ impl Tx<'_> {
     }
 
     fn begin_run(&mut self, name: &str, host: &str, spec: &VmSpec) -> Applied {
+        if self.hold_if_unsafe(name) {
+            return Ok(self.vm_response(name, true));
+        }
         self.raise_writer_generation(spec);
         let known = self.known_vm("vm", name)?;
         let seed = cloud::build_seed(self.state, known);
@@ -306,7 +309,10 @@ impl Tx<'_> {
                 }
             }
             (_, VmState::Stopped) => {
-                self.vm_mut(name).desired_running = false;
+                if std::mem::take(&mut self.vm_mut(name).desired_running) {
+                    // Nobody asked the guest for it.
+                    self.cancel_restart_after_drain(name);
+                }
                 self.finish_run(name, "the guest shut down");
             }
             (_, reported) => {
@@ -416,6 +422,7 @@ impl Tx<'_> {
             self.state.vms.remove(name);
             self.retire(name, epoch);
             self.vm_event("vm.deleted", name, format!("{name} was deleted"));
+            self.forget_in_drains(name);
             return;
         }
         let next = if vm.desired_running {

@@ -4,10 +4,11 @@ use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortDrainRequest, Command, CordonHostRequest, CreateVm, DrainHostRequest, DrainPhase, EndDrain,
-    FinishMigration, HostDown, MigrationPhase, NoteDrain, Receipt, RestartPolicy, RestoreHostRequest,
-    UncordonHostRequest, VmSpec, VmState,
+    FinishMigration, ForceOffVm, HostDown, MigrationPhase, NoteDrain, RaiseFeatureLevel, Receipt,
+    RestartPolicy, RestoreHostRequest, ShutdownVm, UncordonHostRequest, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::levels::DRAINS_YIELD;
 use drover_state::{State, drain, drain_phase};
 
 fn drain_host(name: &str) -> Kind {
@@ -166,6 +167,98 @@ fn a_guest_that_is_shut_down_for_a_drain_is_wanted_again_once_that_has_ended() {
     assert_eq!(c.refused(place("vm1", "host1", 1)), Code::NoHostFits);
     c.ok(restore(&[], false));
     c.ok(place("vm1", "host1", 1));
+}
+
+/// vm1 runs on host1, whose drain has just asked it to shut down.
+fn shut_down_by_drain(level: u32) -> Cluster {
+    let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+    c.ok(drain_host("host1"));
+    c.ok(Kind::NoteDrain(NoteDrain {
+        host: "host1".into(),
+        vm: "vm1".into(),
+        stops: true,
+        ..NoteDrain::default()
+    }));
+    c
+}
+
+#[test]
+fn the_end_of_a_drain_starts_no_vm_that_its_user_has_stopped() {
+    let shutdown = Kind::ShutdownVm(ShutdownVm {
+        name: "vm1".into(),
+        force_after_ms: 0,
+    });
+    let force_off = Kind::ForceOffVm(ForceOffVm {
+        vm: "vm1".into(),
+        epoch: 1,
+        shutdown: 1,
+    });
+    let gone = || report("host1", "vm1", 1, VmState::Stopped);
+    let cases = [
+        (DRAINS_YIELD, [stop("vm1"), gone()], false),
+        (DRAINS_YIELD, [gone(), stop("vm1")], false),
+        (DRAINS_YIELD, [shutdown.clone(), gone()], false),
+        (DRAINS_YIELD, [gone(), shutdown], false),
+        // The drain's own timeout is not a user's stop.
+        (DRAINS_YIELD, [force_off, gone()], true),
+        (DRAINS_YIELD - 1, [gone(), stop("vm1")], true),
+    ];
+    for (level, commands, starts) in cases {
+        for end in [ended("host1"), abort_drain()] {
+            let mut c = shut_down_by_drain(level);
+            for command in commands.clone() {
+                c.ok(command);
+            }
+            c.ok(end);
+            assert_eq!(c.vm("vm1").desired_running, starts, "level {level}: {commands:?}");
+        }
+    }
+}
+
+#[test]
+fn the_end_of_a_drain_starts_no_guest_that_has_since_shut_down_by_itself() {
+    let mut c = shut_down_by_drain(DRAINS_YIELD);
+    c.ok(report("host1", "vm1", 1, VmState::Stopped));
+    c.ok(start("vm1"));
+    c.run("vm1", "host2");
+    c.ok(report("host2", "vm1", 2, VmState::Stopped));
+    c.ok(ended("host1"));
+    assert!(!c.vm("vm1").desired_running);
+}
+
+#[test]
+fn the_end_of_a_drain_starts_no_new_vm_with_the_name_of_a_deleted_one() {
+    let mut c = shut_down_by_drain(DRAINS_YIELD);
+    c.ok(delete("vm1"));
+    c.ok(report("host1", "vm1", 1, VmState::Stopped));
+    c.ok(Kind::CreateVm(CreateVm {
+        spec: Some(vm_spec("vm1")),
+        start: false,
+    }));
+    c.ok(ended("host1"));
+    assert!(!c.vm("vm1").desired_running);
+}
+
+#[test]
+fn a_deleted_vm_is_not_awaited_back() {
+    for is_returning in [false, true] {
+        let mut c = Cluster::running();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: DRAINS_YIELD }));
+        c.ok(drain_host("host1"));
+        carry(&mut c, "vm1", "host2");
+        c.ok(ended("host1"));
+        if is_returning {
+            c.ok(restore(&[], false));
+        }
+        c.ok(delete("vm1"));
+        c.ok(report("host2", "vm1", 2, VmState::Stopped));
+        c.ok(create("vm1"));
+        if !is_returning {
+            c.ok(restore(&[], false));
+        }
+        assert_eq!(c.state.host("host1").unwrap().drain, None);
+    }
 }
 
 #[test]
