@@ -15,6 +15,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The controller {{ $labels.instance }} does not answer. Of three controllers only one may be missing."
+      - alert: DroverClockSkew
+        expr: abs(drover_controller_clock_skew_seconds) > 2
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of controller {{ $labels.instance }} is wrong by {{ $value | humanizeDuration }}: check its time synchronization."
+      - alert: DroverClockCorrected
+        expr: max without (instance) (changes(drover_clock_corrections_seconds[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster's time was corrected, because most controllers' clocks differed from it; ctl events says by how much.
       - alert: DroverHostDown
         expr: max without (instance) (drover_hosts{state="down"}) > 0
         labels: { severity: critical }

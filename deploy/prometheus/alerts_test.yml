@@ -116,6 +116,29 @@ tests:
             exp_annotations:
               summary: 2 hosts cannot use pool fast; ctl host show says why.
 
+  - name: One clock is behind, and later the cluster's time is corrected
+    interval: 1m
+    input_series:
+      - { series: 'drover_controller_clock_skew_seconds{cluster="prod",instance="c1"}', values: "1.5x40" }
+      - { series: 'drover_controller_clock_skew_seconds{cluster="prod",instance="c2"}', values: "-90x40" }
+      - { series: 'drover_clock_corrections_seconds{cluster="prod",instance="c1"}', values: "5x10 -3600x30" }
+    alert_rule_test:
+      - { alertname: DroverClockSkew, eval_time: 0m }
+      - alertname: DroverClockSkew
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, instance: c2 }
+            exp_annotations:
+              summary: "The clock of controller c2 is wrong by 1m 30s: check its time synchronization."
+      - { alertname: DroverClockCorrected, eval_time: 10m }
+      - alertname: DroverClockCorrected
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod }
+            exp_annotations:
+              summary: The cluster's time was corrected, because most controllers' clocks differed from it; ctl events says by how much.
+      - { alertname: DroverClockCorrected, eval_time: 30m }
+
   - name: A certificate ends within 60 days
     interval: 1m
     input_series:

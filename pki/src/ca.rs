@@ -45,6 +45,8 @@ pub struct ClusterCa {
     /// Empty for the first CA.
     chain_pem: String,
     issuer: Issuer<'static, KeyPair>,
+    /// The date of its certificates; `None`: by this machine's clock.
+    now: Option<OffsetDateTime>,
 }
 
 /// A new certificate with its private key, both PEM.
@@ -67,6 +69,7 @@ impl ClusterCa {
             cert_pem,
             chain_pem: String::new(),
             issuer: Issuer::new(params, key),
+            now: None,
         })
     }
 
@@ -85,6 +88,7 @@ impl ClusterCa {
             cert_pem: own + &self.cert_pem,
             chain_pem: by_this_one + &self.chain_pem,
             issuer: Issuer::new(params, key),
+            now: None,
         })
     }
 
@@ -176,6 +180,7 @@ impl ClusterCa {
             cert_pem,
             chain_pem,
             issuer,
+            now: None,
         })
     }
 
@@ -219,6 +224,14 @@ impl ClusterCa {
         })
     }
 
+    /// Dates certificates by this time, Unix milliseconds, instead of this machine's clock.
+    #[must_use]
+    pub fn at_time(self, now_ms: u64) -> Self {
+        let now_s = i64::try_from(now_ms / 1_000).unwrap_or(i64::MAX);
+        let now = OffsetDateTime::from_unix_timestamp(now_s).ok();
+        Self { now, ..self }
+    }
+
     /// Issues a certificate for the key in a signing request (PKCS #10, DER). Everything else in the request is ignored.
     pub fn sign(&self, kind: IdentityKind, name: &str, request: &[u8]) -> Result<String, PkiError> {
         let request = CertificateSigningRequestDer::from(request);
@@ -234,6 +247,10 @@ impl ClusterCa {
             name: name.to_owned(),
         };
         let mut params = params_for(&format!("{kind} {name}"), CERT_VALIDITY)?;
+        if let Some(now) = self.now {
+            params.not_before = now.saturating_sub(CLOCK_SKEW);
+            params.not_after = now.saturating_add(CERT_VALIDITY);
+        }
         // The certificate must not outlive the CA.
         let ends =
             validity(&self.own()?).and_then(|(_, until)| OffsetDateTime::from_unix_timestamp(until).ok());

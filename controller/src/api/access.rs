@@ -16,10 +16,10 @@ use drover_state::State;
 use drover_state::access::{Permissions, recheck_token};
 use drover_views::role_word;
 
+use super::Shared;
 use super::caller::Caller;
 use super::on_leader::Call;
 use super::scope::{Scope, Scoped};
-use super::{Shared, now_ms};
 
 /// What the paths of all methods begin with.
 const SERVICE: &str = "/drover.v1.Controller/";
@@ -146,7 +146,8 @@ impl Shared {
     /// # Errors
     /// `unauthenticated`: its token is not valid any more.
     pub(super) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
-        self.consensus.read(|state| permissions_of(state, caller))
+        self.consensus
+            .read(|state| permissions_of(state, caller, self.consensus.now_ms(state)))
     }
 
     /// Refuses a caller that may not make this request.
@@ -160,7 +161,7 @@ impl Shared {
         request: &Req,
     ) -> Result<Reader, ApiError> {
         let permissions = self.consensus.read(|state| {
-            let permissions = permissions_of(state, caller)?;
+            let permissions = permissions_of(state, caller, self.consensus.now_ms(state))?;
             check(state, caller, &permissions, path, request)?;
             Ok::<_, ApiError>(permissions)
         });
@@ -187,11 +188,11 @@ impl Call {
     }
 }
 
-fn permissions_of(state: &State, caller: &Caller) -> Result<Permissions, ApiError> {
+fn permissions_of(state: &State, caller: &Caller, now_ms: u64) -> Result<Permissions, ApiError> {
     let Some(id) = &caller.token else {
         return Ok(Permissions::of_certificate());
     };
-    let owner = recheck_token(state, id, now_ms())?;
+    let owner = recheck_token(state, id, now_ms)?;
     if caller.identity.kind != IdentityKind::User || owner.user.name != caller.identity.name {
         let message = format!("token {id} is not one of {}", caller.identity);
         return Err(ApiError::new(Code::Unauthenticated, message));

@@ -77,7 +77,7 @@ pub(super) async fn renew(
         };
         state.authority().cloned().ok_or_else(none)
     })?;
-    let ca = believed(&authority, &call.api.credentials)?;
+    let ca = call.api.issuer()?;
     let certificate = ca
         .sign(IdentityKind::Host, &asked.host, &asked.signing_request)
         .map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()).field("signing_request"))?;

@@ -129,7 +129,7 @@ async fn ask_vmm(
     call.check_still_leading()?;
     let source = if link.is_some() { "receipts" } else { "default" };
     source.clone_into(&mut forecast.bandwidth_source);
-    forecast.made_ms = super::now_ms();
+    forecast.made_ms = call.api.consensus.read(|state| call.api.consensus.now_ms(state));
     // Report the error that the source would report.
     if let (Some(why), Some(reason)) = (found.post_copy_refusal(), &mut forecast.reason) {
         Code::PostCopyUnavailable.as_str().clone_into(&mut reason.code);

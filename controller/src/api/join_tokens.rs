@@ -8,11 +8,12 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::{check_join_token, check_secret, hash_secret};
+use drover_state::levels::CLUSTER_TIME;
 use prost::Message;
 
 use super::authority::{ADMIN, believed};
 use super::on_leader::Call;
-use super::{Shared, controllers, now_ms};
+use super::{Shared, controllers};
 
 impl Shared {
     /// Machines join at the controller that was asked for the token, or else at the leader.
@@ -28,7 +29,14 @@ impl Shared {
             let message = "the controllers cannot issue certificates: give them the cluster's CA first, by `ctl ca entrust`";
             ApiError::new(Code::Denied, message)
         })?;
-        believed(&authority, &self.credentials)
+        let ca = believed(&authority, &self.credentials)?;
+        // Dates of certificates are compared with the removal of a host. At a lower level nothing corrects the time.
+        Ok(self
+            .consensus
+            .read(|state| match state.feature_level() >= CLUSTER_TIME {
+                true => ca.at_time(self.consensus.now_ms(state)),
+                false => ca,
+            }))
     }
 
     /// The members, and those that were admitted; of two with one name the newer.
@@ -83,10 +91,10 @@ pub(super) async fn create(
 
 /// Signs first and answers after the commit: a request that cannot be signed uses nothing up.
 pub(super) async fn join(call: Call, request: JoinClusterRequest) -> Result<JoinClusterResponse, ApiError> {
-    let token = call
-        .api
-        .consensus
-        .read(|state| check_join_token(state, &request.token_id, &request.secret, now_ms()).cloned())?;
+    let token = call.api.consensus.read(|state| {
+        let now_ms = call.api.consensus.now_ms(state);
+        check_join_token(state, &request.token_id, &request.secret, now_ms).cloned()
+    })?;
     let is_controller = token.controller && !request.controller_request.is_empty();
     if !is_controller && request.host_request.is_empty() {
         let message = "this machine cannot join as a host: install drover-agent, or use `ctl cluster join-token --controller`";

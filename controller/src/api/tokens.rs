@@ -18,7 +18,7 @@ use super::access::Reader;
 use super::caller::Caller;
 use super::on_leader::Call;
 use super::shown::not_found;
-use super::{Api, Shared, now_ms};
+use super::{Api, Shared};
 
 impl Api {
     /// The caller that shows this token, `drover_ID_SECRET`, as far as this controller knows. If it forwards the call, the
@@ -32,7 +32,7 @@ impl Api {
             return Err(ApiError::new(Code::Unauthenticated, message));
         };
         let user = self.shared.consensus.read(|state| {
-            let owner = check_token(state, id, secret, now_ms())?;
+            let owner = check_token(state, id, secret, self.shared.consensus.now_ms(state))?;
             Ok::<_, ApiError>(owner.user.name.clone())
         })?;
         let identity = Identity {
@@ -121,7 +121,7 @@ fn shown(call: &Call) -> Result<Token, ApiError> {
     };
     // It may have been revoked since the call began.
     call.api.consensus.read(|state| {
-        let owner = recheck_token(state, id, now_ms())?;
+        let owner = recheck_token(state, id, call.api.consensus.now_ms(state))?;
         Ok(owner.token.clone())
     })
 }
@@ -177,7 +177,7 @@ pub(super) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<To
         && call
             .api
             .consensus
-            .read(|state| valid_join_token(state, &id, now_ms()).is_ok())
+            .read(|state| valid_join_token(state, &id, call.api.consensus.now_ms(state)).is_ok())
     {
         return call.change(&request_id, revoke(&id)).await;
     }

@@ -107,7 +107,21 @@ impl Collector for LiveGauges {
         let term = *self.consensus.leadership().borrow();
         let leads = term.is_some();
         let status = self.consensus.status();
+        let (skews_ms, offset_ms) = self
+            .consensus
+            .read(|state| (self.consensus.clock_skews_ms(state), state.clock_offset_ms()));
+        let skew_ms = skews_ms.get(&self.consensus.me().id).copied().unwrap_or(0);
         let of_itself = [
+            (
+                "controller_clock_skew_seconds",
+                "How far this controller's clock is ahead of the cluster's time",
+                skew_ms as f64 / 1e3,
+            ),
+            (
+                "clock_corrections_seconds",
+                "Sum of all corrections of the cluster's time",
+                offset_ms as f64 / 1e3,
+            ),
             (
                 "controller_leader",
                 "1 on the controller that leads",

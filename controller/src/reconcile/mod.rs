@@ -11,6 +11,7 @@
 //! every command again and refuses those that were planned from an old state.
 
 mod balance;
+mod clock;
 pub mod drains;
 pub mod failover;
 pub mod leases;
@@ -25,7 +26,7 @@ pub mod shutdowns;
 mod starts;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::{ApiError, Code};
@@ -48,7 +49,7 @@ const COMMANDS_AT_ONCE_MAX: usize = 256;
 pub struct Clock {
     /// For durations: never goes back.
     pub instant: Instant,
-    /// For comparisons with the log: Unix milliseconds.
+    /// For comparisons with the state: the cluster's time, Unix milliseconds.
     pub unix_ms: u64,
 }
 
@@ -79,11 +80,12 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     tasks.spawn(run(consensus.clone(), levels::Levels::new(consensus.clone())));
     tasks.spawn(run(consensus.clone(), members::Members::new(consensus.clone())));
     tasks.spawn(run(consensus.clone(), balance::Balance::default()));
+    tasks.spawn(run(consensus.clone(), clock::Clocks(consensus.clone())));
     tasks.spawn(run(consensus.clone(), drains::Drains));
     tasks.spawn(run(consensus.clone(), failover::Failover::new(memory.clone())));
     tasks.spawn(run(consensus.clone(), placement::Placement::new(memory.clone())));
     tasks.spawn(run(consensus.clone(), quarantine::Quarantine));
-    tasks.spawn(run(consensus.clone(), recovery::Recovery));
+    tasks.spawn(run(consensus.clone(), recovery::Recovery::default()));
     tasks.spawn(run(consensus.clone(), restarts::Restarts));
     tasks.spawn(run(consensus.clone(), shutdowns::Shutdowns::default()));
     tasks.spawn(run(
@@ -125,15 +127,14 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
     if !R::IN_RECOVERY && consensus.read(|state| state.recovery().is_some()) {
         return Ok(());
     }
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = Clock {
+    let now = |state: &State| Clock {
         instant: Instant::now(),
-        unix_ms: u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX),
+        unix_ms: consensus.now_ms(state),
     };
-    let copy = consensus.read(|state| task.needs_copy(state, now).then(|| state.clone()));
+    let copy = consensus.read(|state| task.needs_copy(state, now(state)).then(|| state.clone()));
     let commands = match copy {
-        Some(copy) => task.plan(&copy, now),
-        None => consensus.read(|state| task.plan(state, now)),
+        Some(copy) => task.plan(&copy, now(&copy)),
+        None => consensus.read(|state| task.plan(state, now(state))),
     };
     let mut all_applied = Ok(());
     for kind in commands.into_iter().take(COMMANDS_AT_ONCE_MAX) {

@@ -1,6 +1,6 @@
 //! Sessions, users, tokens and the audit log.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::header::SET_COOKIE;
@@ -89,16 +89,12 @@ pub(super) async fn open_session(
     request.extensions_mut().insert(caller);
     let who = message(rest.api.who_am_i(request)).await?;
     let session = created.text.strip_prefix(TOKEN_PREFIX).unwrap_or_default();
-    let expires_ms = created.token.as_ref().map_or(0, |token| token.expires_ms);
-    let now_ms = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_millis();
-    let valid_s = u128::from(expires_ms).saturating_sub(now_ms) / 1000;
+    let token = created.token.unwrap_or_default();
+    let valid_s = token.expires_ms.saturating_sub(token.created_ms) / 1000;
     Ok((cookie(session, valid_s), WhoAmIView::from(who)))
 }
 
-fn cookie(session: &str, valid_s: u128) -> String {
+fn cookie(session: &str, valid_s: u64) -> String {
     format!("{SESSION_COOKIE}={session}; Path=/; Max-Age={valid_s}; Secure; HttpOnly; SameSite=Strict")
 }
 

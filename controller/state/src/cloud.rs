@@ -170,9 +170,10 @@ pub(crate) fn build_seed(state: &State, vm: &Vm) -> Option<CloudSeed> {
     } else {
         cloud.network_config.clone()
     };
+    let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
     Some(CloudSeed {
         user_data: Vec::new(),
-        meta_data: meta_data(cloud, &spec.name, vm.created_ms),
+        meta_data: meta_data(cloud, &spec.name, created_ms),
         network_config,
     })
 }
@@ -262,6 +263,7 @@ pub fn without_secrets(vm: &Vm) -> Vm {
     let mut vm = vm.clone();
     remove_secrets(vm.spec.as_mut());
     vm.seed = None;
+    vm.spec_before_restore = None;
     vm.cpu_features.clear();
     vm
 }

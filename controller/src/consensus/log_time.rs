@@ -1,0 +1,225 @@
+//! The time that is stamped into the log. It advances with monotonic clocks, so no delay depends on a wall clock.
+//!
+//! ```text
+//!   applied entries, messages of other members ──> at least ──> log time ── + offset in the state ──> the cluster's time
+//!   wall clocks of the members ──> task `clock` ──> `SetClock` ──────────────────┘
+//! ```
+//!
+//! Each member counts on from the latest value that it has seen, so a new leader continues where the old one was. Only
+//! if none of a majority has kept running do wall clocks say how much time has passed: the earliest of them.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use drover_proto::v1::Clocks;
+use drover_state::State;
+
+/// Clocks that differ by no more than this agree, ms.
+pub(crate) const SKEW_MS_MAX: u64 = 2_000;
+/// A response that took longer says too little about its sender's wall clock.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// An older reading of a peer's wall clock is not used.
+const READING_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// The value of a clock at an instant.
+#[derive(Clone, Copy)]
+struct Reading {
+    value: Duration,
+    at: Instant,
+}
+
+impl Reading {
+    fn new(value: Duration) -> Self {
+        let at = Instant::now();
+        Self { value, at }
+    }
+
+    fn now(self) -> Duration {
+        self.value.saturating_add(self.at.elapsed())
+    }
+}
+
+/// This member's log time, and what it knows about the wall clocks of the others.
+pub(crate) struct LogTime(Mutex<Known>);
+
+struct Known {
+    /// Never later than the true log time.
+    time: Reading,
+    /// Whether `time` comes from a leader. Entries alone do not say how long ago they were written.
+    is_current: bool,
+    walls: BTreeMap<u64, Reading>,
+}
+
+impl Default for LogTime {
+    fn default() -> Self {
+        Self(Mutex::new(Known {
+            time: Reading::new(Duration::ZERO),
+            is_current: false,
+            walls: BTreeMap::new(),
+        }))
+    }
+}
+
+impl Known {
+    fn now(&self) -> Duration {
+        match follows_wall_clock() {
+            true => self.time.value,
+            false => self.time.now(),
+        }
+    }
+
+    fn raise(&mut self, time: Duration) {
+        if time > self.now() {
+            self.time = Reading::new(time);
+        }
+    }
+
+    fn peer_walls(&self) -> impl Iterator<Item = (u64, Duration)> {
+        let walls = self.walls.iter();
+        let recent = walls.filter(|(_, wall)| wall.at.elapsed() <= READING_AGE_MAX);
+        recent.map(|(peer, wall)| (*peer, wall.now()))
+    }
+
+    /// The first log time of a leader whose own wall clock shows `own`.
+    fn begin(&mut self, state: &State, own: Duration) {
+        self.raise(Duration::from_millis(state.stamp_at(state.newest_ms())));
+        if !self.is_current {
+            let walls = self.peer_walls().map(|(_, wall)| wall);
+            let earlier = walls.filter(|wall| millis(own.saturating_sub(*wall)) > SKEW_MS_MAX);
+            let wall_ms = millis(earlier.min().unwrap_or(own));
+            // Rounded up, so that no entry seems older than what happened just before it.
+            self.raise(Duration::from_millis(state.stamp_at(wall_ms.saturating_add(1))));
+            self.is_current = true;
+        }
+    }
+}
+
+impl LogTime {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The stamp for a new command; never before an earlier one.
+    pub(crate) fn stamp(&self) -> u64 {
+        let mut known = self.known();
+        if follows_wall_clock() {
+            known.raise(wall());
+        }
+        millis(known.now())
+    }
+
+    /// The cluster's time, Unix milliseconds. Until this member has heard from a leader, its wall clock stands in.
+    pub(crate) fn now_ms(&self, state: &State) -> u64 {
+        let known = self.known();
+        match known.is_current && !follows_wall_clock() {
+            true => state.time_at(millis(known.now())),
+            false => wall_ms(),
+        }
+    }
+
+    /// An entry with this stamp was applied.
+    pub(crate) fn on_entry(&self, stamp_ms: u64) {
+        self.known().raise(Duration::from_millis(stamp_ms));
+    }
+
+    /// This member begins to lead, and a majority has just responded to it.
+    pub(crate) fn on_leading(&self, state: &State) {
+        self.known().begin(state, wall());
+    }
+
+    /// This member's clocks, for a message to another one.
+    pub(crate) fn report(&self) -> Clocks {
+        let known = self.known();
+        Clocks {
+            log_ms: if known.is_current { millis(known.now()) } else { 0 },
+            wall_ms: wall_ms(),
+        }
+    }
+
+    /// Another member's message has arrived. Older versions send no clocks.
+    pub(crate) fn on_message(&self, clocks: Option<Clocks>) {
+        if let Some(clocks) = clocks.filter(|clocks| clocks.log_ms > 0) {
+            let mut known = self.known();
+            known.raise(Duration::from_millis(clocks.log_ms));
+            known.is_current = true;
+        }
+    }
+
+    /// `peer` has responded to a request that was sent at `sent`.
+    pub(crate) fn on_response(&self, peer: u64, clocks: Option<Clocks>, sent: Instant) {
+        self.on_message(clocks);
+        if let Some(clocks) = clocks.filter(|_| sent.elapsed() <= ROUND_TRIP_MAX) {
+            let wall = Reading::new(Duration::from_millis(clocks.wall_ms));
+            self.known().walls.insert(peer, wall);
+        }
+    }
+
+    /// How far the wall clock of each member is ahead of the cluster's time, ms, by id: of this one, which is `me`, and of
+    /// those that have just responded.
+    pub(crate) fn skews_ms(&self, state: &State, me: u64) -> BTreeMap<u64, i64> {
+        let mut walls: BTreeMap<u64, Duration> = self.known().peer_walls().collect();
+        walls.insert(me, wall());
+        let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+        let now_ms = signed(self.now_ms(state));
+        let skews = walls.into_iter();
+        skews
+            .map(|(id, wall)| (id, signed(millis(wall)) - now_ms))
+            .collect()
+    }
+}
+
+/// The seeded bug: stamps are the latest wall clock that was seen, and are compared with the leader's own.
+pub(crate) fn follows_wall_clock() -> bool {
+    drover_failpoints::seeded_bug("delays-by-wall-clock")
+}
+
+fn wall() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+fn wall_ms() -> u64 {
+    millis(wall())
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    /// The day on which a leader begins whose wall clock shows day 20, after a peer has reported these days.
+    fn first_day(entry: u32, peer_log: u32, peer_wall: u32) -> u64 {
+        let time = LogTime::default();
+        time.on_entry(millis(DAY * entry));
+        let clocks = Clocks {
+            log_ms: millis(DAY * peer_log),
+            wall_ms: millis(DAY * peer_wall),
+        };
+        time.on_message(Some(clocks));
+        time.known().walls.insert(2, Reading::new(DAY * peer_wall));
+        time.known().begin(&State::default(), DAY * 20);
+        time.stamp() / millis(DAY)
+    }
+
+    #[test]
+    fn a_new_leader_continues_the_time_of_a_member_that_kept_running() {
+        assert_eq!(first_day(5, 7, 30), 7);
+    }
+
+    #[test]
+    fn after_a_restart_of_all_members_the_earliest_wall_clock_counts() {
+        assert_eq!(first_day(5, 0, 10), 10);
+        assert_eq!(first_day(5, 0, 30), 20);
+    }
+
+    #[test]
+    fn stamps_never_go_back() {
+        assert_eq!(first_day(40, 0, 20), 40);
+        assert_eq!(first_day(40, 7, 20), 40);
+    }
+}

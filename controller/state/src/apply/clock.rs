@@ -1,0 +1,197 @@
+//! The cluster's time: the stamp of a command, which never steps, plus an offset that follows the controllers' clocks.
+//!
+//! ```text
+//!              older          recent     now    deadline
+//!   before  ─────┼──────────────┼─────────┼────────┼─────────
+//!                │               ╲         ╲        ╲            `SetClock` moves recent and future times with the clock,
+//!   after   ─────┼────────────────┼─────────┼────────┼───────    so that each delay keeps its length.
+//! ```
+//!
+//! Times that identify something are not moved: those of volumes, networks, switch-offs and the lineage. Neither is the
+//! audit log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{CommandResponse, SetClock};
+
+use super::{Applied, Tx};
+use crate::levels::CLUSTER_TIME;
+use crate::limits::LOSSES_WITHIN_MS;
+use crate::state::State;
+
+/// No delay looks further back, except for the deadline of a migration.
+const RECENT_MS: u64 = LOSSES_WITHIN_MS;
+
+impl State {
+    /// The cluster's time for the stamp of a command, Unix milliseconds.
+    pub fn time_at(&self, stamp_ms: u64) -> u64 {
+        stamp_ms.saturating_add_signed(self.clock.offset_ms)
+    }
+
+    /// The stamp that means this time.
+    pub fn stamp_at(&self, time_ms: u64) -> u64 {
+        time_ms.saturating_add_signed(self.clock.offset_ms.saturating_neg())
+    }
+
+    /// The sum of all corrections of the cluster's time.
+    pub fn clock_offset_ms(&self) -> i64 {
+        self.clock.offset_ms
+    }
+
+    /// The controllers whose clocks were last reported as wrong, sorted.
+    pub fn skewed_controllers(&self) -> &[String] {
+        &self.clock.skewed
+    }
+
+    /// The time of the newest change, Unix milliseconds. Older versions could write times out of order.
+    pub fn newest_ms(&self) -> u64 {
+        let events = self.events.iter().map(|event| event.time_ms);
+        let vms = self.vms.values().map(|vm| vm.changed_ms);
+        let hosts = self.hosts.values().map(|host| host.changed_ms);
+        let drains = self.hosts.values().filter_map(|host| host.drain.as_ref());
+        let drains = drains.map(|drain| drain.changed_ms);
+        events.chain(vms).chain(hosts).chain(drains).max().unwrap_or(0)
+    }
+
+    /// Rewrites the stored times for a step of the clock. They keep their order, which tells VMs of one name apart.
+    fn move_times(&mut self, from_ms: u64, to_ms: u64) {
+        let migrations = self.active_migrations().map(|migration| migration.created_ms);
+        let recent_ms = migrations.fold(from_ms.saturating_sub(RECENT_MS), u64::min);
+        let mut times = BTreeSet::new();
+        self.visit_times(|time_ms| {
+            times.insert(*time_ms);
+        });
+        let (mut moved, mut limit_ms) = (BTreeMap::new(), u64::MAX);
+        // 0 means "none".
+        for time_ms in times.into_iter().rev().filter(|time_ms| *time_ms > 0) {
+            let wanted_ms = if time_ms >= recent_ms {
+                time_ms.saturating_add(to_ms).saturating_sub(from_ms)
+            } else if time_ms > to_ms {
+                to_ms.saturating_sub(RECENT_MS)
+            } else {
+                time_ms
+            };
+            let new_ms = wanted_ms.min(limit_ms).max(1);
+            moved.insert(time_ms, new_ms);
+            limit_ms = new_ms - 1;
+        }
+        let new = |time_ms: u64| moved.get(&time_ms).copied().unwrap_or(time_ms);
+        // A token expires at a date, unless that was computed from a time that has not come yet.
+        let tokens = self.tokens.values_mut();
+        let tokens = tokens.map(|token| (token.created_ms, &mut token.expires_ms));
+        let join_tokens = self.join_tokens.values_mut();
+        let join_tokens = join_tokens.map(|token| (token.created_ms, &mut token.expires_ms));
+        for (created_ms, expires_ms) in tokens.chain(join_tokens) {
+            if created_ms > to_ms {
+                *expires_ms = expires_ms.saturating_sub(created_ms.saturating_sub(new(created_ms)));
+            }
+        }
+        for vm in self.vms.values_mut() {
+            if vm.instance_ms == 0 && new(vm.created_ms) != vm.created_ms {
+                vm.instance_ms = vm.created_ms;
+            }
+        }
+        self.visit_times(|time_ms| *time_ms = new(*time_ms));
+        self.clock.set_back_ms = self
+            .clock
+            .set_back_ms
+            .saturating_add(from_ms)
+            .saturating_sub(to_ms);
+    }
+
+    /// Visits each time that is compared with the current time or with another one.
+    fn visit_times(&mut self, visit: impl FnMut(&mut u64)) {
+        let mut times = Vec::new();
+        for vm in self.vms.values_mut() {
+            times.extend([&mut vm.created_ms, &mut vm.changed_ms]);
+            times.extend([&mut vm.started_ms, &mut vm.next_start_ms]);
+        }
+        for host in self.hosts.values_mut() {
+            times.extend([&mut host.registered_ms, &mut host.changed_ms]);
+            times.push(&mut host.quarantined_ms);
+            times.extend(&mut host.lost_ms);
+            times.extend(host.cordon.as_mut().map(|cordon| &mut cordon.since_ms));
+            if let Some(drain) = &mut host.drain {
+                times.extend([&mut drain.started_ms, &mut drain.changed_ms]);
+                times.push(&mut drain.deadline_ms);
+                times.extend(drain.vms.iter_mut().map(|vm| &mut vm.since_ms));
+            }
+        }
+        for migration in self.migrations.values_mut() {
+            times.extend([&mut migration.created_ms, &mut migration.changed_ms]);
+        }
+        for snapshot in self.snapshots.values_mut() {
+            times.extend([&mut snapshot.created_ms, &mut snapshot.changed_ms]);
+        }
+        times.extend(self.events.iter_mut().map(|event| &mut event.time_ms));
+        times.extend(self.removed_hosts.values_mut());
+        times.extend(self.recovery.as_mut().map(|recovery| &mut recovery.since_ms));
+        times.extend(self.users.values_mut().map(|user| &mut user.created_ms));
+        times.extend(self.tokens.values_mut().map(|token| &mut token.created_ms));
+        times.extend(self.join_tokens.values_mut().map(|token| &mut token.created_ms));
+        times.into_iter().for_each(visit);
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn set_clock(&mut self, set: &SetClock) -> Applied {
+        let subject = format!("cluster/{}", self.state.cluster_id);
+        let step_ms = set.offset_ms.saturating_sub(self.state.clock.offset_ms);
+        if step_ms != 0 {
+            let to_ms = self.now_ms.saturating_add_signed(step_ms);
+            self.state.move_times(self.now_ms, to_ms);
+            (self.now_ms, self.state.clock.offset_ms) = (to_ms, set.offset_ms);
+            let message = format!(
+                "the cluster's time was {} the clocks of most controllers and was corrected; delays keep their length",
+                difference(step_ms.saturating_neg())
+            );
+            self.event("cluster.clock_set", subject.clone(), message);
+        }
+        let before = std::mem::take(&mut self.state.clock.skewed);
+        for (name, skew_ms) in set.skews.iter().map(|skew| (&skew.controller, skew.skew_ms)) {
+            if !before.contains(name) {
+                let message = format!(
+                    "the clock of controller {name} is {} the cluster's time: check its time synchronization",
+                    difference(skew_ms)
+                );
+                self.event("cluster.clock_skew", subject.clone(), message);
+            }
+            self.state.clock.skewed.push(name.clone());
+        }
+        for name in before {
+            if !self.state.clock.skewed.contains(&name) {
+                let message = format!("the clock skew of controller {name} has ended");
+                self.event("cluster.clock_skew_ended", subject.clone(), message);
+            }
+        }
+        Ok(CommandResponse::default())
+    }
+
+    /// Gives a backup this cluster's clock. None of its times lies in the future afterwards.
+    pub(super) fn adjust_times_of(&self, backup: &mut State) {
+        if self.state.feature_level < CLUSTER_TIME {
+            return;
+        }
+        let newest_ms = backup.newest_ms();
+        if newest_ms > self.now_ms {
+            backup.move_times(newest_ms, self.now_ms);
+        }
+        let set_back_ms = backup.clock.set_back_ms.max(self.state.clock.set_back_ms);
+        backup.clock.clone_from(&self.state.clock);
+        backup.clock.set_back_ms = set_back_ms;
+    }
+
+    /// A time for ids: it never goes back, and is never behind the cluster's time.
+    pub(super) fn rising_ms(&self) -> u64 {
+        self.now_ms.saturating_add(self.state.clock.set_back_ms)
+    }
+}
+
+/// "90 s ahead of" or "90 s behind".
+fn difference(ahead_ms: i64) -> String {
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    format!(
+        "{} s {direction}",
+        ahead_ms.unsigned_abs().saturating_add(500) / 1_000
+    )
+}
