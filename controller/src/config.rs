@@ -300,10 +300,14 @@ impl Config {
     pub fn settings(&self) -> Option<v1::Settings> {
         let settings = self.settings.as_ref()?;
         let default = drover_state::default_settings();
+        let lease_ms = settings.lease_ms.unwrap_or(default.lease_ms);
+        // A default that does not fit the lease is left out (0); the cluster then derives the value from the lease.
+        let margin_ms = Some(default.drift_margin_ms).filter(|ms| *ms > lease_ms / 1_000);
+        let heartbeat_ms = Some(default.heartbeat_ms).filter(|ms| *ms <= lease_ms / 2);
         Some(v1::Settings {
-            lease_ms: settings.lease_ms.unwrap_or(default.lease_ms),
-            drift_margin_ms: settings.drift_margin_ms.unwrap_or(default.drift_margin_ms),
-            heartbeat_ms: settings.heartbeat_ms.unwrap_or(default.heartbeat_ms),
+            lease_ms,
+            drift_margin_ms: settings.drift_margin_ms.or(margin_ms).unwrap_or(0),
+            heartbeat_ms: settings.heartbeat_ms.or(heartbeat_ms).unwrap_or(0),
             max_downtime_ms: settings.max_downtime_ms.unwrap_or(default.max_downtime_ms),
             prepare_timeout_ms: settings.prepare_timeout_ms.unwrap_or(default.prepare_timeout_ms),
             stall_timeout_ms: settings.stall_timeout_ms.unwrap_or(default.stall_timeout_ms),
