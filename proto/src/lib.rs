@@ -6,6 +6,7 @@ pub mod console;
 pub mod cpu;
 pub mod dedicated_connection;
 pub mod fd_passing;
+pub mod lineage;
 pub mod nbd;
 pub mod pool_mark;
 pub mod request_id;
@@ -26,6 +27,11 @@ pub const LOCAL_ADDR: &str = "local";
 pub const LOCAL_PREFIX: &str = "local:";
 /// So long a guest may take to take a connection to one of its ports on; whoever passes one on waits for that and for its own next.
 pub const PORT_TAKEN_IN: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Largest state in a backup that is made or restored, bytes.
+pub const BACKUP_BYTES_MAX: usize = 256 << 20;
+/// Largest message or file that holds a backup, bytes.
+pub const BACKUP_MESSAGE_BYTES_MAX: usize = BACKUP_BYTES_MAX + (4 << 10);
 
 impl v1::Migration {
     /// Whether the VMM is replaced on its own host, by another one that takes over the same memory.

@@ -39,8 +39,8 @@ use super::requests::Answer;
 use super::shown::{cluster, known_migration};
 use super::{
     Api, admission, authority, backup, bmc, connect, console, controllers, events, exports, forecast, hosts,
-    images, join_tokens, log_in, migrations, now_ms, passwords, secrets, snapshots, tokens, users, vms,
-    volumes, wait_of,
+    images, join_tokens, log_in, migrations, passwords, secrets, snapshots, tokens, users, vms, volumes,
+    wait_of,
 };
 
 #[tonic::async_trait]
@@ -85,7 +85,14 @@ impl Controller for Api {
     async fn get_backup(&self, request: Request<GetBackupRequest>) -> Answer<Backup> {
         let stale = request.get_ref().allow_stale;
         let path = "/drover.v1.Controller/GetBackup";
-        self.read(path, request, stale, backup::backup).await
+        if stale {
+            return self.read(path, request, true, backup::backup).await;
+        }
+        self.call(path, request, backup::TRANSFER_TIME, |call, asked| async move {
+            call.linearize().await?;
+            backup::backup(&call.api, &asked)
+        })
+        .await
     }
 
     async fn restore_cluster(&self, request: Request<RestoreClusterRequest>) -> Answer<Cluster> {
@@ -286,7 +293,7 @@ impl Controller for Api {
         self.read(path, request, false, |api, _| {
             // On a copy, because planning is slow and must not block others.
             let state = api.consensus.read(Clone::clone);
-            Ok(drover_state::balance::plan(&state, now_ms()))
+            Ok(drover_state::balance::plan(&state, api.consensus.now_ms(&state)))
         })
         .await
     }

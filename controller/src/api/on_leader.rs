@@ -9,7 +9,8 @@
 //! Requests may be sent twice: if a response is lost, the next leader gets the request again. Changes have a request id
 //! and agents' reports an epoch, so the second one changes nothing.
 //!
-//! A forwarded call is never forwarded again: the first controller waits for a leader.
+//! A forwarded call is never forwarded again: the first controller waits for a leader. Calls and responses of
+//! controllers of another formation are refused.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,8 +18,9 @@ use std::time::Duration;
 
 use drover_pki::controller_dns;
 use drover_proto::codes::CODE_KEY;
+use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::v1::{Command, CommandResponse, command::Kind};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_state::levels::ACCESS;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
@@ -26,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
 
 use super::Shared;
@@ -42,8 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a forwarded call checks whether the leader has changed.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes of a forwarded response; enough for long lists.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Bytes of a forwarded response; the largest is a backup.
+const ANSWER_BYTES_MAX: usize = BACKUP_MESSAGE_BYTES_MAX;
 
 /// A call that the leader answers here.
 #[derive(Clone)]
@@ -130,6 +132,10 @@ impl Shared {
         Answer: Future<Output = Result<Resp, ApiError>>,
     {
         let caller = Caller::from_request(&request, &self.cluster, service)?;
+        if caller.forwarded {
+            self.consensus.formation().check_metadata(request.metadata())?;
+        }
+        let lineage = request.metadata().get(LINEAGE_KEY).cloned();
         let message = request.into_inner();
         let give_up = Instant::now() + ELECTION_WAIT;
         loop {
@@ -152,7 +158,8 @@ impl Shared {
                 }
                 (None, Some(leader)) if !caller.forwarded => {
                     let encoded = message.encode_to_vec();
-                    match self.forward(&leader, path, encoded, &caller, wait).await {
+                    let metadata = self.metadata(&caller, lineage.clone())?;
+                    match self.forward(&leader, path, encoded, metadata, wait).await {
                         Ok(answer) => {
                             let answer = Resp::decode(answer).map_err(|error| unreadable(&leader, &error))?;
                             return Ok(Response::new(answer));
@@ -170,6 +177,21 @@ impl Shared {
         }
     }
 
+    /// The metadata of a forwarded call. `lineage`: the one that an agent has named.
+    fn metadata(
+        &self,
+        caller: &Caller,
+        lineage: Option<AsciiMetadataValue>,
+    ) -> Result<MetadataMap, ApiError> {
+        let mut metadata = caller.metadata()?;
+        request_id::pass_on(&mut metadata);
+        self.consensus.formation().name_in(&mut metadata);
+        if let Some(lineage) = lineage {
+            metadata.insert(LINEAGE_KEY, lineage);
+        }
+        Ok(metadata)
+    }
+
     /// The leader's response; `no_leader` if there is none or the leader has changed. It takes and returns encoded
     /// messages, so that the gRPC client is compiled once and not for each call.
     async fn forward(
@@ -177,7 +199,7 @@ impl Shared {
         leader: &Peer,
         path: &'static str,
         message: Vec<u8>,
-        caller: &Caller,
+        metadata: MetadataMap,
         wait: Duration,
     ) -> Result<Bytes, ApiError> {
         let dns_name = controller_dns(Some(&leader.name));
@@ -192,16 +214,17 @@ impl Shared {
         let call = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
-            let request = Request::from_parts(metadata(caller)?, Extensions::default(), message);
+            let request = Request::from_parts(metadata, Extensions::default(), message);
             let path = PathAndQuery::from_static(path);
-            let answer = grpc.unary(request, path, Encoded).await;
-            answer.map(Response::into_inner).map_err(|status| {
-                if is_transport_error(&status) {
-                    lost(status.message())
-                } else {
-                    ApiError::from(&status)
-                }
-            })
+            let ours = |metadata: &MetadataMap| {
+                let checked = self.consensus.formation().check_metadata(metadata);
+                checked.map_err(|fault| lost(&fault.message))
+            };
+            match grpc.unary(request, path, Encoded).await {
+                Ok(answer) => ours(answer.metadata()).map(|()| answer.into_inner()),
+                Err(status) if is_transport_error(&status) => Err(lost(status.message())),
+                Err(status) => ours(status.metadata()).and(Err(ApiError::from(&status))),
+            }
         };
         let moved = async {
             loop {
@@ -272,12 +295,6 @@ fn no_leader(known: Option<&Peer>) -> ApiError {
         None => "no leader at the moment: a majority of the controllers may be down; try again".to_owned(),
     };
     ApiError::new(Code::NoLeader, message)
-}
-
-fn metadata(caller: &Caller) -> Result<MetadataMap, ApiError> {
-    let mut metadata = caller.metadata()?;
-    request_id::pass_on(&mut metadata);
-    Ok(metadata)
 }
 
 /// Whether the connection failed, rather than a handler: our handlers always send an error code.

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{Credentials, controller_dns, dial};
-use tonic::Request;
-use tonic::transport::{Channel, Endpoint};
+use drover_pki::{Credentials, Link, controller_dns, dial};
+use tonic::transport::Endpoint;
 
 use super::types::Address;
-use super::wire::TARGET_KEY;
 
 /// Least time that a peer has to accept a connection, and to answer a ping.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +19,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Channels {
     credentials: Arc<Credentials>,
     answer_timeout: Duration,
-    made: BTreeMap<(u64, Address), Result<Channel, String>>,
+    made: BTreeMap<(u64, Address), Result<Link, String>>,
 }
 
 impl Channels {
@@ -36,18 +34,14 @@ impl Channels {
     }
 
     /// The connection to `peer`.
-    pub(crate) fn to(&mut self, peer: u64, node: &Address) -> Result<Channel, String> {
+    pub(crate) fn to(&mut self, peer: u64, node: &Address) -> Result<Link, String> {
         let made = self.made.entry((peer, node.clone()));
         made.or_insert_with(|| connect(&self.credentials, node, self.answer_timeout))
             .clone()
     }
 }
 
-fn connect(
-    credentials: &Arc<Credentials>,
-    node: &Address,
-    answer_timeout: Duration,
-) -> Result<Channel, String> {
+fn connect(credentials: &Arc<Credentials>, node: &Address, answer_timeout: Duration) -> Result<Link, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.addr))
         .map_err(|error| error.to_string())?
         .connect_timeout(answer_timeout)
@@ -57,11 +51,6 @@ fn connect(
     let addr = node.addr.clone();
     let dial = move || dial(addr.clone());
     credentials
-        .channel(&endpoint, &controller_dns(Some(&node.name)), dial)
+        .link(&endpoint, &controller_dns(Some(&node.name)), dial)
         .map_err(|error| error.to_string())
-}
-
-/// Adds the id of the called member.
-pub(crate) fn set_target<T>(request: &mut Request<T>, id: u64) {
-    request.metadata_mut().insert(TARGET_KEY, id.into());
 }

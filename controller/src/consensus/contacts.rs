@@ -6,21 +6,25 @@ use std::time::{Duration, Instant};
 
 use super::compare::Digests;
 use super::levels::Levels;
+use super::log_time::LogTime;
 
 /// The time of each peer's last response, and what it said.
 pub(crate) struct PeerContacts {
     answered: Mutex<BTreeMap<u64, Instant>>,
     /// Their feature levels.
     pub(crate) levels: Levels,
+    /// The log time, and their clocks.
+    pub(crate) time: Arc<LogTime>,
     /// The digests of their states.
     pub(crate) digests: Arc<Digests>,
 }
 
 impl PeerContacts {
-    pub(crate) fn new(digests: Arc<Digests>) -> Self {
+    pub(crate) fn new(time: Arc<LogTime>, digests: Arc<Digests>) -> Self {
         Self {
             answered: Mutex::default(),
             levels: Levels::default(),
+            time,
             digests,
         }
     }

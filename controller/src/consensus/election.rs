@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use super::fatal_error::FatalError;
 use super::log::last_log_id;
-use super::peer::{Peer, peers_of};
+use super::peer::{Peer, is_quorum, peers_of};
 use super::peer_calls::{PeerCalls, PreVoteOutcome};
 use super::types::Raft;
 
@@ -51,6 +51,8 @@ struct ElectionState {
     promised: Option<(u64, Instant)>,
     /// This member is the leader and resigns.
     resigns: bool,
+    /// This member does not become a candidate before.
+    stands_from: Instant,
 }
 
 impl Election {
@@ -59,6 +61,7 @@ impl Election {
             leader: now,
             promised: None,
             resigns: false,
+            stands_from: now,
         };
         Self {
             leader_timeout,
@@ -85,11 +88,28 @@ impl Election {
         }
     }
 
+    /// Whether this member is the leader and hands over.
+    pub(crate) fn resigns(&self) -> bool {
+        self.state().resigns
+    }
+
+    /// This member has failed as the leader, so only others become candidates before `until`.
+    pub(crate) fn stand_back(&self, until: Instant) {
+        self.state().stands_from = until;
+    }
+
+    /// The time until this member may become a candidate.
+    fn time_to_stand(&self, now: Instant) -> Duration {
+        let standing_back = self.state().stands_from.saturating_duration_since(now);
+        standing_back.max(self.time_to_election(now))
+    }
+
     /// The leader resigns, so its timeout counts as expired. `stands`: this member is the successor.
     pub(crate) fn open(&self, now: Instant, stands: bool) {
         let mut state = self.state();
         (state.leader, state.promised) = (now.checked_sub(self.leader_timeout).unwrap_or(now), None);
         if stands {
+            state.stands_from = now;
             self.called.notify_one();
         }
     }
@@ -138,7 +158,7 @@ pub(crate) async fn run(
 ) {
     let mut metrics = raft.metrics();
     loop {
-        let (me, term, state, voters, is_over) = {
+        let (me, term, state, stored, voters, is_over) = {
             let metrics = metrics.borrow_and_update();
             let membership = metrics.membership_config.membership();
             let voters: Vec<Peer> = peers_of(membership)
@@ -148,6 +168,7 @@ pub(crate) async fn run(
                 metrics.id,
                 metrics.current_term,
                 metrics.state,
+                metrics.membership_config.clone(),
                 voters,
                 metrics.running_state.is_err(),
             )
@@ -156,12 +177,11 @@ pub(crate) async fn run(
             return;
         }
         let now = Instant::now();
-        let resigns = election.state().resigns;
-        if state == ServerState::Leader && !resigns {
+        if state == ServerState::Leader && !election.resigns() {
             election.on_leader_message(now);
         }
         let is_voter = voters.iter().any(|peer| peer.id == me);
-        let (alone, time_to_election) = (is_voter && voters.len() == 1, election.time_to_election(now));
+        let (alone, time_to_election) = (is_voter && voters.len() == 1, election.time_to_stand(now));
         let pause = match state {
             // A leader needs no timeout.
             ServerState::Leader => election.leader_timeout / 2,
@@ -182,7 +202,7 @@ pub(crate) async fn run(
         if !is_voter {
             // A learner, or a removed member. The pre-vote with an empty log only asks whether it was removed.
             let answer = peer_calls
-                .pre_vote(me, term, None, voters.iter(), voters.len(), PRE_VOTE_TIMEOUT)
+                .pre_vote(me, term, None, voters.iter(), |_| false, PRE_VOTE_TIMEOUT)
                 .await;
             if answer == PreVoteOutcome::Removed {
                 fatal_error.raise(removed_from_cluster());
@@ -195,10 +215,10 @@ pub(crate) async fn run(
             Ok(_) if alone => true,
             Ok(last) if election.promise(me, now) => {
                 let others = voters.iter().filter(|peer| peer.id != me);
-                // More than half, including its own vote.
-                let needed = voters.len() / 2;
+                let suffices =
+                    |agree: &[u64]| is_quorum(stored.membership(), |id| id == me || agree.contains(&id));
                 let answer = peer_calls
-                    .pre_vote(me, term, last, others, needed, PRE_VOTE_TIMEOUT)
+                    .pre_vote(me, term, last, others, suffices, PRE_VOTE_TIMEOUT)
                     .await;
                 if answer == PreVoteOutcome::Removed {
                     fatal_error.raise(removed_from_cluster());

@@ -37,7 +37,12 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// The member with the lowest id proposes the initial membership, if its store is empty. The others wait for it.
+    /// Whether this member has the lowest id of the initial ones.
+    pub(crate) fn is_founder(&self) -> bool {
+        self.members.iter().map(|peer| peer.id).min() == Some(self.me.id)
+    }
+
+    /// The founder proposes the initial membership, if its store is empty. The others wait for it.
     pub(crate) async fn begin(&self, raft: &Raft) -> Result<(), ApiError> {
         let stopped = |error: &dyn std::fmt::Display| {
             ApiError::new(Code::Internal, format!("cannot form the cluster: {error}"))
@@ -52,7 +57,7 @@ impl Bootstrap {
             }
             return Ok(());
         }
-        if first.keys().next() != Some(&self.me.id) {
+        if !self.is_founder() {
             tracing::info!("waiting for the cluster to be formed");
             return Ok(());
         }
@@ -84,6 +89,7 @@ impl Bootstrap {
 
     async fn try_establish(&self, read_index: &ReadIndex, proposer: &Proposer) -> Result<(), ApiError> {
         read_index.linearize().await?;
+        proposer.on_leading();
         let command = v1::Command {
             caller: "leader".to_owned(),
             kind: Some(Kind::InitCluster(self.init.clone())),

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use drover_proto::v1;
 use drover_storage::{LogStore, OnDurable};
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError};
+use openraft::{
+    AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
+};
 use prost::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
+use super::formation::Formation;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire;
 
@@ -20,11 +23,15 @@ const REPLICATION_BYTES_MAX: usize = 2 << 20;
 
 type Stored<T> = Result<T, StorageError<u64>>;
 type IoError = StorageIOError<u64>;
+/// The last entry of the durable snapshot, or why a received one could not be installed.
+pub(crate) type SavedSnapshot = Stored<Option<LogId>>;
 
 /// The log for openraft and its readers.
 #[derive(Clone)]
 pub(crate) struct Log {
     store: Arc<dyn LogStore>,
+    formation: Formation,
+    snapshot: watch::Receiver<SavedSnapshot>,
 }
 
 /// Starts a write and waits until it is durable, without blocking the worker.
@@ -45,8 +52,55 @@ pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
 }
 
 impl Log {
-    pub(crate) fn new(store: Arc<dyn LogStore>) -> Self {
-        Self { store }
+    pub(crate) fn new(
+        store: Arc<dyn LogStore>,
+        formation: Formation,
+        snapshot: watch::Receiver<SavedSnapshot>,
+    ) -> Self {
+        Self {
+            store,
+            formation,
+            snapshot,
+        }
+    }
+
+    /// Before openraft starts: loads the formation, and makes sure that the log continues the snapshot.
+    pub(crate) async fn recover(&mut self) -> Stored<()> {
+        let (vote, log) = (
+            self.stored_vote()?.unwrap_or_default(),
+            self.get_log_state().await?,
+        );
+        if vote.term != 0 || log.last_log_id.is_some() {
+            self.formation.settle(vote.formation);
+        }
+        let snapshot = self.snapshot.borrow().clone()?;
+        if log.last_purged_log_id.index() > snapshot.index() {
+            let message = "entries were deleted before the snapshot that replaces them was saved. The other controllers have them: empty data_dir, start this controller again, and use `ctl controller replace`";
+            return Err(IoError::read_logs(AnyError::error(message)).into());
+        }
+        // A crash came between a snapshot and its purge. openraft misses this if the last entry has a higher term.
+        match snapshot {
+            Some(snapshot) if log.last_log_id.index() < Some(snapshot.index) => self.purge(snapshot).await,
+            _ => Ok(()),
+        }
+    }
+
+    fn stored_vote(&self) -> Stored<Option<v1::RaftVote>> {
+        let read = |error| IoError::read_vote(error);
+        let bytes = self.store.vote().map_err(|error| read(any_error(error)))?;
+        let vote = bytes
+            .map(|bytes| v1::RaftVote::decode(bytes.as_slice()))
+            .transpose();
+        Ok(vote.map_err(|error| read(any_error(error)))?)
+    }
+
+    /// Waits until the durable snapshot contains the entry `index`.
+    async fn covered(&mut self, index: u64) -> Stored<()> {
+        let is_decided = |saved: &SavedSnapshot| !matches!(saved, Ok(last) if last.index() < Some(index));
+        match self.snapshot.wait_for(is_decided).await {
+            Ok(saved) => saved.clone().map(drop),
+            Err(_) => Err(IoError::write_logs(AnyError::error("the state machine has stopped")).into()),
+        }
     }
 
     fn read(&self, range: (Bound<&u64>, Bound<&u64>), bytes_max: usize) -> Stored<Vec<Entry>> {
@@ -125,19 +179,18 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Stored<()> {
-        let bytes = wire::vote_to_proto(vote).encode_to_vec();
+        let vote = v1::RaftVote {
+            formation: self.formation.id(),
+            ..wire::vote_to_proto(vote)
+        };
+        let bytes = vote.encode_to_vec();
         durable(|done| self.store.save_vote(&bytes, done))
             .await
             .map_err(|error| IoError::write_vote(any_error(error)).into())
     }
 
     async fn read_vote(&mut self) -> Stored<Option<Vote>> {
-        let read = |error| IoError::read_vote(error);
-        let Some(bytes) = self.store.vote().map_err(|error| read(any_error(error)))? else {
-            return Ok(None);
-        };
-        let vote = v1::RaftVote::decode(bytes.as_slice()).map_err(|error| read(any_error(error)))?;
-        Ok(Some(wire::vote_from_proto(&vote)))
+        Ok(self.stored_vote()?.as_ref().map(wire::vote_from_proto))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Stored<()> {
@@ -176,6 +229,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Stored<()> {
+        // openraft purges as soon as it has passed a received snapshot to the state machine's task.
+        if !drover_failpoints::seeded_bug("purge-before-snapshot") {
+            self.covered(log_id.index).await?;
+        }
         let mark = wire::log_id_to_proto(&log_id).encode_to_vec();
         let done = durable(|done| self.store.purge(log_id.index, &mark, done)).await;
         done.map_err(|error| IoError::write_logs(any_error(error)).into())

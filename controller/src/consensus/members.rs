@@ -150,7 +150,10 @@ impl Members {
         let metrics = self.metrics();
         if leading_term(&metrics).is_none() {
             let leader = leader_of(&metrics).map(|Peer { id, name, addr }| RaftNode { id, name, addr });
-            return Ok(JoinResponse { id: 0, leader });
+            return Ok(JoinResponse {
+                leader,
+                ..JoinResponse::default()
+            });
         }
         // Refuse unknown controllers without a log entry.
         self.shared
@@ -176,7 +179,7 @@ impl Members {
         }
         Ok(JoinResponse {
             id: awaited.id,
-            leader: None,
+            ..JoinResponse::default()
         })
     }
 

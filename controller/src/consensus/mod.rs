@@ -16,9 +16,11 @@ mod compare;
 mod contacts;
 mod election;
 mod fatal_error;
+mod formation;
 mod lead;
 mod levels;
 mod log;
+pub(crate) mod log_time;
 mod members;
 mod network;
 mod newcomer;
@@ -30,8 +32,10 @@ mod resign;
 mod service;
 mod state_machine;
 mod types;
+mod watchdog;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -46,6 +50,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::formation::{Formation, name_formation};
 pub use self::peer::Peer;
 pub use self::service::RaftService;
 pub(crate) use self::service::only_controllers;
@@ -66,6 +71,7 @@ use self::resign::Resignation;
 use self::service::ServiceContext;
 use self::state_machine::{Shared, StateMachine};
 use self::types::{Metrics, Raft};
+use self::watchdog::Watchdog;
 
 /// Entries in one message to a follower.
 const ENTRIES_PER_MESSAGE: u64 = 256;
@@ -164,6 +170,7 @@ struct Inner {
     store: Weak<dyn LogStore>,
     election: Arc<Election>,
     newcomer: Arc<Newcomer>,
+    formation: Formation,
     credentials: Arc<Credentials>,
     members_now: Members,
     resignation: Resignation,
@@ -187,16 +194,18 @@ impl Consensus {
             .map_err(|error| broken("cannot load the snapshot", &error))?;
         let shared = machine.shared();
         check_cluster(&shared, &member.cluster_id)?;
-        let contacts = Arc::new(PeerContacts::new(digests));
+        let contacts = Arc::new(PeerContacts::new(shared.time.clone(), digests));
         let window = Duration::from_millis(member.tuning.election_max_ms);
-        let (peer_calls, asking) = (
-            PeerCalls::new(member.credentials.clone(), window),
-            PeerCalls::new(member.credentials.clone(), window),
-        );
+        let formation = Formation::default();
+        let calls = || PeerCalls::new(member.credentials.clone(), window, formation.clone());
+        let (peer_calls, asking) = (calls(), calls());
         let credentials = member.credentials.clone();
-        let network = Network::new(member.credentials, window, contacts.clone());
-        let log = Log::new(member.store.clone());
-        let raft = Raft::new(member.me.id, config, network, log, machine)
+        let network = Network::new(member.credentials, window, contacts.clone(), formation.clone());
+        let mut log = Log::new(member.store.clone(), formation.clone(), machine.saved_snapshot());
+        log.recover()
+            .await
+            .map_err(|error| broken("cannot open the log", &error))?;
+        let raft = Raft::new(member.me.id, config, network, log.clone(), machine)
             .await
             .map_err(|error| broken("cannot open the log", &error))?;
 
@@ -218,7 +227,7 @@ impl Consensus {
         };
         let is_initialized = raft.is_initialized().await;
         let has_memory = is_initialized.map_err(|error| broken("cannot read the log", &error))?;
-        let newcomer = Arc::new(Newcomer::new(has_memory || member.admitted));
+        let newcomer = Arc::new(Newcomer::new(has_memory, formation.clone()));
         if has_memory {
             bootstrap.begin(&raft).await?;
         } else if member.admitted {
@@ -236,6 +245,7 @@ impl Consensus {
                 newcomer,
                 bootstrap,
                 raft.clone(),
+                log,
                 asking,
                 member.installation,
                 fatal_error.clone(),
@@ -259,6 +269,16 @@ impl Consensus {
             fatal_error.clone(),
         );
         tasks.spawn(stand);
+        let watchdog = Watchdog {
+            raft: raft.clone(),
+            election: election.clone(),
+            contacts: contacts.clone(),
+            leading: leading.clone(),
+            window,
+        };
+        if !drover_failpoints::seeded_bug("proposals-wait-forever") {
+            tasks.spawn(watchdog.run());
+        }
         let members_now = Members {
             raft: raft.clone(),
             proposer: proposer.clone(),
@@ -272,6 +292,7 @@ impl Consensus {
             election: election.clone(),
             contacts: contacts.clone(),
             credentials: credentials.clone(),
+            formation: formation.clone(),
             lease: Duration::from_millis(lease_ms(&member.tuning)),
             window,
             in_progress: false.into(),
@@ -294,6 +315,7 @@ impl Consensus {
             store,
             election,
             newcomer,
+            formation,
             tasks: Mutex::new(tasks),
         };
         Ok(Self {
@@ -416,6 +438,22 @@ impl Consensus {
         self.inner.shared.read(look)
     }
 
+    /// The cluster's time, Unix milliseconds, for comparisons with the times in `state`. It does not follow steps of a wall
+    /// clock: see `log_time`.
+    pub fn now_ms(&self, state: &State) -> u64 {
+        self.inner.shared.time.now_ms(state)
+    }
+
+    /// How far each member's wall clock is ahead of the cluster's time, ms, by id. Only the leader knows the others'.
+    pub(crate) fn clock_skews_ms(&self, state: &State) -> BTreeMap<u64, i64> {
+        self.inner.shared.time.skews_ms(state, self.inner.me.id)
+    }
+
+    /// Like [`Self::read`], with the index of the last applied entry.
+    pub fn read_at<R>(&self, look: impl FnOnce(u64, &State) -> R) -> R {
+        self.inner.shared.read_at(look)
+    }
+
     /// The applied index; changes with every applied batch of entries.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.inner.shared.index()
@@ -435,6 +473,11 @@ impl Consensus {
     /// The leader, if known.
     pub fn leader(&self) -> Option<Peer> {
         leader_of(&self.inner.raft.metrics().borrow())
+    }
+
+    /// The id of this member's Raft group.
+    pub(crate) fn formation(&self) -> &Formation {
+        &self.inner.formation
     }
 
     /// This member.
@@ -528,6 +571,7 @@ impl Consensus {
             digests: self.inner.shared.digests.clone(),
             store: self.inner.store.clone(),
             newcomer: self.inner.newcomer.clone(),
+            formation: self.inner.formation.clone(),
             credentials: self.inner.credentials.clone(),
         })
     }

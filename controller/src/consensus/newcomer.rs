@@ -3,7 +3,8 @@
 //! acknowledged changes.
 //!
 //! The cluster is formed after all members have found each other's folders empty. A member that sends this question is
-//! empty itself, so questions count like answers: if it is asked later, it may already have an entry.
+//! empty itself, so questions count like answers: if it is asked later, it may already have an entry. Both carry a
+//! proposal for the id of the new group ([`Formation`]).
 //!
 //! ```text
 //!   empty ── all others were empty, too ──> takes part ── lowest id, after all take part ──> proposes the initial membership
@@ -15,16 +16,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::{RaftNode, RecallResponse};
+use drover_proto::v1::{JoinResponse, RaftNode, RecallRequest, RecallResponse};
 use drover_proto::{ApiError, Code};
+use openraft::storage::RaftLogStorage;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::fatal_error::FatalError;
+use super::formation::Formation;
 use super::lead::Bootstrap;
+use super::log::Log;
 use super::peer::Peer;
 use super::peer_calls::PeerCalls;
-use super::types::Raft;
+use super::types::{Raft, Vote};
 
 /// Interval between two rounds of recall.
 const RECALL_INTERVAL: Duration = Duration::from_millis(50);
@@ -47,17 +51,22 @@ pub(crate) struct Newcomer {
     admitted: watch::Sender<Option<u64>>,
     /// Another member has called this one.
     called: AtomicBool,
-    /// Members whose folders were empty at the same time as this one's.
-    empty: Mutex<BTreeSet<u64>>,
+    /// Members whose folders were empty at the same time as this one's, with their proposals: one for each start.
+    empty: Mutex<BTreeSet<(u64, u64)>>,
+    /// The formation that this member would found.
+    pub(crate) proposal: u64,
+    formation: Formation,
 }
 
 impl Newcomer {
-    pub(crate) fn new(takes_part: bool) -> Self {
+    pub(crate) fn new(takes_part: bool, formation: Formation) -> Self {
         Self {
             takes_part: AtomicBool::new(takes_part),
             admitted: watch::Sender::new(None),
             called: AtomicBool::new(false),
             empty: Mutex::default(),
+            proposal: Formation::propose(),
+            formation,
         }
     }
 
@@ -82,20 +91,47 @@ impl Newcomer {
     }
 
     /// The member `id` has an empty folder.
-    pub(crate) fn add_empty_peer(&self, id: u64) {
+    pub(crate) fn add_empty_peer(&self, id: u64, proposal: u64) {
         let mut empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
-        empty.insert(id);
+        empty.insert((id, proposal));
     }
 
     fn was_empty(&self, id: u64) -> bool {
         let empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
-        empty.contains(&id)
+        empty.iter().any(|(peer, _)| *peer == id)
+    }
+
+    fn was_proposed(&self, formation: u64) -> bool {
+        let empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
+        empty.iter().any(|(_, proposal)| *proposal == formation)
+    }
+
+    /// Refuses a call of another formation. A member that has none yet takes that of the first call, if an empty peer has
+    /// proposed it.
+    pub(crate) fn check_formation(&self, theirs: u64) -> Result<(), ApiError> {
+        if self.was_proposed(theirs) {
+            self.formation.settle(theirs);
+        }
+        self.formation.check(theirs)
+    }
+
+    /// Founds a formation, and stores it before the first entry.
+    async fn found(&self, log: &mut Log) -> Result<(), ApiError> {
+        // An older member would refuse all calls that name one.
+        let id = if self.was_proposed(0) { 0 } else { self.proposal };
+        if self.formation.settle(id) && id != 0 {
+            let saved = log.save_vote(&Vote::default()).await;
+            saved.map_err(|error| {
+                ApiError::new(Code::Internal, format!("cannot form the cluster: {error}"))
+            })?;
+        }
+        Ok(())
     }
 
     /// Handles a response; returns whether `peer` knows a cluster that this member has forgotten or never joined.
     fn on_recall_response(&self, peer: &Peer, answer: RecallResponse) -> bool {
         if answer.empty {
-            self.add_empty_peer(peer.id);
+            self.add_empty_peer(peer.id, answer.proposal);
             return false;
         }
         // It may have asked just before it got its first entry.
@@ -108,6 +144,7 @@ pub(crate) async fn join(
     newcomer: Arc<Newcomer>,
     bootstrap: Bootstrap,
     raft: Raft,
+    mut log: Log,
     mut peer_calls: PeerCalls,
     installation: String,
     fatal_error: FatalError,
@@ -127,7 +164,11 @@ pub(crate) async fn join(
     }
     if !bootstrap.only_joins {
         let Some(known_by) = wait_for_peers(&newcomer, &bootstrap, &mut peer_calls).await else {
-            if let Err(fault) = bootstrap.begin(&raft).await {
+            if bootstrap.is_founder()
+                && let Err(fault) = newcomer.found(&mut log).await
+            {
+                fatal_error.raise(fault);
+            } else if let Err(fault) = bootstrap.begin(&raft).await {
                 tracing::error!("{fault}");
             }
             return;
@@ -136,11 +177,12 @@ pub(crate) async fn join(
             "data_dir is empty, but {known_by} has data of this cluster: this controller must be added again before it votes"
         );
     }
-    let number = request_join(&bootstrap, &mut peer_calls, &installation).await;
-    newcomer.admitted.send_replace(Some(number));
+    let admission = request_join(&bootstrap, &mut peer_calls, &installation).await;
+    newcomer.admitted.send_replace(Some(admission.id));
 }
 
-/// Keeps asking for a member that was admitted but gets no entries: it may have been admitted again under another id.
+/// Asks for the formation of a member that was admitted, and keeps asking while it gets no entries: it may have been
+/// admitted again under another id.
 pub(crate) async fn watch_admission(
     newcomer: Arc<Newcomer>,
     bootstrap: Bootstrap,
@@ -148,21 +190,20 @@ pub(crate) async fn watch_admission(
     mut peer_calls: PeerCalls,
     installation: String,
 ) {
-    loop {
+    while raft.metrics().borrow().last_log_index.is_none() {
+        let admission = request_join(&bootstrap, &mut peer_calls, &installation).await;
+        if admission.id != bootstrap.me.id {
+            newcomer.admitted.send_replace(Some(admission.id));
+            return;
+        }
+        newcomer.formation.settle(admission.formation);
+        newcomer.takes_part.store(true, Ordering::SeqCst);
         sleep(JOIN_RETRY_INTERVAL).await;
-        if raft.metrics().borrow().last_log_index.is_some() {
-            return;
-        }
-        let number = request_join(&bootstrap, &mut peer_calls, &installation).await;
-        if number != bootstrap.me.id {
-            newcomer.admitted.send_replace(Some(number));
-            return;
-        }
     }
 }
 
-/// Requests to join until an administrator has allowed it; returns the new id.
-async fn request_join(bootstrap: &Bootstrap, peer_calls: &mut PeerCalls, installation: &str) -> u64 {
+/// Requests to join until an administrator has allowed it.
+async fn request_join(bootstrap: &Bootstrap, peer_calls: &mut PeerCalls, installation: &str) -> JoinResponse {
     let me = &bootstrap.me.name;
     let mut asked: Vec<Peer> = bootstrap
         .members
@@ -174,7 +215,7 @@ async fn request_join(bootstrap: &Bootstrap, peer_calls: &mut PeerCalls, install
     loop {
         for peer in asked.clone() {
             match peer_calls.join(&peer, me, installation).await {
-                Ok(answer) if answer.id != 0 => return answer.id,
+                Ok(answer) if answer.id != 0 => return answer,
                 Ok(answer) => {
                     let leader = answer
                         .leader
@@ -206,10 +247,13 @@ async fn wait_for_peers(
 ) -> Option<String> {
     let me = bootstrap.me.id;
     let others: Vec<&Peer> = bootstrap.members.iter().filter(|peer| peer.id != me).collect();
-    let begins = others.iter().all(|peer| me < peer.id);
+    let question = RecallRequest {
+        id: me,
+        proposal: newcomer.proposal,
+    };
     let (mut warned_of, mut warned, began) = (false, false, Instant::now());
     loop {
-        let answers = peer_calls.recall(me, &others).await;
+        let answers = peer_calls.recall(question, &others).await;
         if let Some((peer, _)) = answers
             .iter()
             .find(|(peer, answer)| newcomer.on_recall_response(peer, *answer))
@@ -220,7 +264,7 @@ async fn wait_for_peers(
             newcomer.takes_part.store(true, Ordering::SeqCst);
         }
         let all_do = answers.len() == others.len() && answers.iter().all(|(_, answer)| answer.takes_part);
-        if newcomer.takes_part() && (!begins || all_do) {
+        if newcomer.takes_part() && (!bootstrap.is_founder() || all_do) {
             return None;
         }
         if !std::mem::replace(&mut warned_of, true) {
@@ -254,17 +298,26 @@ mod tests {
     fn answer(empty: bool) -> RecallResponse {
         RecallResponse {
             empty,
-            takes_part: false,
+            ..RecallResponse::default()
         }
     }
 
     #[test]
     fn one_that_has_something_and_never_asked_knows_a_cluster_that_this_member_forgot() {
-        let newcomer = Newcomer::new(false);
+        let newcomer = Newcomer::new(false, Formation::default());
         assert!(!newcomer.on_recall_response(&peer(2), answer(true)));
         assert!(!newcomer.on_recall_response(&peer(2), answer(false)));
-        newcomer.add_empty_peer(3);
+        newcomer.add_empty_peer(3, 7);
         assert!(!newcomer.on_recall_response(&peer(3), answer(false)));
         assert!(newcomer.on_recall_response(&peer(4), answer(false)));
+    }
+
+    #[test]
+    fn an_empty_member_takes_only_a_formation_that_an_empty_peer_has_proposed() {
+        let newcomer = Newcomer::new(false, Formation::default());
+        newcomer.add_empty_peer(1, 7);
+        newcomer.add_empty_peer(3, 8);
+        let accepted = [0, 9, 7, 8, 7].map(|theirs| newcomer.check_formation(theirs).is_ok());
+        assert_eq!(accepted, [false, false, true, false, true]);
     }
 }

@@ -40,6 +40,12 @@ pub(crate) fn peers_of(membership: &Membership) -> impl Iterator<Item = Peer> + 
     membership.nodes().map(|(&id, address)| Peer::new(id, address))
 }
 
+/// Whether the members for which `agrees` holds are a majority; during a change, of the old and of the new voters.
+pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(u64) -> bool) -> bool {
+    let mut configs = membership.get_joint_config().iter();
+    configs.all(|voters| voters.iter().filter(|id| agrees(**id)).count() * 2 > voters.len())
+}
+
 /// The leader, if known.
 pub(crate) fn leader_of(metrics: &Metrics) -> Option<Peer> {
     let id = metrics.current_leader?;

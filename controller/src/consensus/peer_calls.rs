@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::Credentials;
+use drover_pki::{Credentials, Link};
 use drover_proto::v1::raft_client::RaftClient;
 use drover_proto::{ApiError, v1};
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Request};
 
-use super::channels::{CONNECT_TIMEOUT, Channels, set_target};
+use super::channels::{CONNECT_TIMEOUT, Channels};
+use super::formation::Formation;
 use super::peer::Peer;
 use super::types::{LogId, Vote};
 use super::wire::{self, NOT_A_MEMBER};
@@ -28,19 +29,28 @@ pub(crate) enum PreVoteOutcome {
 }
 
 /// The calls, through connections of their own.
-pub(crate) struct PeerCalls(Channels);
+pub(crate) struct PeerCalls {
+    channels: Channels,
+    formation: Formation,
+}
 
 impl PeerCalls {
     /// See [`Channels::new`].
-    pub(crate) fn new(credentials: Arc<Credentials>, answer_timeout: Duration) -> Self {
-        Self(Channels::new(credentials, answer_timeout))
+    pub(crate) fn new(credentials: Arc<Credentials>, answer_timeout: Duration, formation: Formation) -> Self {
+        Self {
+            channels: Channels::new(credentials, answer_timeout),
+            formation,
+        }
     }
 
-    fn client(&mut self, peer: &Peer) -> Option<RaftClient<Channel>> {
-        self.0.to(peer.id, &peer.address()).ok().map(RaftClient::new)
+    fn client(&mut self, peer: &Peer) -> Option<RaftClient<Link>> {
+        self.channels
+            .to(peer.id, &peer.address())
+            .ok()
+            .map(RaftClient::new)
     }
 
-    /// Whether `needed` of `peers` would vote for `me` in the term after `term`, with `last` as its last entry. Older
+    /// Whether enough of `peers` would vote for `me` in the term after `term`, with `last` as its last entry. Older
     /// members without pre-vote count as yes.
     pub(crate) async fn pre_vote(
         &mut self,
@@ -48,7 +58,7 @@ impl PeerCalls {
         term: u64,
         last: Option<LogId>,
         peers: impl Iterator<Item = &Peer>,
-        needed: usize,
+        suffices: impl Fn(&[u64]) -> bool,
         answers_in: Duration,
     ) -> PreVoteOutcome {
         let mut asked = JoinSet::new();
@@ -56,29 +66,35 @@ impl PeerCalls {
             let Some(mut client) = self.client(peer) else {
                 continue;
             };
-            let mut request = Request::new(v1::VoteRequest {
-                vote: Some(wire::vote_to_proto(&Vote::new(term + 1, me))),
-                last: last.as_ref().map(wire::log_id_to_proto),
-            });
+            let mut request = self.formation.call_to(
+                peer.id,
+                v1::VoteRequest {
+                    vote: Some(wire::vote_to_proto(&Vote::new(term + 1, me))),
+                    last: last.as_ref().map(wire::log_id_to_proto),
+                },
+            );
             request.set_timeout(answers_in);
-            set_target(&mut request, peer.id);
-            asked.spawn(async move { client.pre_vote(request).await });
+            let id = peer.id;
+            asked.spawn(async move { (id, client.pre_vote(request).await) });
         }
-        let (all, mut agree, mut strange) = (asked.len(), 0, 0);
-        while agree < needed
+        let (all, mut agree, mut strange) = (asked.len(), Vec::new(), 0);
+        let is_ours = |metadata: &MetadataMap| self.formation.check_metadata(metadata).is_ok();
+        while !suffices(&agree)
             && strange * 2 <= all
             && let Some(answer) = asked.join_next().await
         {
             match answer {
-                Ok(Ok(answer)) => agree += usize::from(answer.into_inner().granted),
-                Ok(Err(status)) => {
-                    agree += usize::from(status.code() == Code::Unimplemented);
+                Ok((id, Ok(answer))) if is_ours(answer.metadata()) && answer.get_ref().granted => {
+                    agree.push(id)
+                }
+                Ok((id, Err(status))) if is_ours(status.metadata()) => {
+                    agree.extend((status.code() == Code::Unimplemented).then_some(id));
                     strange += usize::from(ApiError::from(&status).field == NOT_A_MEMBER);
                 }
-                Err(_) => {}
+                _ => {}
             }
         }
-        match (agree >= needed, strange * 2 > all) {
+        match (suffices(&agree), strange * 2 > all) {
             (true, _) => PreVoteOutcome::Wins,
             (_, true) => PreVoteOutcome::Removed,
             _ => PreVoteOutcome::Loses,
@@ -112,12 +128,14 @@ impl PeerCalls {
             let Some(mut client) = self.client(peer) else {
                 continue;
             };
-            let mut request = Request::new(v1::ResignRequest {
-                vote: Some(wire::vote_to_proto(vote)),
-                successor,
-            });
+            let mut request = self.formation.call_to(
+                peer.id,
+                v1::ResignRequest {
+                    vote: Some(wire::vote_to_proto(vote)),
+                    successor,
+                },
+            );
             request.set_timeout(CONNECT_TIMEOUT);
-            set_target(&mut request, peer.id);
             notified.spawn(async move { client.resign(request).await.is_ok() });
         }
         // A peer that misses this waits for the normal timeout.
@@ -128,7 +146,7 @@ impl PeerCalls {
     /// out.
     pub(crate) async fn recall<'a>(
         &mut self,
-        me: u64,
+        question: v1::RecallRequest,
         peers: &[&'a Peer],
     ) -> Vec<(&'a Peer, v1::RecallResponse)> {
         let mut asked = JoinSet::new();
@@ -136,7 +154,7 @@ impl PeerCalls {
             let Some(mut client) = self.client(peer) else {
                 continue;
             };
-            let mut request = Request::new(v1::RecallRequest { id: me });
+            let mut request = Request::new(question);
             request.set_timeout(CONNECT_TIMEOUT);
             asked.spawn(async move { (at, client.recall(request).await) });
         }

@@ -9,7 +9,7 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::{ApiError, Code, v1};
@@ -49,13 +49,20 @@ struct Waiting {
 #[derive(Clone)]
 pub(crate) struct Proposer {
     waiting: mpsc::Sender<Waiting>,
+    shared: Arc<Shared>,
 }
 
 impl Proposer {
     /// The handle, and the task to spawn.
     pub(crate) fn new(raft: Raft, shared: Arc<Shared>) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (waiting, commands) = mpsc::channel(WAITING_MAX);
-        (Self { waiting }, serve(commands, raft, shared))
+        let task = serve(commands, raft, shared.clone());
+        (Self { waiting, shared }, task)
+    }
+
+    /// Determines the log time, after a majority has confirmed that this member leads.
+    pub(crate) fn on_leading(&self) {
+        self.shared.read(|state| self.shared.time.on_leading(state));
     }
 
     /// See [`super::Consensus::propose`].
@@ -72,15 +79,18 @@ impl Proposer {
             self.waiting.send(waiting).await.map_err(|_| stopped())?;
             answered.await.map_err(|_| stopped())?
         };
-        let outcome = timeout(PROPOSE_TIMEOUT, written).await.unwrap_or_else(|_| {
-            let message = format!(
-                "no majority of the controllers answered within {} s, so the outcome is unknown; repeat the request with the same id",
-                PROPOSE_TIMEOUT.as_secs()
-            );
-            Err(ApiError::new(Code::NoLeader, message))
-        });
-        outcome.and_then(drover_state::into_result)
+        in_time(written).await.and_then(drover_state::into_result)
     }
+}
+
+async fn in_time(written: impl Future<Output = Outcome>) -> Outcome {
+    timeout(PROPOSE_TIMEOUT, written).await.unwrap_or_else(|_| {
+        let message = format!(
+            "no majority of the controllers answered within {} s, so the outcome is unknown; repeat the request with the same id",
+            PROPOSE_TIMEOUT.as_secs()
+        );
+        Err(ApiError::new(Code::NoLeader, message))
+    })
 }
 
 async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Shared>) {
@@ -97,12 +107,16 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
                 let shares = shared.read(State::feature_level) >= BATCHES;
                 for together in entries_of(std::mem::take(&mut waiting), shares) {
                     // In order, so that timestamps in the log never go back.
-                    let (command, answers) = entry(together, shared.stamp(wall_ms()));
+                    let (command, answers) = entry(together, shared.time.stamp());
                     match raft.client_write_ff(Proposal(command)).await {
                         Ok(written) => {
+                            let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
                             entries.spawn(async move {
-                                let written = written.await;
-                                send_answers(answers, written.map_err(|error| stopped(&error)).and_then(outcome));
+                                if drover_failpoints::seeded_bug("proposals-wait-forever") {
+                                    return send_answers(answers, written.await);
+                                }
+                                // openraft never answers for an entry that a snapshot replaces, and its place must be freed.
+                                send_answers(answers, in_time(written).await);
                             });
                         }
                         Err(error) => send_answers(answers, Err(stopped(&error))),
@@ -177,11 +191,6 @@ fn send_answers(answers: Vec<oneshot::Sender<Outcome>>, outcome: Outcome) {
 
 fn stopped(error: &dyn std::fmt::Display) -> ApiError {
     ApiError::new(Code::NoLeader, format!("this controller has stopped: {error}"))
-}
-
-fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

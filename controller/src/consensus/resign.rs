@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::contacts::PeerContacts;
 use super::election::Election;
+use super::formation::Formation;
 use super::lead::leading_term;
 use super::peer::{Peer, peers_of};
 use super::peer_calls::PeerCalls;
@@ -34,6 +35,7 @@ pub(crate) struct Resignation {
     pub(crate) election: Arc<Election>,
     pub(crate) contacts: Arc<PeerContacts>,
     pub(crate) credentials: Arc<Credentials>,
+    pub(crate) formation: Formation,
     /// How long members refuse votes after a leader's message.
     pub(crate) lease: Duration,
     /// A member without a response for this long is unreachable.
@@ -115,7 +117,7 @@ impl Resignation {
         sleep(self.lease + HEARTBEAT_DELAY_MAX).await;
         self.election.resign(Instant::now(), true);
         let vote = metrics.borrow().vote;
-        let mut peer_calls = PeerCalls::new(self.credentials.clone(), self.window);
+        let mut peer_calls = PeerCalls::new(self.credentials.clone(), self.window, self.formation.clone());
         peer_calls.resign(&vote, successor, &others).await;
         let follows = metrics.wait_for(|now| {
             now.state != ServerState::Leader && now.current_leader.is_some_and(|id| id != now.id)

@@ -14,11 +14,12 @@ use tonic::{Request, Response, Status};
 use super::compare::Digests;
 use super::election::Election;
 use super::fatal_error::FatalError;
+use super::formation::{Formation, target_of};
 use super::log::last_log_id;
 use super::members::Members;
 use super::newcomer::Newcomer;
 use super::types::Raft;
-use super::wire::{self, MESSAGE_BYTES_MAX, NOT_A_MEMBER, TARGET_KEY, WireError};
+use super::wire::{self, MESSAGE_BYTES_MAX, NOT_A_MEMBER, WireError};
 
 /// Answers calls of other members.
 pub struct RaftService(ServiceContext);
@@ -35,6 +36,7 @@ pub(crate) struct ServiceContext {
     pub(crate) digests: Arc<Digests>,
     pub(crate) store: Weak<dyn LogStore>,
     pub(crate) newcomer: Arc<Newcomer>,
+    pub(crate) formation: Formation,
     pub(crate) credentials: Arc<Credentials>,
 }
 
@@ -50,9 +52,9 @@ impl RaftService {
     fn caller<T>(&self, request: &Request<T>) -> Result<Identity, Status> {
         let caller = peer_identity(request, &self.0.cluster)?;
         only_controllers(&caller)?;
-        let target = request.metadata().get(TARGET_KEY);
+        let (target, _) = target_of(request);
         let me = self.0.raft.metrics().borrow().id;
-        if target.is_none_or(|target| *target == *me.to_string()) {
+        if target.is_none_or(|target| target == me.to_string()) {
             return Ok(caller);
         }
         let why = format!("this is controller {me}, but the call is for {target:?}");
@@ -76,6 +78,12 @@ impl RaftService {
         Err(ApiError::new(Code::NoLeader, why).into())
     }
 
+    /// Refuses calls of another formation, and all calls until this member takes part.
+    fn check_formation<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.takes_part()?;
+        Ok(self.0.newcomer.check_formation(target_of(request).1)?)
+    }
+
     /// Checks a candidate: a member according to this one's log, or one with a longer log, which may have joined in the
     /// meantime.
     fn candidate(&self, request: &Request<v1::VoteRequest>) -> Result<VoteRequest<u64>, Status> {
@@ -96,7 +104,7 @@ impl RaftService {
             return Err(ApiError::new(Code::Denied, why).field(NOT_A_MEMBER).into());
         }
         self.on_cluster_call();
-        self.takes_part()?;
+        self.check_formation(request)?;
         Ok(asked)
     }
 
@@ -104,7 +112,7 @@ impl RaftService {
     fn admit_leader<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.caller(request)?;
         self.on_cluster_call();
-        self.takes_part()
+        self.check_formation(request)
     }
 }
 
@@ -134,6 +142,7 @@ impl RaftRpc for RaftService {
         self.admit_leader(&request)?;
         let mut request = request.into_inner();
         let agreed = request.digest.take();
+        let (time, clocks) = (&self.0.members.shared.time, request.clocks);
         let request = wire::append_from_proto(request).map_err(|error| {
             if matches!(error, WireError::Newer(_)) {
                 let fault = ApiError::new(Code::ProtocolVersion, error.to_string());
@@ -145,9 +154,11 @@ impl RaftRpc for RaftService {
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.0.election.on_leader_message(Instant::now());
             self.0.digests.check(agreed);
+            time.on_message(clocks);
         }
         Ok(Response::new(v1::AppendEntriesResponse {
             digest: self.0.digests.mine(),
+            clocks: Some(time.report()),
             certificate_until_s: self.0.credentials.valid_until().own_s,
             ..wire::append_response_to_proto(&answer)
         }))
@@ -209,9 +220,11 @@ impl RaftRpc for RaftService {
             let why = format!("name is {name:?}, but the caller is {caller}");
             return Err(ApiError::new(Code::Denied, why).field("name").into());
         }
-        Ok(Response::new(
-            self.0.members.check_supported(&name, &installation).await?,
-        ))
+        let admission = self.0.members.check_supported(&name, &installation).await?;
+        Ok(Response::new(v1::JoinResponse {
+            formation: self.0.formation.id(),
+            ..admission
+        }))
     }
 
     async fn recall(
@@ -222,12 +235,14 @@ impl RaftRpc for RaftService {
         // Recorded before the response, because the caller's folder is empty now. Only initial members count; a joining
         // one can have any id.
         if self.0.first.contains(&caller.name) {
-            self.0.newcomer.add_empty_peer(request.get_ref().id);
+            let v1::RecallRequest { id, proposal } = request.into_inner();
+            self.0.newcomer.add_empty_peer(id, proposal);
         }
         let has_something = self.0.raft.is_initialized().await.map_err(stopped)?;
         Ok(Response::new(v1::RecallResponse {
             empty: !has_something,
             takes_part: self.0.newcomer.takes_part(),
+            proposal: self.0.newcomer.proposal,
         }))
     }
 

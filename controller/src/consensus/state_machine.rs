@@ -4,7 +4,6 @@
 //! openraft applies the committed entries after it.
 
 use std::io::Cursor;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -21,7 +20,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use super::compare::Digests;
-use super::log::{any_error, durable};
+use super::log::{SavedSnapshot, any_error, durable};
+use super::log_time::LogTime;
 use super::types::{Answer, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire;
 
@@ -46,8 +46,8 @@ pub(crate) struct Shared {
     index: watch::Sender<u64>,
     /// Digests of the state, for the other members.
     pub(crate) digests: Arc<Digests>,
-    /// The newest timestamp in the log, Unix milliseconds: timestamps never go back.
-    newest_ms: AtomicU64,
+    /// The time for new entries.
+    pub(crate) time: Arc<LogTime>,
 }
 
 impl Shared {
@@ -55,14 +55,14 @@ impl Shared {
         look(&self.applied().state)
     }
 
+    pub(crate) fn read_at<R>(&self, look: impl FnOnce(u64, &State) -> R) -> R {
+        let applied = self.applied();
+        look(applied.last.map_or(0, |last| last.index), &applied.state)
+    }
+
     /// Changes with every applied batch of entries.
     pub(crate) fn index(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
-    }
-
-    /// A timestamp for a new command: the current time, but never before an earlier timestamp.
-    pub(crate) fn stamp(&self, wall_ms: u64) -> u64 {
-        self.newest_ms.fetch_max(wall_ms, Ordering::Relaxed).max(wall_ms)
     }
 
     fn applied(&self) -> RwLockReadGuard<'_, Applied> {
@@ -102,6 +102,8 @@ pub(crate) struct StateMachine {
 struct Snapshots {
     store: Arc<dyn LogStore>,
     newest: Arc<Mutex<Option<LogId>>>,
+    /// For the log, which deletes only what the snapshot contains.
+    saved: watch::Sender<SavedSnapshot>,
 }
 
 impl StateMachine {
@@ -116,11 +118,12 @@ impl StateMachine {
             applied: RwLock::new(applied),
             index: watch::Sender::new(last.map_or(0, |last| last.index)),
             digests,
-            newest_ms: AtomicU64::new(0),
+            time: Arc::default(),
         };
         let snapshots = Snapshots {
             store,
             newest: Arc::new(Mutex::new(last)),
+            saved: watch::Sender::new(Ok(last)),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -131,6 +134,11 @@ impl StateMachine {
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
         self.shared.clone()
+    }
+
+    /// Changes when a snapshot has become durable.
+    pub(crate) fn saved_snapshot(&self) -> watch::Receiver<SavedSnapshot> {
+        self.snapshots.saved.subscribe()
     }
 }
 
@@ -169,6 +177,7 @@ impl Snapshots {
             .await
             .map_err(|error| IoError::write_snapshot(Some(meta.signature()), any_error(error)))?;
         *newest = meta.last_log_id;
+        self.saved.send_modify(|saved| *saved = Ok(meta.last_log_id));
         Ok(())
     }
 }
@@ -198,7 +207,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     Answer::default()
                 }
                 EntryPayload::Normal(Proposal(command)) => {
-                    self.shared.newest_ms.fetch_max(command.now_ms, Ordering::Relaxed);
+                    self.shared.time.on_entry(command.now_ms);
                     hands_over |= holds_hand_over(&command);
                     let (answer, effects) = drover_state::apply(&mut applied.state, &command);
                     trace(&effects);
@@ -248,8 +257,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Cursor<Vec<u8>>>) -> Stored<()> {
         let data = snapshot.into_inner();
         // Decode it first, then make it durable, then use it.
-        let received = install(meta, &data)?;
-        self.snapshots.save(meta, &data).await?;
+        let failed = |error: &StorageError<u64>| {
+            self.snapshots
+                .saved
+                .send_modify(|saved| *saved = Err(error.clone()))
+        };
+        let received = install(meta, &data).inspect_err(failed)?;
+        self.snapshots.save(meta, &data).await.inspect_err(failed)?;
         let last = received.last;
         *self.shared.applied_mut() = received;
         self.shared.announce(last);
@@ -323,6 +337,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::super::fatal_error::FatalError;
+    use super::super::formation::Formation;
     use super::super::log::Log;
     use super::*;
 
@@ -330,12 +345,18 @@ mod tests {
         StateMachine::open(store, Arc::new(Digests::new(0, FatalError::default())), 10)
     }
 
+    /// The suite purges without snapshots, so this log is told that one contains everything.
+    fn log(store: Arc<dyn LogStore>) -> Log {
+        let all = LogId::new(openraft::CommittedLeaderId::default(), u64::MAX);
+        Log::new(store, Formation::default(), watch::channel(Ok(Some(all))).1)
+    }
+
     struct InMemory;
 
     impl StoreBuilder<TypeConfig, Log, StateMachine> for InMemory {
         async fn build(&self) -> Stored<((), Log, StateMachine)> {
             let store: Arc<dyn LogStore> = Arc::new(MemoryStore::new());
-            Ok(((), Log::new(store.clone()), open(store)?))
+            Ok(((), log(store.clone()), open(store)?))
         }
     }
 
@@ -345,7 +366,7 @@ mod tests {
         async fn build(&self) -> Stored<(TempDir, Log, StateMachine)> {
             let folder = TempDir::new().expect("a temporary folder can be made");
             let store: Arc<dyn LogStore> = Arc::new(RocksStore::open(folder.path()).expect("it is empty"));
-            Ok((folder, Log::new(store.clone()), open(store)?))
+            Ok((folder, log(store.clone()), open(store)?))
         }
     }
 
@@ -357,12 +378,5 @@ mod tests {
     #[test]
     fn openrafts_own_suite_passes_on_disk() {
         Suite::test_all(OnDisk).unwrap();
-    }
-
-    #[test]
-    fn stamps_never_go_back() {
-        let machine = open(Arc::new(MemoryStore::new())).unwrap();
-        let shared = machine.shared();
-        assert_eq!([5, 3, 9, 9].map(|wall_ms| shared.stamp(wall_ms)), [5, 5, 9, 9]);
     }
 }

@@ -20,9 +20,6 @@ use super::types::{
 
 /// Largest Raft message. The size of batches is limited on reading, that of single entries on proposing.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Metadata: the id of the member that is called. A new member may have the name and address of its predecessor, and
-/// must not answer in its place.
-pub(crate) const TARGET_KEY: &str = "drover-member";
 /// The error field for callers that are not members.
 pub(crate) const NOT_A_MEMBER: &str = "member";
 
@@ -53,6 +50,7 @@ pub(crate) fn vote_to_proto(vote: &Vote) -> v1::RaftVote {
         term: vote.leader_id.term,
         node: vote.leader_id.node_id,
         committed: vote.committed,
+        formation: 0,
     }
 }
 
@@ -158,6 +156,7 @@ pub(crate) fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> v1:
         entries: request.entries.iter().map(entry_to_proto).collect(),
         commit: request.leader_commit.as_ref().map(log_id_to_proto),
         digest: None,
+        clocks: None,
     }
 }
 
@@ -190,6 +189,7 @@ pub(crate) fn append_response_to_proto(answer: &AppendEntriesResponse<u64>) -> v
         vote,
         feature_level: FEATURE_LEVEL,
         digest: None,
+        clocks: None,
         certificate_until_s: 0,
     }
 }

@@ -43,12 +43,16 @@ pub const HOSTS_MAX: usize = 1_000;
 pub const REMOVED_HOSTS_MAX: usize = 4_096;
 /// Controllers that were admitted and do not vote yet.
 pub const CONTROLLERS_AWAITED_MAX: usize = 16;
-/// Bytes of a backup.
-pub const BACKUP_BYTES_MAX: usize = 128 << 20;
+/// Bytes of a backup below [`crate::levels::LARGE_BACKUPS`]; from there on [`drover_proto::BACKUP_BYTES_MAX`].
+pub const SMALL_BACKUP_BYTES_MAX: usize = 128 << 20;
 /// Higher epochs in a host's report are ignored: every epoch is one start, so they cannot be real.
 pub const EPOCH_MAX: u64 = 1 << 48;
 /// Counters skip this much after a restore, so that values that were used after the backup are not used again.
 pub const RESTORE_GAP: u64 = 1_000;
+/// The gap grows by one for each such part of the backup's age, ms: no counter rises faster for long.
+pub const RESTORE_GAP_STEP_MS: u64 = 100;
+/// The largest gap, that of a backup of 13 years: a wrong clock must not use up the numbers.
+pub const RESTORE_GAP_MAX: u64 = 1 << 32;
 /// Labels of a host, and of a VM.
 pub const LABELS_MAX: usize = 16;
 /// Bytes of a label's key, and of its value.

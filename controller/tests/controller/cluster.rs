@@ -184,7 +184,10 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged() {
-    let mut cluster = Cluster::start(3, &patient()).await;
+    let mut timing = patient();
+    // It must not resign before it has logged the entry.
+    timing["raft"]["election_max_ms"] = 15_000.into();
+    let mut cluster = Cluster::start(3, &timing).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
     for at in (0..3).filter(|&at| at != leader) {
@@ -249,7 +252,7 @@ async fn ask_for_a_vote(
     let vote = v1::RaftVote {
         term: 1_000,
         node: 1,
-        committed: false,
+        ..v1::RaftVote::default()
     };
     let request = v1::VoteRequest {
         vote: Some(vote),

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use drover_pki::ClusterCa;
-use drover_proto::v1;
+use drover_proto::{BACKUP_MESSAGE_BYTES_MAX, v1};
 
 use super::{Client, RetryPolicy, request_id};
 use crate::failure::Result;
 
 /// A backup of a large cluster takes a while.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
-const BACKUP_BYTES_MAX: usize = 256 << 20;
 
 impl Client {
     /// Lets a controller in; `replaces`: in place of this one, or empty.
@@ -66,7 +65,7 @@ impl Client {
     pub async fn backup(&self, stale: bool) -> Result<v1::Backup> {
         let request = v1::GetBackupRequest { allow_stale: stale };
         self.call(RetryPolicy::default(), BACKUP_TIMEOUT, async |grpc| {
-            let mut grpc = grpc.max_decoding_message_size(BACKUP_BYTES_MAX);
+            let mut grpc = grpc.max_decoding_message_size(BACKUP_MESSAGE_BYTES_MAX);
             grpc.get_backup(request).await
         })
         .await

@@ -20,7 +20,7 @@ use crate::units::instant;
 const MAGIC: &[u8] = b"drover-backup 1\n";
 const HASH_BYTES: usize = 32;
 /// No backup is larger, bytes.
-const FILE_BYTES_MAX: u64 = 129 << 20;
+const FILE_BYTES_MAX: u64 = drover_proto::BACKUP_MESSAGE_BYTES_MAX as u64;
 /// What the cluster takes at a time, bytes.
 const PIECE_BYTES: usize = 200 << 10;
 

@@ -1,0 +1,107 @@
+//! Keeps Raft groups apart. After a restore the new controllers have the cluster id, numbers, addresses and certificates
+//! of the lost ones, which may power up again. So each group gets a random id when it is formed.
+//!
+//! ```text
+//!   empty members exchange proposals ──> the founder stores its own ──> its first call tells the others which one counts
+//!   a member that joins later is told when it is admitted
+//! ```
+//!
+//! The id is stored with every vote, and a member stores a vote before it accepts entries. Calls and responses name the
+//! id; those with another one count as lost. A group that was formed with an older version has the id 0, which is not
+//! named.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::State;
+use axum::response::Response;
+use drover_proto::lineage::FORMATION_KEY;
+use drover_proto::{ApiError, Code};
+use tonic::Request;
+use tonic::metadata::MetadataMap;
+
+/// Metadata: `member` or `member/formation`, the member that is called. A new member may have the name and address of its
+/// predecessor, and must not answer in its place. Versions without formations compare the whole value with their own
+/// number, so they refuse calls of other groups, too.
+const TARGET_KEY: &str = "drover-member";
+/// The error field for calls between two groups.
+pub(crate) const FORMATION_FIELD: &str = "formation";
+
+/// The id of this member's Raft group, once it is known. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Formation(Arc<OnceLock<u64>>);
+
+impl Formation {
+    /// A random id for a new group.
+    pub(crate) fn propose() -> u64 {
+        if drover_failpoints::seeded_bug("no-lineage-check") {
+            return 0;
+        }
+        let random = getrandom::u64().expect("the kernel has random numbers since it booted");
+        random.max(1)
+    }
+
+    /// Sets the id. Returns false, and changes nothing, if it is already known.
+    pub(crate) fn settle(&self, id: u64) -> bool {
+        self.0.set(id).is_ok()
+    }
+
+    /// The id; 0 while it is unknown.
+    pub(crate) fn id(&self) -> u64 {
+        self.0.get().copied().unwrap_or(0)
+    }
+
+    /// Refuses another group.
+    pub(crate) fn check(&self, theirs: u64) -> Result<(), ApiError> {
+        if self.0.get() == Some(&theirs) {
+            return Ok(());
+        }
+        let message = "the two controllers belong to different formations of this cluster: stop the controllers from before the restore";
+        Err(ApiError::new(Code::Denied, message).field(FORMATION_FIELD))
+    }
+
+    /// Refuses a response or a forwarded call of another group.
+    pub(crate) fn check_metadata(&self, metadata: &MetadataMap) -> Result<(), ApiError> {
+        let named = metadata.get(FORMATION_KEY);
+        self.check(named.and_then(|id| id.to_str().ok()?.parse().ok()).unwrap_or(0))
+    }
+
+    /// Names the group in a forwarded call.
+    pub(crate) fn name_in(&self, metadata: &mut MetadataMap) {
+        if self.id() != 0 {
+            metadata.insert(FORMATION_KEY, self.id().into());
+        }
+    }
+
+    /// A Raft call to the member `id` of this group.
+    pub(crate) fn call_to<T>(&self, id: u64, message: T) -> Request<T> {
+        let target = match self.id() {
+            0 => id.into(),
+            formation => format!("{id}/{formation}")
+                .parse()
+                .expect("digits and a slash are valid metadata"),
+        };
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(TARGET_KEY, target);
+        request
+    }
+}
+
+/// The member that a Raft call is for, if it names one, and its formation.
+pub(crate) fn target_of<T>(request: &Request<T>) -> (Option<&str>, u64) {
+    let target = request.metadata().get(TARGET_KEY);
+    let target = target.map(|target| target.to_str().unwrap_or_default());
+    match target.and_then(|target| target.split_once('/')) {
+        Some((member, formation)) => (Some(member), formation.parse().unwrap_or(0)),
+        None => (target, 0),
+    }
+}
+
+/// Middleware: names the group in every response, also in errors.
+pub(crate) async fn name_formation(State(formation): State<Formation>, mut response: Response) -> Response {
+    if formation.id() != 0 {
+        response
+            .headers_mut()
+            .insert(FORMATION_KEY, formation.id().into());
+    }
+    response
+}
