@@ -1,0 +1,257 @@
+//! The storage that all hosts share: one pool, and the exports of an NBD server.
+//!
+//! The pool is a real folder of sparse files, so that hosts create, grow, copy and remove contents and snapshots with
+//! the agent's own code (`drover_node_agent::host::{volumes, snapshots}`). Such work comes after [`delay`], and after
+//! [`check_space`] if it needs space. Guests write no bytes. The model here is what one process cannot have of real
+//! storage: the locks and fencing tokens of VMMs on several hosts, and who wrote to a disk last.
+//!
+//! Locks and tokens are the last line of defence, and would hide a mistake of the controllers; so a run can go without.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use drover_proto::nbd::Export;
+use drover_proto::pool_mark::{MARK_FILE, Mark};
+use drover_proto::v1::{LookAtExportResponse, PoolStatus};
+use drover_proto::{ApiError, Code};
+use drover_vmm_config::DiskConfig;
+
+use crate::kernel::random;
+
+/// The name of the pool, which every host has.
+pub const POOL: &str = "default";
+/// The only NBD server. It has an export of every name.
+const NBD_HOST: &str = "10.0.9.1";
+/// Size of the disk on each export.
+const EXPORT_BYTES: u64 = 64 << 20;
+/// Size of the pool.
+const POOL_BYTES: u64 = 1 << 40;
+
+struct Storage {
+    folder: Option<PathBuf>,
+    locking: bool,
+    slow: bool,
+    full: bool,
+    /// By content, the VMMs that have locked it, and whether they write.
+    locks: BTreeMap<String, BTreeMap<u32, bool>>,
+    /// By volume, the highest fencing token.
+    tokens: BTreeMap<String, Token>,
+    /// By content, the guest that acquired it for writing last.
+    writers: BTreeMap<String, u64>,
+}
+
+/// A fencing token: the writer generation, then the epoch.
+type Token = (u64, u64);
+
+fn storage() -> MutexGuard<'static, Storage> {
+    static STORAGE: Mutex<Storage> = Mutex::new(Storage {
+        folder: None,
+        locking: false,
+        slow: false,
+        full: false,
+        locks: BTreeMap::new(),
+        tokens: BTreeMap::new(),
+        writers: BTreeMap::new(),
+    });
+    STORAGE.lock().expect("a panic ends the run")
+}
+
+/// Sets whether locks and fencing tokens keep a VMM from a disk.
+pub fn set_locking(on: bool) {
+    storage().locking = on;
+}
+
+/// Sets whether the storage takes seconds to answer.
+pub fn set_slow(on: bool) {
+    storage().slow = on;
+}
+
+/// Sets whether the pool is full.
+pub fn set_full(on: bool) {
+    storage().full = on;
+}
+
+/// The pool's folder. The first call creates it in `parent`, with the mark of the cluster.
+pub fn mount(parent: &Path, cluster_id: &str) -> PathBuf {
+    let create = || {
+        let folder = parent.join("pool");
+        let mark = Mark {
+            cluster_id: cluster_id.to_owned(),
+            pool: POOL.to_owned(),
+        };
+        fs::create_dir_all(&folder)
+            .and_then(|()| fs::write(folder.join(MARK_FILE), mark.to_string()))
+            .expect("the run's folder is writable");
+        folder
+    };
+    storage().folder.get_or_insert_with(create).clone()
+}
+
+/// How long the storage takes for the next operation.
+pub fn latency() -> Duration {
+    if storage().slow {
+        random::millis(500, 8000)
+    } else {
+        random::millis(1, 5)
+    }
+}
+
+/// Waits as long as an operation of the storage takes.
+pub async fn delay() {
+    tokio::time::sleep(latency()).await;
+}
+
+/// Fails with `code` while the pool is full.
+pub fn check_space(code: Code) -> Result<(), ApiError> {
+    if storage().full {
+        return Err(ApiError::new(code, "No space left on device"));
+    }
+    Ok(())
+}
+
+/// The pool as a host reports it.
+pub fn status() -> PoolStatus {
+    PoolStatus {
+        name: POOL.to_owned(),
+        size_bytes: POOL_BYTES,
+        free_bytes: if storage().full { 0 } else { POOL_BYTES / 2 },
+        problem: String::new(),
+    }
+}
+
+/// The writer generation of the fencing token of a volume in the pool; 0 if it has none.
+pub fn writer_generation(volume: &str) -> u64 {
+    let token = storage().tokens.get(&format!("{volume}/writer")).copied();
+    token.map_or(0, |(generation, _)| generation)
+}
+
+/// What the NBD server says of the export at `uri`.
+pub fn look_at_export(uri: &str) -> Result<LookAtExportResponse, ApiError> {
+    if !uri.parse().is_ok_and(|export: Export| export.host == NBD_HOST) {
+        return Err(unusable(uri, "cannot be reached"));
+    }
+    Ok(LookAtExportResponse {
+        size_bytes: EXPORT_BYTES,
+        read_only: false,
+    })
+}
+
+fn unusable(disk: &str, what: &str) -> ApiError {
+    ApiError::new(Code::DiskUnusable, format!("disk {disk} {what}")).field("disks")
+}
+
+/// The name of a file of the pool or of an export, the same in every run.
+fn key_of(path: &Path) -> String {
+    let storage = storage();
+    let relative = storage
+        .folder
+        .as_ref()
+        .and_then(|pool| path.strip_prefix(pool).ok());
+    relative.unwrap_or(path).display().to_string()
+}
+
+/// A content or an export that a VMM has opened. Dropping it releases its lock.
+pub struct Disk {
+    vmm: u32,
+    key: String,
+    /// `None` for an export, which has no locks.
+    file: Option<PathBuf>,
+    writable: bool,
+    /// Where the token is stored, and this VMM's token.
+    fence: Option<(String, Token)>,
+}
+
+impl Disk {
+    /// Opens a disk for the VMM with this number and epoch, without a lock.
+    pub fn open(config: &DiskConfig, vmm: u32, epoch: u64) -> Result<Self, ApiError> {
+        let fence = config.fence.as_ref().map(|fence| {
+            let stored_in = fence.path.as_ref().unwrap_or(&config.path);
+            (key_of(stored_in), (fence.writers, epoch))
+        });
+        Ok(Self {
+            vmm,
+            key: key_of(&config.path),
+            file: config.export()?.is_none().then(|| config.path.clone()),
+            writable: !config.read_only,
+            fence,
+        })
+    }
+
+    /// The name of the content or export, if the VMM may write to it.
+    pub fn written(&self) -> Option<&str> {
+        self.writable.then_some(self.key.as_str())
+    }
+
+    /// Its size now. Fails if it does not exist.
+    pub fn bytes(&self) -> Result<u64, ApiError> {
+        match &self.file {
+            None => look_at_export(&self.key).map(|export| export.size_bytes),
+            Some(file) => fs::metadata(file)
+                .map(|metadata| metadata.len())
+                .map_err(|error| unusable(&self.key, &error.to_string())),
+        }
+    }
+
+    /// Whether [`Disk::acquire`] would succeed now.
+    pub fn check_available(&self) -> Result<(), ApiError> {
+        let storage = storage();
+        if !storage.locking {
+            return Ok(());
+        }
+        let mut holders = storage.locks.get(&self.key).into_iter().flatten();
+        if holders.any(|(vmm, writes)| *vmm != self.vmm && (*writes || self.writable)) {
+            let message = format!("disk {} is locked by another that runs with it", self.key);
+            return Err(ApiError::new(Code::DiskLocked, message).field("disks"));
+        }
+        match &self.fence {
+            Some((stored_in, own)) if storage.tokens.get(stored_in) > Some(own) => {
+                let message = format!("{stored_in}: a later run has taken the disk");
+                Err(ApiError::new(Code::StaleEpoch, message).field("disks"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Locks it and stores the fencing token, before `guest` runs.
+    pub fn acquire(&self, guest: u64) -> Result<(), ApiError> {
+        self.check_available()?;
+        let mut storage = storage();
+        if self.file.is_some() {
+            let holders = storage.locks.entry(self.key.clone()).or_default();
+            holders.insert(self.vmm, self.writable);
+        }
+        if let Some((stored_in, own)) = &self.fence {
+            let stored = storage.tokens.entry(stored_in.clone()).or_default();
+            *stored = (*stored).max(*own);
+        }
+        if self.writable {
+            storage.writers.insert(self.key.clone(), guest);
+        }
+        Ok(())
+    }
+
+    /// Whether this VMM may write to it, and another guest than `guest` was the last to write.
+    pub fn is_overwritten(&self, guest: u64) -> bool {
+        self.writable
+            && storage()
+                .writers
+                .get(&self.key)
+                .is_some_and(|last| *last != guest)
+    }
+
+    /// Releases its lock.
+    pub fn release(&self) {
+        if let Some(holders) = storage().locks.get_mut(&self.key) {
+            holders.remove(&self.vmm);
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

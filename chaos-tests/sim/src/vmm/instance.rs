@@ -1,0 +1,451 @@
+//! One VMM: its state, its run permission, and the task that stands for its process.
+//!
+//! Every input goes through [`Instance::change`], which first catches up with the time that has passed. So a VM that
+//! just runs needs one timer, for the end of its lease.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use drover_migration::run_permission::RunPermission;
+use drover_migration::snapshot_stage::Snapshots;
+use drover_proto::v1::{GrantRequest, Reason, VmmBuild, VmmInfo};
+use drover_proto::{ApiError, Code};
+use drover_vmm_config::Config;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::devices::Devices;
+use super::fates::{self, Cause, Ending};
+use super::guest::Guest;
+use super::migration::Migrations;
+use super::{KILLED, Observed, living, note_change, target};
+use crate::kernel::{self, MachineId, ProcessId, random};
+use crate::timeline::{note, violation};
+
+/// The state of a VMM.
+pub struct Core {
+    /// Unique in the run; also its pid.
+    pub number: u32,
+    pub machine: MachineId,
+    pub config: Config,
+    build: VmmBuild,
+    pub permission: RunPermission,
+    /// Whether the vCPUs executed at `counted_ns`.
+    pub running: bool,
+    has_run: bool,
+    /// Up to when the guest's clock was advanced, by the machine's boot time.
+    counted_ns: u64,
+    /// When the main task wakes next, likewise.
+    timer_ns: u64,
+    /// Until when it does nothing, by the simulator's clock.
+    hangs_until: Duration,
+    reason: Option<ApiError>,
+    /// `None` if the VM could not be built, or was not received yet.
+    pub guest: Option<Guest>,
+    has_stale_disk: bool,
+    pub devices: Devices,
+    pub snapshots: Snapshots,
+    pub migrations: Migrations,
+}
+
+/// One VMM.
+pub struct Instance {
+    pub process: ProcessId,
+    core: Mutex<Core>,
+    pub info: watch::Sender<VmmInfo>,
+    exit_status: watch::Sender<Option<&'static str>>,
+    /// Wakes the main task before its timer.
+    wake: Notify,
+}
+
+/// Ends the VMM when its main task is dropped with the process.
+struct ExitGuard(Arc<Instance>);
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        self.0.exit(KILLED, Cause::Fault);
+    }
+}
+
+impl Instance {
+    /// Builds the VM and starts the VMM's tasks.
+    pub fn start(machine: MachineId, process: ProcessId, config: Config, build: VmmBuild) -> Arc<Self> {
+        let mut core = Core::new(machine, config, build);
+        if let Err(fault) = core.build_vm() {
+            core.fail(fault, Cause::Lost);
+        }
+        let receives = core.config.incoming.is_some() && core.reason.is_none();
+        let instance = Arc::new(Self {
+            process,
+            core: Mutex::new(core),
+            info: watch::Sender::new(VmmInfo::default()),
+            exit_status: watch::Sender::new(None),
+            wake: Notify::new(),
+        });
+        living().push(instance.clone());
+        instance.change(|_| ());
+        let guard = ExitGuard(instance.clone());
+        instance.spawn(async move {
+            let guard = guard;
+            guard.0.main().await;
+        });
+        if receives {
+            instance.spawn(target::run(instance.clone()));
+        }
+        instance
+    }
+
+    /// The state as of the last change.
+    pub fn core(&self) -> MutexGuard<'_, Core> {
+        self.core.lock().expect("a panic ends the run")
+    }
+
+    /// Changes the state, applies the run permission and publishes the result.
+    pub fn change<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
+        let mut core = self.core();
+        core.catch_up();
+        let result = change(&mut core);
+        core.apply_run_permission();
+        self.publish(&core);
+        if core.next_due_ns() < core.timer_ns {
+            self.wake.notify_one();
+        }
+        result
+    }
+
+    fn publish(&self, core: &Core) {
+        let mut next = core.info();
+        self.info.send_if_modified(|info| {
+            // A renewed lease is no change.
+            info.deadline_boottime_ns = next.deadline_boottime_ns;
+            next.seq = info.seq;
+            if *info == next {
+                return false;
+            }
+            if info.state != next.state {
+                let reason = next.reason.as_ref();
+                let reason = reason.map_or_else(String::new, |reason| format!(" ({})", reason.code));
+                note!("{} is {:?}{reason}", core.name(), next.state());
+            }
+            next.seq += 1;
+            *info = next;
+            true
+        });
+    }
+
+    /// Runs a task of this VMM until it exits.
+    pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        let instance = self.clone();
+        drop(self.process.spawn(async move {
+            instance.unless_exited(task).await;
+        }));
+    }
+
+    /// The result of `work`, or `None` as soon as the VMM has exited.
+    pub async fn unless_exited<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            _ = self.exited() => None,
+            result = work => Some(result),
+        }
+    }
+
+    /// Waits for the exit status.
+    pub async fn exited(&self) -> &'static str {
+        let mut status = self.exit_status.subscribe();
+        let status = status.wait_for(Option::is_some).await.map(|status| *status);
+        status.ok().flatten().expect("the instance has the sender")
+    }
+
+    /// Ends the process, unless it has ended.
+    pub fn exit(&self, status: &'static str, cause: Cause) {
+        if self.exit_status.borrow().is_some() {
+            return;
+        }
+        {
+            let mut core = self.core();
+            if !core.permission.is_destroyed() {
+                note!("{} is killed", core.name());
+            }
+            core.destroy(cause);
+            core.running = false;
+            core.devices.release();
+        }
+        living().retain(|other| !std::ptr::eq(Arc::as_ptr(other), self));
+        self.exit_status.send_replace(Some(status));
+    }
+
+    /// Lets it do nothing for a while.
+    pub fn hang(&self, duration: Duration) {
+        let mut core = self.core();
+        core.hangs_until = core.hangs_until.max(kernel::now() + duration);
+    }
+
+    /// Waits while it hangs. Every task calls it after it has waited for something.
+    pub async fn responsive(&self) {
+        loop {
+            let left = self.core().hangs_until.saturating_sub(kernel::now());
+            if left.is_zero() {
+                return;
+            }
+            sleep(left).await;
+        }
+    }
+
+    /// Lets `duration` pass in one of its tasks.
+    pub async fn work_for(&self, duration: Duration) {
+        sleep(duration).await;
+        self.responsive().await;
+    }
+
+    /// Notices the end of the lease and what the guest does, until the VM is destroyed.
+    async fn main(&self) {
+        loop {
+            self.responsive().await;
+            self.change(|core| core.timer_ns = 0);
+            let (due_ns, now_ns) = {
+                let mut core = self.core();
+                core.timer_ns = core.next_due_ns();
+                (core.timer_ns, core.counted_ns)
+            };
+            match due_ns {
+                0 => break,
+                u64::MAX => self.wake.notified().await,
+                _ => {
+                    let wait = Duration::from_nanos(due_ns.saturating_sub(now_ns).max(1));
+                    let _ = timeout(wait, self.wake.notified()).await;
+                }
+            }
+        }
+        self.work_for(random::millis(1, 50)).await;
+        self.exit("exit status: 0", Cause::Lost);
+    }
+
+    /// What the checks see of it now.
+    pub fn observe(&self) -> Observed {
+        let core = self.core();
+        let runs = core.permission.may_run(core.machine.boottime_ns())
+            && !core.snapshots.is_paused()
+            && !self.process.is_paused();
+        let guest = core.guest.as_ref().map_or(0, |guest| guest.id);
+        Observed {
+            machine: core.machine,
+            vm: core.config.vm.clone(),
+            epoch: core.config.epoch,
+            guest,
+            runs,
+            writes: if runs { core.devices.written() } else { Vec::new() },
+            has_stale_disk: core.has_stale_disk,
+            without_lease: core.permission.without_lease(),
+        }
+    }
+}
+
+impl Core {
+    fn new(machine: MachineId, config: Config, build: VmmBuild) -> Self {
+        static STARTED: AtomicU32 = AtomicU32::new(0);
+        Self {
+            number: STARTED.fetch_add(1, Ordering::Relaxed) + 1,
+            machine,
+            permission: match config.incoming {
+                Some(_) => RunPermission::new_incoming(config.epoch),
+                None => RunPermission::new_cold_start(config.epoch),
+            },
+            config,
+            build,
+            running: false,
+            has_run: false,
+            counted_ns: 0,
+            timer_ns: 0,
+            // Calls wait until it has started.
+            hangs_until: kernel::now() + random::millis(5, 150),
+            reason: None,
+            guest: None,
+            has_stale_disk: false,
+            devices: Devices::default(),
+            snapshots: Snapshots::default(),
+            migrations: Migrations::default(),
+        }
+    }
+
+    fn build_vm(&mut self) -> Result<(), ApiError> {
+        self.config.check()?;
+        self.devices = Devices::open(&self.config, self.number)?;
+        if let Some(restore) = self.config.restore.clone() {
+            self.restore_snapshot(&restore.folder)?;
+        } else if let Some(incoming) = &self.config.incoming {
+            self.migrations.begin(&incoming.migration, false);
+        } else {
+            self.guest = Some(Guest::boot());
+        }
+        Ok(())
+    }
+
+    /// Its name in the timeline.
+    pub fn name(&self) -> String {
+        format!(
+            "{}: {} e{}",
+            self.machine.name(),
+            self.config.vm,
+            self.config.epoch
+        )
+    }
+
+    /// The guest, which must run now.
+    pub fn running_guest(&mut self) -> Result<&mut Guest, ApiError> {
+        let state = self.permission.state(self.counted_ns).as_str_name();
+        let running = self.running;
+        let guest = self.guest.as_mut().filter(|_| running);
+        guest.ok_or_else(|| ApiError::new(Code::VmState, format!("the VM is in {state}")))
+    }
+
+    /// Whether the lease lets the VM run now.
+    pub fn is_leased(&self) -> bool {
+        self.permission.may_run(self.counted_ns)
+    }
+
+    /// Advances the guest's clock up to now or to the end of the lease, and does what the guest did meanwhile.
+    fn catch_up(&mut self) {
+        let now_ns = self.machine.boottime_ns();
+        let since_ns = std::mem::replace(&mut self.counted_ns, now_ns);
+        if let (true, Some(guest)) = (self.running, &mut self.guest) {
+            let passed_ns = now_ns.min(self.permission.deadline_ns()).saturating_sub(since_ns);
+            guest.run_for(passed_ns * self.migrations.speed_percent() / 100);
+            self.devices.follow(guest);
+            if guest.has_reached(guest.power_off_at_ns) {
+                self.power_off();
+            }
+        }
+        self.apply_run_permission();
+    }
+
+    /// When something happens without an input, by the machine's boot time; 0 if the process is to end.
+    fn next_due_ns(&self) -> u64 {
+        if self.permission.is_destroyed() {
+            return 0;
+        }
+        let (true, Some(guest)) = (self.running, &self.guest) else {
+            return u64::MAX;
+        };
+        let reactions = self.devices.reactions_ns().chain(guest.power_off_at_ns);
+        let by_machine =
+            |at_ns| self.counted_ns + 1 + guest.time_until_ns(at_ns) * 100 / self.migrations.speed_percent();
+        reactions
+            .map(by_machine)
+            .fold(self.permission.deadline_ns(), u64::min)
+    }
+
+    /// Runs or pauses the guest as the run permission says. Disks stay locked during the pause for a snapshot, and
+    /// during that for a hand-over until they are flushed.
+    pub fn apply_run_permission(&mut self) {
+        if !self.running && self.is_leased() && !self.snapshots.is_paused() {
+            self.resume();
+        }
+        let leased = self.is_leased();
+        self.running = leased && !self.snapshots.is_paused();
+        if !leased && !self.permission.is_handed_over() {
+            self.devices.release();
+        }
+    }
+
+    fn resume(&mut self) {
+        let name = self.name();
+        let Some(guest) = &mut self.guest else {
+            violation("guest-continues", format!("{name} runs without a guest"));
+        };
+        let is_stale = guest.resumes > 0 && self.devices.is_overwritten(guest.id);
+        if let Err(fault) = self.devices.acquire(guest.id) {
+            return self.fail(fault, Cause::Lost);
+        }
+        if !fates::resume(guest, self.number) {
+            violation(
+                "guest-continues",
+                format!("{name} continues a guest that has run on elsewhere"),
+            );
+        }
+        self.has_stale_disk |= is_stale;
+        self.has_run = true;
+        note_change();
+    }
+
+    /// A lease. The first one of an incoming VM that is ready starts it.
+    pub fn grant(&mut self, request: &GrantRequest) -> Result<(), ApiError> {
+        let had_lease = !self.permission.without_lease();
+        self.permission.grant(request)?;
+        if had_lease && self.permission.without_lease() {
+            note_change();
+        }
+        note_change();
+        self.apply_run_permission();
+        if self.running {
+            self.migrations.on_running();
+        }
+        Ok(())
+    }
+
+    /// The guest powers off.
+    pub fn power_off(&mut self) {
+        self.permission.exited();
+        self.on_guest_ended(Cause::Guest);
+    }
+
+    /// The guest cannot start or continue.
+    pub fn fail(&mut self, fault: ApiError, cause: Cause) {
+        self.permission.failed();
+        self.reason.get_or_insert(fault);
+        self.on_guest_ended(cause);
+    }
+
+    fn on_guest_ended(&mut self, cause: Cause) {
+        self.snapshots.on_vm_ended();
+        self.migrations.on_vm_ended();
+        self.give_up_guest(cause);
+    }
+
+    /// Ends the VM, and soon the process.
+    pub fn destroy(&mut self, cause: Cause) {
+        let is_own = self.has_run && self.permission.is_live();
+        self.give_up_guest(match cause {
+            Cause::Destroyed(_) if !is_own => Cause::Lost,
+            cause => cause,
+        });
+        self.migrations.cancel();
+        self.snapshots.on_vm_ended();
+        self.permission.destroy();
+    }
+
+    /// This VMM will never run its guest again.
+    pub fn give_up_guest(&self, cause: Cause) {
+        let Some(guest) = &self.guest else { return };
+        let ending = Ending {
+            machine: self.machine,
+            vm: self.config.vm.clone(),
+            guest: guest.id,
+            cause,
+        };
+        fates::drop_copy(self.number, ending);
+    }
+
+    fn info(&self) -> VmmInfo {
+        VmmInfo {
+            vm: self.config.vm.clone(),
+            epoch: self.permission.epoch(),
+            state: self.permission.state(self.counted_ns).into(),
+            reason: self.reason.clone().map(Reason::from),
+            listen_addr: self.migrations.listen_addr.clone(),
+            migration: self.migrations.report(),
+            pid: self.number,
+            deadline_boottime_ns: self.permission.deadline_ns(),
+            without_lease: self.permission.without_lease(),
+            build: Some(self.build.clone()),
+            devices: self
+                .guest
+                .as_ref()
+                .map(|guest| self.devices.report(&self.config, guest)),
+            snapshot_files_handed: true,
+            snapshot: self.snapshots.report(),
+            ..VmmInfo::default()
+        }
+    }
+}
