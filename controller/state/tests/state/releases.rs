@@ -1,0 +1,102 @@
+//! `apply` gives each release's own result for the logs that it wrote: see `tests/logs/README.md`.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use drover_proto::v1::{Command, StateSnapshot};
+use drover_state::{State, apply};
+use prost::Message;
+
+/// The recorded logs, of all releases.
+fn logs() -> Vec<PathBuf> {
+    let entries = |folder: &Path| {
+        std::fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let releases = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/logs"));
+    let files = releases
+        .filter(|path| path.is_dir())
+        .flat_map(|path| entries(&path));
+    files
+        .filter(|path| path.extension().is_some_and(|end| end == "log"))
+        .collect()
+}
+
+fn replayed(log: &Path) -> State {
+    let (bytes, mut state) = (std::fs::read(log).unwrap(), State::default());
+    let mut rest = bytes.as_slice();
+    while !rest.is_empty() {
+        apply(&mut state, &Command::decode_length_delimited(&mut rest).unwrap());
+    }
+    state
+}
+
+fn recorded(log: &Path) -> State {
+    State::decode(&std::fs::read(log.with_extension("state")).unwrap()).unwrap()
+}
+
+/// The lines of an encoded state, without messages for people, which may be reworded.
+fn lines(encoded: &[u8]) -> Vec<String> {
+    let text = format!("{:#?}", StateSnapshot::decode(encoded).unwrap());
+    let lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("message: "));
+    lines.map(str::to_owned).collect()
+}
+
+fn assert_same(log: &Path, replayed: &[u8], recorded: &[u8]) {
+    let (replayed, recorded) = (lines(replayed), lines(recorded));
+    let same = replayed
+        .iter()
+        .zip(&recorded)
+        .take_while(|(one, other)| one == other);
+    let at = same.count();
+    let around = |lines: &[String]| lines[at.saturating_sub(25)..lines.len().min(at + 5)].join("\n");
+    assert!(
+        replayed == recorded,
+        "{}: a new meaning of a command needs a feature level.\nNow:\n{}\nReleased:\n{}",
+        log.display(),
+        around(&replayed),
+        around(&recorded)
+    );
+}
+
+#[test]
+fn each_released_log_gives_the_state_that_its_release_derived() {
+    for log in logs() {
+        assert_same(&log, &replayed(&log).encode(), &recorded(&log).encode());
+    }
+}
+
+#[test]
+fn the_logs_contain_the_situations_whose_rules_have_changed_since() {
+    let mut seen = BTreeSet::new();
+    for state in logs().iter().map(|log| recorded(log)) {
+        let events = state.events_after(0, usize::MAX);
+        seen.extend(events.map(|event| (state.feature_level(), event.kind.clone())));
+    }
+    let of_all = [
+        "host.rebooted",
+        "migration.aborted",
+        "migration.done",
+        "vm.restart",
+        "vm.restored",
+    ];
+    let of_level_1 = [
+        "cluster.recovered",
+        "host.drain_aborted",
+        "host.quarantined",
+        "host.reinstalled",
+        "host.returned",
+        "vm.adopted",
+        "vm.failover",
+    ];
+    let expected = of_all.iter().flat_map(|kind| [(0, *kind), (1, *kind)]);
+    for (level, kind) in expected.chain(of_level_1.map(|kind| (1, kind))) {
+        assert!(
+            seen.contains(&(level, kind.to_owned())),
+            "no {kind} at level {level}"
+        );
+    }
+}
