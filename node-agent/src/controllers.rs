@@ -42,6 +42,8 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use crate::host::store::replace_private;
+use crate::lineage::{self, Registration};
+use crate::lineage_link::LineageLink;
 
 /// Time limit to connect. The controller's kernel answers, so a busy controller does not matter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -90,13 +92,15 @@ pub struct Controllers {
     /// Where learned addresses are stored, if they are.
     folder: Option<PathBuf>,
     current: watch::Sender<usize>,
+    /// The cluster whose answers count.
+    registration: Mutex<Registration>,
     /// Duration of the last answer, by call.
     last_duration: Mutex<BTreeMap<&'static str, Duration>>,
 }
 
 struct Controller {
     addr: SocketAddr,
-    client: FleetClient<Link>,
+    link: Link,
     /// When it last failed to answer.
     failed: Mutex<Option<Instant>>,
     /// It is no longer a member.
@@ -114,6 +118,7 @@ pub struct RepeatedCall<'a, F, A> {
 struct Attempt<A> {
     index: usize,
     since: Instant,
+    registration: Registration,
     answer: Pin<Box<A>>,
 }
 
@@ -137,10 +142,10 @@ impl Controller {
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let channel = credentials.link(&endpoint, &controller_dns(None), move || connect(addr))?;
+        let link = credentials.link(&endpoint, &controller_dns(None), move || connect(addr))?;
         Ok(Self {
             addr,
-            client: FleetClient::new(channel).max_decoding_message_size(DESIRED_BYTES_MAX),
+            link,
             failed: Mutex::default(),
             gone: AtomicBool::new(false),
         })
@@ -168,6 +173,7 @@ impl Controllers {
             credentials: credentials.clone(),
             folder: None,
             current: watch::Sender::new(0),
+            registration: Mutex::default(),
             last_duration: Mutex::default(),
         })
     }
@@ -190,6 +196,7 @@ impl Controllers {
         addrs.extend(others);
         Ok(Self {
             folder: Some(folder.to_owned()),
+            registration: Mutex::new(lineage::load(folder)),
             ..Self::new(&addrs, credentials)?
         })
     }
@@ -268,6 +275,16 @@ impl Controllers {
         }
     }
 
+    /// The cluster with which the host has registered.
+    pub(crate) fn registration(&self) -> Registration {
+        *self.registration.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// From now on only answers of this cluster count, also to calls in progress.
+    pub(crate) fn set_registration(&self, registration: Registration) {
+        *self.registration.lock().unwrap_or_else(PoisonError::into_inner) = registration;
+    }
+
     /// Changes when the preferred controller changes.
     pub fn current(&self) -> watch::Receiver<usize> {
         self.current.subscribe()
@@ -279,7 +296,7 @@ impl Controllers {
     /// The controllers' answer, or why there was none.
     pub async fn call<T, F, A>(&self, what: &'static str, attempt: Duration, call: F) -> Result<T, ApiError>
     where
-        F: Fn(FleetClient<Link>) -> A,
+        F: Fn(FleetClient<LineageLink>) -> A,
         A: Future<Output = Result<T, Status>>,
     {
         let attempt = self.attempt_timeout(what, attempt);
@@ -289,7 +306,7 @@ impl Controllers {
     /// Prepares a periodic call, see [`RepeatedCall::answer`].
     pub fn repeated_call<F, A>(&self, what: &'static str, call: F) -> RepeatedCall<'_, F, A>
     where
-        F: Fn(FleetClient<Link>) -> A,
+        F: Fn(FleetClient<LineageLink>) -> A,
     {
         RepeatedCall {
             controllers: self,
@@ -357,7 +374,7 @@ impl Controllers {
 
 impl<T, F, A> RepeatedCall<'_, F, A>
 where
-    F: Fn(FleetClient<Link>) -> A,
+    F: Fn(FleetClient<LineageLink>) -> A,
     A: Future<Output = Result<T, Status>>,
 {
     /// Makes the call and returns the first answer, even if it belongs to an earlier attempt that was sent after the last
@@ -373,7 +390,13 @@ where
         loop {
             tokio::select! {
                 biased;
-                (Attempt { index, since, .. }, answer) = self.next_answer() => {
+                (Attempt { index, since, registration, .. }, answer) = self.next_answer() => {
+                    if registration != controllers.registration() {
+                        // The answer may be from the cluster that the host has left.
+                        (next, next_at) = (*controllers.current.borrow(), Instant::now());
+                        self.attempts.retain(|attempt| attempt.registration != registration);
+                        continue;
+                    }
                     let fault = match answer {
                         Ok(answer) => {
                             controllers.answered(self.what, index, since);
@@ -433,10 +456,14 @@ where
         if self.attempts.len() >= ATTEMPTS_MAX {
             self.attempts.remove(0);
         }
+        let registration = self.controllers.registration();
+        let link = self.controllers.at(index).link.clone();
+        let client = FleetClient::new(LineageLink { link, registration });
         self.attempts.push(Attempt {
+            registration,
             index,
             since: Instant::now(),
-            answer: Box::pin((self.call)(self.controllers.at(index).client.clone())),
+            answer: Box::pin((self.call)(client.max_decoding_message_size(DESIRED_BYTES_MAX))),
         });
     }
 

@@ -33,6 +33,7 @@ mod image_transfer;
 pub mod inventory;
 mod leave;
 pub mod lineage;
+pub mod lineage_link;
 pub mod loops;
 pub mod machine;
 pub mod network;

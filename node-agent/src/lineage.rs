@@ -31,27 +31,44 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const LINEAGE_FILE: &str = "cluster.json";
 const DESIRED_FILE: &str = "desired.pb";
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Record {
+/// The cluster with which the host has registered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
     formed_ms: u64,
     restores: u32,
+    /// Its controllers name their formation in every answer.
+    #[serde(default)]
+    pub(crate) has_formation: bool,
 }
 
-/// The lineage of the host's cluster; empty before the first registration.
-pub fn load(data_dir: &Path) -> Lineage {
+impl Registration {
+    pub(crate) fn new(Lineage { formed_ms, restores }: Lineage, has_formation: bool) -> Self {
+        Self {
+            formed_ms,
+            restores,
+            has_formation,
+        }
+    }
+
+    /// The cluster's lineage.
+    pub fn lineage(self) -> Lineage {
+        Lineage {
+            formed_ms: self.formed_ms,
+            restores: self.restores,
+        }
+    }
+}
+
+/// The host's cluster; empty before the first registration.
+pub fn load(data_dir: &Path) -> Registration {
     let record = fs::read(data_dir.join(LINEAGE_FILE)).unwrap_or_default();
     // Treat a file that cannot be read as missing.
-    let Record { formed_ms, restores } = serde_json::from_slice(&record).unwrap_or_default();
-    Lineage { formed_ms, restores }
+    serde_json::from_slice(&record).unwrap_or_default()
 }
 
-/// Stores the lineage of the cluster with which the host has registered.
-pub fn save(data_dir: &Path, lineage: Lineage) -> io::Result<()> {
-    let Lineage { formed_ms, restores } = lineage;
-    replace_private(
-        &data_dir.join(LINEAGE_FILE),
-        &serde_json::to_vec(&Record { formed_ms, restores })?,
-    )
+/// Stores the cluster with which the host has registered.
+pub fn save(data_dir: &Path, registration: Registration) -> io::Result<()> {
+    replace_private(&data_dir.join(LINEAGE_FILE), &serde_json::to_vec(&registration)?)
 }
 
 /// Stores the newest desired state.
@@ -157,17 +174,18 @@ mod tests {
     #[test]
     fn what_was_told_last_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(load(dir.path()), Lineage::default());
+        assert_eq!(load(dir.path()), Registration::default());
         for restores in [1, 2] {
             let lineage = Lineage {
                 formed_ms: 7,
                 restores,
             };
-            save(dir.path(), lineage).unwrap();
-            assert_eq!(load(dir.path()), lineage);
+            let registration = Registration::new(lineage, restores == 2);
+            save(dir.path(), registration).unwrap();
+            assert_eq!(load(dir.path()), registration);
         }
         fs::write(dir.path().join(LINEAGE_FILE), "{").unwrap();
-        assert_eq!(load(dir.path()), Lineage::default());
+        assert_eq!(load(dir.path()), Registration::default());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
 use drover_proto::v1::{
     ForwardDelay, HeartbeatRequest, HostSpec, PoolStatus, RegisterHostRequest, RegisterHostResponse,
     Settings, WatchDesiredRequest,
@@ -18,7 +19,7 @@ use crate::context::Context;
 use crate::error_logger::ErrorLogger;
 use crate::events::Event;
 use crate::grants::Grants;
-use crate::lineage;
+use crate::lineage::{self, Registration};
 
 /// Pause after a failed attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -76,7 +77,16 @@ pub async fn heartbeat(context: Arc<Context>) {
         };
         // The lease starts now; a second attempt has its own, later start.
         let sent_ns = boottime_ns();
-        async move { Ok((sent_ns, client.heartbeat(request).await?.into_inner())) }
+        let register_again = &context.register_again;
+        async move {
+            let answer = client.heartbeat(request).await.inspect_err(|status| {
+                // The cluster may have been formed again; the registration decides whether this host changes over.
+                if ApiError::from(status).field == LINEAGE_FIELD {
+                    register_again.notify_one();
+                }
+            });
+            Ok((sent_ns, answer?.into_inner()))
+        }
     });
     loop {
         let settings = *context.settings.borrow();
@@ -230,45 +240,48 @@ fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
 
 async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, ApiError> {
     let data_dir = &context.config.data_dir;
-    let known = lineage::load(data_dir);
+    let known = context.controllers.registration();
     let mut request = RegisterHostRequest {
         spec: Some(spec.clone()),
-        lineage: Some(known),
+        lineage: Some(known.lineage()),
         has_runs: lineage::has_runs(context),
         runs: None,
     };
     let mut answer = ask_to_register(context, &request).await?;
-    if answer.tell_runs {
+    if answer.get_ref().tell_runs {
         request.runs = Some(lineage::report(context, &spec.pools).await);
         answer = ask_to_register(context, &request).await?;
     }
-    let ours = &context.config.cluster_id;
+    let has_formation = answer.metadata().contains_key(FORMATION_KEY);
+    let (answer, ours) = (answer.into_inner(), &context.config.cluster_id);
     if answer.cluster_id != *ours {
         let theirs = answer.cluster_id;
         let message =
             format!("the controllers belong to cluster {theirs:?}, but this host belongs to {ours:?}");
         return Err(ApiError::new(Code::Denied, message).field("cluster_id"));
     }
-    if let Some(lineage) = answer.lineage.filter(|lineage| *lineage != known)
-        && let Err(error) = lineage::save(data_dir, lineage)
+    let registration = Registration::new(answer.lineage.unwrap_or(known.lineage()), has_formation);
+    if registration != known
+        && let Err(error) = lineage::save(data_dir, registration)
     {
         return Err(ApiError::new(
             Code::Internal,
             format!("{}: {error}", data_dir.display()),
         ));
     }
+    context.controllers.set_registration(registration);
     Ok(answer.settings.unwrap_or_default())
 }
 
 async fn ask_to_register(
     context: &Context,
     request: &RegisterHostRequest,
-) -> Result<RegisterHostResponse, ApiError> {
+) -> Result<tonic::Response<RegisterHostResponse>, ApiError> {
     let call = context
         .controllers
         .call("register", REGISTER_TIMEOUT, |mut client| {
             let request = request.clone();
-            async move { Ok(client.register_host(request).await?.into_inner()) }
+            async move { client.register_host(request).await }
         });
     call.await
 }

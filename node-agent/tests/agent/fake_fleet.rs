@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use drover_node_agent::grants::LeaseTerms;
 use drover_pki::Credentials;
+use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
 use drover_proto::v1::fleet_server::{Fleet, FleetServer};
 use drover_proto::v1::*;
 use drover_proto::{ApiError, Code};
@@ -40,6 +41,9 @@ pub struct Script {
     pub unknown_host: bool,
     /// Ask a host that registers for its runs.
     pub restored: bool,
+    /// The cluster's lineage. With one, registrations and heartbeats name a formation, and heartbeats that name another
+    /// lineage are refused.
+    pub lineage: Option<Lineage>,
     /// Answered heartbeats since the last change of the script.
     heartbeats: u64,
 }
@@ -163,6 +167,17 @@ impl FakeFleet {
         self.calls.lock().unwrap().clear();
     }
 
+    fn answer<T>(&self, answer: Result<T, Status>) -> Result<Response<T>, Status> {
+        let mut answer = answer.map(Response::new);
+        if self.script.borrow().lineage.is_some() {
+            let metadata = answer
+                .as_mut()
+                .map_or_else(Status::metadata_mut, Response::metadata_mut);
+            metadata.insert(FORMATION_KEY, 7.into());
+        }
+        answer
+    }
+
     fn note(&self, call: Call) -> Result<(), Status> {
         if self.script.borrow().mute {
             return Err(no_leader());
@@ -196,7 +211,9 @@ impl Fleet for FakeFleet {
             max_downtime_ms: MAX_DOWNTIME_MS,
             ..Settings::default()
         };
-        Ok(Response::new(RegisterHostResponse {
+        let lineage = self.script.borrow().lineage;
+        self.answer(Ok(RegisterHostResponse {
+            lineage,
             settings: Some(settings),
             cluster_id: "test".into(),
             tell_runs,
@@ -204,10 +221,18 @@ impl Fleet for FakeFleet {
         }))
     }
 
-    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
+    async fn heartbeat(
+        &self,
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
         let script = self.script.borrow().clone();
         if script.mute {
             return Err(no_leader());
+        }
+        if script.lineage.is_some() && script.lineage != Lineage::from_metadata(request.metadata()) {
+            return self.answer(Err(ApiError::new(Code::Denied, "another cluster")
+                .field(LINEAGE_FIELD)
+                .into()));
         }
         if script.unknown_host {
             return Err(ApiError::new(Code::HostNotFound, "no such host").into());
@@ -228,7 +253,7 @@ impl Fleet for FakeFleet {
         } else {
             script.desired.revision
         };
-        Ok(Response::new(HeartbeatResponse {
+        self.answer(Ok(HeartbeatResponse {
             lease_ms: LEASE_MS,
             grants,
             revision,

@@ -105,6 +105,48 @@ pub async fn dead_silent_and_leaderless_controllers_are_passed_over() {
     leaderless.until_heartbeats(10).await;
 }
 
+pub async fn a_host_names_its_lineage_and_changes_over_to_a_new_cluster() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    for formed_ms in [1, 2] {
+        world.fleet.say(|script| {
+            script.lineage = Some(Lineage {
+                formed_ms,
+                restores: 0,
+            })
+        });
+        world.fleet.until_heartbeats(3).await;
+    }
+}
+
+pub async fn a_controller_of_an_older_version_is_not_obeyed_after_a_restore() {
+    let mut world = World::new().await;
+    world.fleet.say(|script| {
+        script.lineage = Some(Lineage {
+            formed_ms: 1,
+            restores: 5,
+        })
+    });
+    let agent = world.agent().await;
+    world.fleet.until_heartbeats(3).await;
+    drop(agent);
+
+    let tls = world
+        .ca
+        .issue_to(&world.dir.path().join("tls"), IdentityKind::Controller, "c2")
+        .unwrap();
+    let (old, addr) = FakeFleet::start(&Credentials::load(&tls, "test").unwrap()).await;
+    old.say(|script| script.desired = run(1, None));
+    world.config.controllers.insert(0, addr);
+    world.fleet.forget_calls();
+    let _agent = world.agent().await;
+    // The old one is asked first, and answers everything.
+    world.fleet.until("register", registered).await;
+    world.fleet.say(|_| {});
+    world.fleet.until_heartbeats(10).await;
+    assert!(!world.folder("e1-start").exists());
+}
+
 pub async fn console_as(
     world: &World,
     agent: SocketAddr,
