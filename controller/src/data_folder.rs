@@ -10,15 +10,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
 /// The file in the data folder.
 const FILE: &str = "member.json";
-/// A new random UUID on every read (random(4)).
-const RANDOM_ID: &str = "/proc/sys/kernel/random/uuid";
 
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,14 +36,14 @@ struct Record {
 
 /// The data folder of a member.
 #[derive(Clone, Debug)]
-pub(crate) struct DataFolder {
+pub struct DataFolder {
     path: PathBuf,
     record: Record,
 }
 
 impl DataFolder {
     /// Creates the folder, or checks that it belongs to this member.
-    pub(crate) fn claim(config: &Config) -> anyhow::Result<Self> {
+    pub fn claim(config: &Config) -> anyhow::Result<Self> {
         let path = &config.data_dir;
         // The log contains secrets.
         let mut private = DirBuilder::new();
@@ -88,8 +86,9 @@ impl DataFolder {
 
     /// Starts over with a new installation id.
     fn begin(&mut self) -> anyhow::Result<()> {
-        let id = fs::read_to_string(RANDOM_ID).context(RANDOM_ID)?;
-        id.trim().clone_into(&mut self.record.installation);
+        let mut id = [0; 16];
+        getrandom::fill(&mut id).map_err(|error| anyhow!("no random numbers: {error}"))?;
+        self.record.installation = format!("{:032x}", u128::from_le_bytes(id));
         (self.record.number, self.record.remembers) = (None, false);
         self.write()
     }

@@ -10,12 +10,20 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 5] = [
+pub const SEEDED_BUGS: [&str; 13] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
     "no-epoch-check",
     "vote-not-synced",
+    "no-grace-after-mass-loss",
+    "delays-by-wall-clock",
+    "restore-revives-vms",
+    "older-lease-terms-win",
+    "proposals-wait-forever",
+    "purge-before-snapshot",
+    "no-lineage-check",
+    "no-takeover-check",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

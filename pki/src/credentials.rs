@@ -18,7 +18,9 @@ use tonic::transport::{Certificate, ClientTlsConfig, ServerTlsConfig};
 use crate::ca::CLOCK_SKEW;
 use crate::identity::validity;
 use crate::loaded::{Loaded, Validity, certificates};
-use crate::{ClusterCa, Identity, IdentityKind, PkiError, TlsFiles, identity_of, renewal};
+use crate::{
+    ClusterCa, Identity, IdentityKind, Network, PkiError, TlsFiles, VerifiedPeer, identity_of, renewal,
+};
 
 /// Time limit of a TLS handshake, so that silent peers cannot pile up.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,6 +46,8 @@ pub struct Credentials {
     /// The folder for renewed certificates, if this process renews its own.
     renewed: Option<PathBuf>,
     current: RwLock<Arc<Loaded>>,
+    /// What [`Credentials::link`] uses instead of TLS over TCP.
+    pub(crate) network: Option<Arc<dyn Network>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -61,6 +65,27 @@ impl Credentials {
             configured: configured.clone(),
             renewed,
             current: RwLock::new(Arc::new(loaded)),
+            network: None,
+        }
+    }
+
+    /// The same certificate and key, for a process that calls others over `network`.
+    pub fn on_network(&self, network: Arc<dyn Network>) -> Self {
+        Self {
+            identity: self.identity.clone(),
+            configured: self.configured.clone(),
+            renewed: self.renewed.clone(),
+            current: RwLock::new(self.current()),
+            network: Some(network),
+        }
+    }
+
+    /// What a server learns from the certificate.
+    pub(crate) fn as_peer(&self) -> VerifiedPeer {
+        let valid_from_s = self.current().valid_from_s;
+        VerifiedPeer {
+            identity: Arc::new(self.identity.clone()),
+            issued_s: valid_from_s.saturating_add_signed(CLOCK_SKEW.whole_seconds()),
         }
     }
 
@@ -242,12 +267,19 @@ pub(crate) fn is_old(from_s: u64, until_s: u64, now_s: u64) -> bool {
 
 /// The identity of the caller of `req`; fails with `denied` if it does not belong to `cluster`.
 pub fn peer_identity<T>(req: &tonic::Request<T>, cluster: &str) -> Result<Identity, tonic::Status> {
+    let verified = req.extensions().get::<VerifiedPeer>();
+    if let Some(peer) = verified.filter(|peer| peer.identity.cluster == cluster) {
+        return Ok(Identity::clone(&peer.identity));
+    }
     let chain = req.peer_certs().unwrap_or_default();
     identity_of(&chain, cluster).map_err(|error| ApiError::from(error).into())
 }
 
 /// When the caller's certificate was issued, Unix seconds.
 pub fn peer_issued_s<T>(req: &tonic::Request<T>) -> Option<u64> {
+    if let Some(peer) = req.extensions().get::<VerifiedPeer>() {
+        return Some(peer.issued_s);
+    }
     let chain = req.peer_certs()?;
     let (since, _) = validity(chain.first()?)?;
     let issued = since.saturating_add(CLOCK_SKEW.whole_seconds());

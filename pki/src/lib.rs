@@ -22,6 +22,7 @@ mod identity;
 mod incoming;
 mod join;
 mod known;
+mod link;
 mod loaded;
 mod renewal;
 mod secured;
@@ -35,6 +36,7 @@ pub use identity::{Identity, IdentityKind, controller_dns, host_dns, identity_of
 pub use incoming::{Connection, Incoming, Room, neighbourhood};
 pub use join::JoinText;
 pub use known::KnownServers;
+pub use link::{Link, Network, PendingAnswer, Transport, VerifiedPeer};
 pub use loaded::Validity;
 pub use renewal::SigningRequest;
 pub use rustls_pki_types::CertificateDer;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use drover_pki::{Credentials, dial};
+use drover_pki::{Credentials, Link, dial};
 use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::HOSTS_MAX;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use crate::request_id;
@@ -24,10 +24,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client of an agent.
-pub(super) type Agent = AgentClient<InterceptedService<Channel, WithRequestId>>;
+pub(super) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;
 
 /// Calls an agent through `channel`.
-pub(super) fn agent_at(channel: Channel) -> Agent {
+pub(super) fn agent_at(channel: Link) -> Agent {
     AgentClient::with_interceptor(channel, WithRequestId)
 }
 
@@ -45,7 +45,7 @@ impl Interceptor for WithRequestId {
 /// Connections by the peer's DNS name.
 pub(crate) struct Channels {
     credentials: Arc<Credentials>,
-    open: Mutex<BTreeMap<String, (String, Channel)>>,
+    open: Mutex<BTreeMap<String, (String, Link)>>,
 }
 
 impl Channels {
@@ -58,7 +58,7 @@ impl Channels {
 
     /// The connection to the peer with this DNS name at `addr` (ip:port). Connects on first use and reconnects after an
     /// error.
-    pub(crate) fn to(&self, dns_name: &str, addr: &str) -> Result<Channel, ApiError> {
+    pub(crate) fn to(&self, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, channel)) = open.get(dns_name)
             && known == addr
@@ -79,10 +79,10 @@ impl Channels {
         endpoint: &Endpoint,
         dns_name: &str,
         addr: &str,
-    ) -> Result<Channel, ApiError> {
+    ) -> Result<Link, ApiError> {
         let addr = addr.to_owned();
         let dial = move || dial(addr.clone());
-        Ok(self.credentials.channel(endpoint, dns_name, dial)?)
+        Ok(self.credentials.link(endpoint, dns_name, dial)?)
     }
 
     /// The connection settings for a peer.

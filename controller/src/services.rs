@@ -1,0 +1,183 @@
+//! A controller without its ports and its disk: the log, the background tasks and the gRPC services.
+//! [`crate::server`] gives it RocksDB and TCP; the simulator gives it models.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::middleware::{from_fn_with_state, map_response_with_state};
+use drover_pki::Credentials;
+use drover_proto::ApiError;
+use drover_storage::{LogStore, StorageError};
+use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
+use tonic::service::Routes;
+
+use crate::api::Api;
+use crate::api::leader_memory::LeaderMemory;
+use crate::bmc::Bmcs;
+use crate::config::Config;
+use crate::consensus::{Consensus, Member, Peer, name_formation};
+use crate::data_folder::DataFolder;
+use crate::metrics::HttpMetrics;
+use crate::request_limits::{self, RequestLimits};
+use crate::{bmc, certificate, metrics, reconcile, request_id};
+
+/// How long a stopping leader waits for the next one.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a controller needs from its machine.
+pub struct Resources {
+    /// Its data folder.
+    pub folder: DataFolder,
+    /// Its log and snapshot.
+    pub store: Arc<dyn LogStore>,
+    /// Its certificate.
+    pub credentials: Arc<Credentials>,
+    /// The way to the hosts' BMCs.
+    pub bmcs: Arc<dyn Bmcs>,
+}
+
+/// The running services of a controller.
+pub struct Services {
+    consensus: Consensus,
+    folder: Arc<Mutex<DataFolder>>,
+    memory: Arc<LeaderMemory>,
+    tasks: JoinSet<()>,
+    cluster_id: String,
+    pub(crate) api: Api,
+    pub(crate) limits: RequestLimits,
+    pub(crate) http: HttpMetrics,
+}
+
+impl Services {
+    /// Opens the log, joins or forms the cluster, and starts the background tasks.
+    ///
+    /// # Errors
+    /// The store or the folder cannot be used.
+    pub fn start(config: &Config, resources: Resources) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled by each crate that awaits it, with all the tasks that it starts. A boxed one is
+        // compiled once, here.
+        Box::pin(Self::start_tasks(config, resources))
+    }
+
+    async fn start_tasks(config: &Config, resources: Resources) -> anyhow::Result<Self> {
+        let Resources {
+            mut folder,
+            store,
+            credentials,
+            bmcs,
+        } = resources;
+        folder.note_memory(has_memory(&*store)?)?;
+        let consensus = Consensus::start(Member {
+            me: Peer {
+                id: folder.number(),
+                ..config.me()
+            },
+            installation: folder.installation().to_owned(),
+            admitted: folder.is_admitted(),
+            only_joins: config.join,
+            members: config.peers(),
+            cluster_id: config.cluster_id.clone(),
+            settings: config.settings(),
+            tuning: config.tuning(),
+            credentials: credentials.clone(),
+            store,
+        })
+        .await?;
+
+        let memory = Arc::new(LeaderMemory::default());
+        let api = Api::new(
+            consensus.clone(),
+            credentials.clone(),
+            memory.clone(),
+            bmcs.clone(),
+        );
+        let folder = Arc::new(Mutex::new(folder));
+        let mut tasks = reconcile::spawn(&consensus, &memory);
+        tasks.spawn(note_memory(consensus.clone(), folder.clone()));
+        tasks.spawn(certificate::run(consensus.clone(), credentials));
+        tasks.spawn(bmc::switch_off_lost_hosts(consensus.clone(), bmcs));
+        Ok(Self {
+            consensus,
+            folder,
+            memory,
+            tasks,
+            cluster_id: config.cluster_id.clone(),
+            api,
+            limits: RequestLimits::new(&config.cluster_id),
+            http: HttpMetrics::default(),
+        })
+    }
+
+    /// What the port `listen` serves: the gRPC services and the metrics.
+    pub fn routes(&self) -> Routes {
+        let services = Routes::new(self.consensus.raft_service())
+            .add_service(self.api.controller())
+            .add_service(self.api.fleet());
+        let metrics = metrics::route(&self.cluster_id, &self.consensus, &self.memory, &self.http);
+        let routes = services.into_axum_router().merge(metrics);
+        let routes = routes
+            .layer(from_fn_with_state(self.limits.clone(), request_limits::admit))
+            .layer(from_fn_with_state(self.api.clone(), request_id::identify))
+            .layer(map_response_with_state(
+                self.consensus.formation().clone(),
+                name_formation,
+            ));
+        Routes::from(routes)
+    }
+
+    /// The replicated log of this controller.
+    pub fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    /// Returns when the controller must stop.
+    pub async fn failed(&self) -> ApiError {
+        self.consensus.failed().await
+    }
+
+    /// Returns when the cluster has admitted this controller with its new data folder: stop it and start it again as
+    /// the new member.
+    ///
+    /// # Errors
+    /// The folder cannot be written.
+    pub async fn admitted(&self) -> anyhow::Result<()> {
+        let number = self.consensus.admitted().await;
+        self.folder
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .admit(number)
+    }
+
+    /// The first step of a stop: hands over the leadership and ends the background tasks. Open calls can still finish.
+    pub async fn retire(&mut self) {
+        if let Err(fault) = self.consensus.hand_over(HAND_OVER_TIMEOUT).await {
+            tracing::info!("stopping without a hand-over: {fault}");
+        }
+        self.tasks.shutdown().await;
+    }
+
+    /// The last step of a stop: closes the store, which can then be opened again.
+    pub async fn close(mut self) {
+        self.tasks.shutdown().await;
+        self.consensus.shutdown().await;
+    }
+}
+
+fn has_memory(store: &dyn LogStore) -> Result<bool, StorageError> {
+    Ok(store.vote()?.is_some() || store.last()?.is_some() || store.purged()?.is_some())
+}
+
+/// Records the first log entry, so that a later loss of the data is detected.
+async fn note_memory(consensus: Consensus, folder: Arc<Mutex<DataFolder>>) {
+    if !consensus.has_entries().await {
+        return;
+    }
+    let noted = folder
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .note_memory(true);
+    if let Err(error) = noted {
+        tracing::error!("{error:#}");
+    }
+}
