@@ -1,6 +1,7 @@
 //! A dry run of a real guest: it tells what the guest writes, and leaves nothing behind, whether or not a migration comes in between.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use drover_proto::Code;
 use drover_proto::v1::{ForecastRequest, MigrationOptions, StartOutgoingRequest, VmmState};
@@ -8,8 +9,11 @@ use drover_vmm::forecast;
 use drover_vmm::machine::Machine;
 
 use crate::common::{
-    World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
+    PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
 };
+
+/// A link that is slower than the guest writes.
+const SLOW_MIB_S: u64 = 20;
 
 /// A guest that rewrites 64 MiB as fast as it can.
 fn flat_out(config: &mut serde_json::Value) {
@@ -77,19 +81,26 @@ fn a_dry_run_tells_what_the_guest_writes_and_a_move_right_after_it_loses_nothing
     await_console(source.console(), "second line", has_seconds(2));
     let seq = source.info().seq;
 
-    let slow = forecast::make(&source, &request(20)).unwrap();
-    println!("{slow:?}");
+    // On a busy machine the guest may get no processor while it is watched.
     const MIB: u64 = 1 << 20;
+    let began = Instant::now();
+    let slow = loop {
+        let slow = forecast::make(&source, &request(SLOW_MIB_S)).unwrap();
+        println!("{slow:?}");
+        if slow.dirty_bytes_per_s > 2 * SLOW_MIB_S * MIB && slow.working_set_bytes > SLOW_MIB_S * MIB {
+            break slow;
+        }
+        assert!(began.elapsed() < PATIENCE, "no dry run sees the guest write");
+    };
     assert_eq!(slow.memory_bytes, 160 * MIB);
     assert!(
         slow.populated_bytes > 64 * MIB && slow.populated_bytes < 100 * MIB,
         "{} MiB",
         slow.populated_bytes / MIB
     );
-    assert!(slow.dirty_bytes_per_s > 20 * MIB, "it writes as fast as it can");
-    assert!(slow.working_set_bytes > 10 * MIB && slow.working_set_bytes < 68 * MIB);
+    assert!(slow.working_set_bytes < 68 * MIB);
     assert!(!slow.converges && slow.max_downtime_ms_needed > 100, "{slow:?}");
-    assert!(slow.bandwidth_bytes_per_s_needed > 20 * MIB);
+    assert!(slow.bandwidth_bytes_per_s_needed > SLOW_MIB_S * MIB);
     assert!((1..=99).contains(&slow.throttle_percent_needed));
     let fast = forecast::make(&source, &request(100_000)).unwrap();
     assert!(fast.converges && fast.blackout_us <= 100_000, "{fast:?}");

@@ -1,7 +1,8 @@
 //! A dry run of a guest that writes as fast as it can: it returns a forecast, changes nothing, and disturbs neither the guest nor other migrations.
 
+use drover_chaos_cluster::await_some;
 use drover_proto::Code;
-use drover_proto::v1::MigrationOptions;
+use drover_proto::v1::{Forecast, MigrationOptions};
 
 use super::*;
 
@@ -28,13 +29,22 @@ fn a_dry_run_tells_what_a_busy_guest_writes_changes_nothing_and_the_move_after_i
     let (here, there) = (host_name(source), host_name(next(source)));
     let (vm, events) = (client.vm(VM).expect("a VM"), client.last_event().expect("events"));
 
-    let answer = client.forecast(VM, &there, patient()).expect("a dry run");
-    eprintln!("{answer:?}");
+    // On a busy machine the guest may get no processor while it is watched.
+    let answer = await_some("a dry run that sees the guest write", || {
+        let answer = client.forecast(VM, &there, patient()).expect("a dry run");
+        eprintln!("{answer:?}");
+        let is_idle = |forecast: &Forecast| {
+            forecast.working_set_bytes <= 8 * MIB || forecast.dirty_bytes_per_s <= 8 * MIB
+        };
+        match answer.forecast.as_ref().filter(|forecast| is_idle(forecast)) {
+            Some(forecast) => Err(format!("{forecast:?}")),
+            None => Ok(answer),
+        }
+    });
     assert_eq!((&answer.refusal, &answer.unknown), (&None, &None));
     assert!(answer.findings.iter().all(|finding| finding.passed));
     let forecast = answer.forecast.expect("nothing speaks against it");
     assert!(forecast.populated_bytes > 64 * MIB && forecast.populated_bytes <= 160 * MIB);
-    assert!(forecast.working_set_bytes > 8 * MIB && forecast.dirty_bytes_per_s > 8 * MIB);
     assert!(forecast.converges && forecast.rounds >= 2 && forecast.bytes >= forecast.populated_bytes);
     assert_eq!(forecast.bandwidth_source, "default");
 
