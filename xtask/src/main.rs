@@ -1,4 +1,4 @@
-//! What a developer types: `cargo xtask demo | test | chaos | bench | fuzz | dist`.
+//! What a developer types: `cargo xtask demo | test | sim | chaos | bench | fuzz | dist`.
 //!
 //! Every command begins with the set-up (`setup`): packages that are missing, whether `/dev/kvm` can be used. Then it builds
 //! (`artifacts`) and does its work. It depends on almost nothing, so that it starts within seconds on a fresh machine.
@@ -10,6 +10,7 @@ mod demo;
 mod dist;
 mod fuzz;
 mod setup;
+mod sim;
 mod testing;
 mod tool;
 mod web;
@@ -25,6 +26,7 @@ usage: cargo xtask <command>
     --emulate          emulates the hosts even where /dev/kvm can be used
   test                 formatting, unit and component tests, and the core of the cluster tests
   test --all           all tests; `test --help` has the other selections
+  sim                  real controllers and agents under simulated faults, 1,000 seeds; `sim --help` has the options
   chaos                random kill points during migrations, a thousand of them; `chaos --help` has the options
   chaos --hosts        hosts and controllers that are lost in all ways while VMs run on five hosts
   bench migration      one guest moved by us and by QEMU in turns, measured side by side; docs/bench.md has the options
@@ -58,6 +60,11 @@ fn main() -> ExitCode {
             testing::print_missing();
             Ok(())
         }
+        ["sim", rest @ ..] => match sim::run(rest) {
+            // Its last line is the summary.
+            Ok(false) => return ExitCode::FAILURE,
+            done => done.map(drop),
+        },
         ["chaos", rest @ ..] => chaos::run(rest),
         ["bench", rest @ ..] => bench::run(rest),
         ["dist", rest @ ..] => dist::run(rest),

@@ -84,6 +84,8 @@ const KERNELS: [&str; 2] = ["linux-image-cloud-amd64", "linux-image-virtual"];
 /// What a command needs of the machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Need {
+    /// Only to build.
+    Building,
     /// To build and run the fuzz targets.
     Fuzzing,
     /// To make Debian packages.
@@ -102,6 +104,7 @@ impl Need {
     /// The packages beyond those of the Rust build. A command goes on without those that cannot be installed.
     fn optional(self) -> Vec<Package> {
         let mut packages = match self {
+            Need::Building => return Vec::new(),
             Need::Fuzzing => return TO_FUZZ.to_vec(),
             Need::Packages => vec![DPKG_DEV],
             Need::Demo => TO_DEMONSTRATE.to_vec(),

@@ -21,6 +21,7 @@ mod record;
 mod released;
 mod seeded;
 mod selection;
+mod simulated;
 mod suites;
 mod summary;
 

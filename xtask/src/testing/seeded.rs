@@ -96,7 +96,12 @@ mod tests {
 
     #[test]
     fn every_seeded_bug_has_the_test_that_catches_it() {
-        let named: std::collections::BTreeSet<_> = CAUGHT_BY.iter().map(|seeded| seeded.bug).collect();
+        let simulated = super::super::simulated::FOUND_BY.iter().map(|(bug, _)| *bug);
+        let named: std::collections::BTreeSet<_> = CAUGHT_BY
+            .iter()
+            .map(|seeded| seeded.bug)
+            .chain(simulated)
+            .collect();
         assert_eq!(named, drover_failpoints::SEEDED_BUGS.into_iter().collect());
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::job::{Job, Load};
-use super::{Context, checks, python, seeded};
+use super::{Context, checks, python, seeded, simulated};
 
 /// When a suite runs. Each command also runs the tiers before its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,7 +96,9 @@ macro_rules! cluster {
 }
 
 /// The functions with `#[ignore]`, which are not tests. Any other ignored function fails.
-pub const IGNORED: [&str; 2] = [
+pub const IGNORED: [&str; 3] = [
+    // Writes the recorded logs of a release.
+    "drover-controller::controller recording::record_a_release",
     // The second process of the test beside it.
     "drover-migration::footprint the_target",
     // Prints a measurement.
@@ -155,13 +157,13 @@ pub const SUITES: &[Suite] = &[
             light("drover-pki"),
             light("drover-probe "),
             light("drover-proto"),
+            light("drover-sim"),
             light("drover-state"),
             light("drover-storage"),
             light("drover-telemetry"),
             light("drover-views"),
             light("drover-vmm"),
             Entry::new("drover-vmm::guests ", Load::Cluster),
-            alone("drover-vmm::guests forecast::a_dry_run_tells"),
             light("xtask"),
             cluster!("bad_input::"),
             cluster!("harness::"),
@@ -200,7 +202,7 @@ pub const SUITES: &[Suite] = &[
         paths: &["migration/", "vmm/", "node-agent/"],
         content: Content::Tests(&[
             cluster!("cancel::"),
-            cluster!("dry_run::", Alone),
+            cluster!("dry_run::", Guest),
             cluster!("follow::"),
             cluster!("links::"),
             cluster!("migration_port::"),
@@ -249,7 +251,10 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 1,
         paths: &["controller/"],
-        content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
+        content: Content::Tests(&[Entry::new(
+            "drover-controller::controller freezes::thousands_of_vms",
+            Load::Guest,
+        )]),
     },
     Suite {
         name: "upgrade",
@@ -365,6 +370,13 @@ pub const SUITES: &[Suite] = &[
             "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
         ]),
+    },
+    Suite {
+        name: "simulation",
+        tier: Tier::All,
+        minutes: 25,
+        paths: &[],
+        content: Content::Jobs(simulated::jobs),
     },
     Suite {
         name: "cloud-image",

@@ -1,0 +1,88 @@
+//! The BMCs of the hosts. They may act late and answer late, also after their caller has given up.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use drover_controller::bmc::{Bmc, Bmcs, Power, Reset};
+use drover_proto::v1::BmcLogin;
+use drover_proto::{ApiError, Code};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::checks;
+use crate::cluster::cluster;
+use crate::kernel::{self, lock, random};
+use crate::server::Server;
+use crate::timeline::note;
+
+/// The time limit of the real client.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request or an answer takes at most without a fault, ms.
+pub const LATENCY_MS_USUAL: u64 = 500;
+
+static LATENCY_MS: Mutex<u64> = Mutex::new(LATENCY_MS_USUAL);
+
+/// Sets how long a request or an answer takes at most, ms.
+pub fn set_latency_ms(most: u64) {
+    *lock(&LATENCY_MS) = most;
+}
+
+/// The URL of a host's BMC.
+pub fn url_of(host: &str) -> String {
+    format!("http://bmc-{host}")
+}
+
+/// What controllers open BMCs with.
+pub struct SimulatedBmcs;
+
+impl Bmcs for SimulatedBmcs {
+    fn open(&self, url: &str, _: &BmcLogin) -> Result<Box<dyn Bmc>, ApiError> {
+        let server = cluster().servers.iter().find(|server| url_of(server.name) == url);
+        let server = server.ok_or_else(|| ApiError::new(Code::InvalidArgument, "no such BMC"))?;
+        Ok(Box::new(Client(server.clone())))
+    }
+}
+
+struct Client(Arc<Server>);
+
+impl Client {
+    async fn call<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&Arc<Server>) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let latency = || random::millis(1, *lock(&LATENCY_MS));
+        let (server, (answer, answered)) = (self.0.clone(), oneshot::channel());
+        kernel::after(latency(), move || {
+            let result = act(&server);
+            // Nobody needs the answer if the caller has given up.
+            kernel::after(latency(), move || drop(answer.send(result)));
+        });
+        let answer = timeout(CALL_TIMEOUT, answered).await.ok().and_then(Result::ok);
+        answer.ok_or_else(|| ApiError::new(Code::BmcFailed, "the BMC does not answer"))
+    }
+}
+
+#[tonic::async_trait]
+impl Bmc for Client {
+    async fn power(&self) -> Result<Power, ApiError> {
+        let power = |server: &Arc<Server>| match server.is_on() {
+            true => Power::Other("On".to_owned()),
+            false => Power::Off,
+        };
+        self.call(power).await
+    }
+
+    async fn reset(&self, to: Reset) -> Result<(), ApiError> {
+        self.call(move |server| {
+            note!("the BMC of {}: {to:?}", server.name);
+            let off = (to == Reset::ForceOff).then(|| {
+                checks::note_given_up(server.name, "was switched off by its BMC");
+                server.power_off()
+            });
+            let earlier = std::mem::replace(&mut *lock(&server.switched_off), off);
+            drop(earlier);
+        })
+        .await
+    }
+}

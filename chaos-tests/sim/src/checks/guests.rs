@@ -1,0 +1,99 @@
+//! Rules for what really runs: one runner for each VM, one writer for each volume, and no guest ends without a reason.
+
+use super::Memory;
+use crate::cluster::cluster;
+use crate::kernel::MachineId;
+use crate::timeline::violation;
+use crate::vmm::{self, Cause, Observed};
+
+/// Whether two machines have had the name of this one's host.
+fn was_copied(machine: MachineId) -> bool {
+    cluster()
+        .server(&machine.name())
+        .is_none_or(|server| server.was_copied())
+}
+
+fn place(vmm: &Observed) -> String {
+    format!("{} with epoch {} on {}", vmm.vm, vmm.epoch, vmm.machine.name())
+}
+
+impl Memory {
+    pub(super) fn check_runs(&mut self) {
+        let mut running = vmm::observe();
+        // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/failover.md).
+        running.retain(|vmm| vmm.runs && !(vmm.without_lease && was_copied(vmm.machine)));
+        for (at, vmm) in running.iter().enumerate() {
+            for other in &running[..at] {
+                if other.vm == vmm.vm {
+                    violation(
+                        "one-runner",
+                        format!("{} runs, and so does {}", place(vmm), place(other)),
+                    );
+                }
+                if let Some(volume) = vmm.writes.iter().find(|volume| other.writes.contains(volume)) {
+                    violation(
+                        "one-writer",
+                        format!("{} and {} both write to {volume}", place(vmm), place(other)),
+                    );
+                }
+            }
+            self.check_run(vmm);
+        }
+    }
+
+    fn check_run(&mut self, vmm: &Observed) {
+        let (_, newest) = self.newest_runs.get(&vmm.vm).copied().unwrap_or_default();
+        if vmm.epoch < newest {
+            violation(
+                "one-runner",
+                format!("{} runs after epoch {newest} has", place(vmm)),
+            );
+        }
+        self.newest_runs.insert(vmm.vm.clone(), (vmm.guest, vmm.epoch));
+        if vmm.has_stale_disk && !cluster().servers.iter().any(|server| server.was_copied()) {
+            violation(
+                "one-writer",
+                format!(
+                    "{} continues on a disk that another guest has written to",
+                    place(vmm)
+                ),
+            );
+        }
+        if self.at_rest.contains(&vmm.vm) {
+            violation(
+                "stopped-vms-stay-stopped",
+                format!("{} runs because the backup says so", place(vmm)),
+            );
+        }
+        // If its host were cut off now, it would fail over and run on.
+        let wanted = self.wanted.get(&vmm.vm).filter(|run| run.epoch == vmm.epoch);
+        if vmm.without_lease && !self.is_recovering && wanted.is_some_and(|run| !run.without_lease) {
+            violation(
+                "lease-holds",
+                format!(
+                    "{} runs without a lease, but the cluster relies on one",
+                    place(vmm)
+                ),
+            );
+        }
+    }
+
+    pub(super) fn check_endings(&self) {
+        for ending in vmm::endings() {
+            let Cause::Destroyed(reason) = &ending.cause else {
+                continue;
+            };
+            let (vm, host) = (&ending.vm, ending.machine.name());
+            let is_wanted = self.wanted.get(vm).is_some_and(|run| {
+                run.host == host && self.newest_runs.get(vm) == Some(&(ending.guest, run.epoch))
+            });
+            if is_wanted && !was_copied(ending.machine) {
+                let what = format!(
+                    "{vm} is to run on {host}, but its guest was destroyed: {}",
+                    reason.message
+                );
+                violation("no-needless-restart", what);
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Rules for the controllers' states: replicas agree, and every leader has every acknowledged command.
+
+use drover_proto::v1::{ListAuditRequest, Vm};
+use drover_state::access::list_audit;
+use drover_state::{State, epoch_of, host_of, occupies};
+
+use super::{Memory, Wanted};
+use crate::controller::Controller;
+use crate::kernel::ProcessId;
+use crate::timeline::{note, violation};
+
+impl Memory {
+    /// Returns whether the controller has the newest state so far.
+    pub(super) fn check_replica(&mut self, process: ProcessId, controller: &Controller) -> bool {
+        let Some(consensus) = controller.consensus() else {
+            return false;
+        };
+        let (name, term) = (controller.name, *consensus.leadership().borrow());
+        consensus.read_at(|index, state| {
+            if let Some(term) = term.filter(|term| *term > self.log.term) {
+                self.log.term = term;
+                note!("{name} leads in term {term}");
+                self.check_acknowledged(name, state);
+            }
+            if self.log.applied.insert(process, index) == Some(index) || index == 0 {
+                return false;
+            }
+            let digest = blake3::hash(&state.encode_essentials());
+            let (first, by) = *self.log.digests.entry(index).or_insert((digest, name));
+            if first != digest {
+                violation(
+                    "replicas-agree",
+                    format!("{name} and {by} have different states after entry {index}"),
+                );
+            }
+            let is_newest = index > self.log.index;
+            if is_newest {
+                self.log.index = index;
+                self.follow(state);
+            }
+            is_newest
+        })
+    }
+
+    pub(super) fn check_acknowledged(&self, leader: &str, state: &State) {
+        let mut acknowledged = self.log.acknowledged.iter();
+        if let Some((id, method)) = acknowledged.find(|(id, _)| state.answer_to(id).is_none()) {
+            violation(
+                "acknowledged-commands-stay",
+                format!("the leader {leader} has lost {method} with the id {id}"),
+            );
+        }
+    }
+
+    /// Learns from the newest state what users and the cluster want.
+    fn follow(&mut self, state: &State) {
+        let audit = |after_seq| {
+            list_audit(
+                state,
+                &ListAuditRequest {
+                    after_seq: Some(after_seq),
+                    ..Default::default()
+                },
+            )
+        };
+        if std::mem::replace(&mut self.log.restores, state.lineage().restores) != state.lineage().restores {
+            // Skip the backup's history.
+            (self.log.event, self.log.audit) =
+                (state.last_event().saturating_sub(1), audit(u64::MAX).last_seq);
+        }
+        for record in audit(self.log.audit).records {
+            self.log.audit = record.seq;
+            let refusal = record
+                .error
+                .as_ref()
+                .map_or(String::new(), |why| format!(": {}", why.code));
+            note!("user: {} {}{refusal}", record.action, record.subject);
+            let Some(vm) = record
+                .subject
+                .strip_prefix("vm/")
+                .filter(|_| record.error.is_none())
+            else {
+                continue;
+            };
+            match record.action.as_str() {
+                "StopVm" | "ShutdownVm" | "DeleteVm" => {
+                    self.log.stopped.insert(vm.to_owned());
+                }
+                "StartVm" | "CreateVm" | "RestoreVm" => {
+                    self.log.stopped.remove(vm);
+                    self.at_rest.remove(vm);
+                }
+                _ => {}
+            }
+        }
+        for event in state.events_after(self.log.event, usize::MAX) {
+            self.log.event = event.seq;
+            note!("{} {}: {}", event.kind, event.subject, event.message);
+            let name = event.subject.split_once('/').map_or("", |(_, name)| name);
+            match (event.kind.as_str(), self.wanted.get(name)) {
+                ("vm.failover", Some(run)) => self
+                    .given_up
+                    .push((run.host.clone(), format!("lost {name} to another host"))),
+                ("host.quarantined", _) => self
+                    .given_up
+                    .push((name.to_owned(), "was quarantined".to_owned())),
+                _ => {}
+            }
+        }
+        if let Some(vm) = self
+            .log
+            .stopped
+            .iter()
+            .find(|vm| state.vm(vm).is_some_and(|vm| vm.desired_running))
+        {
+            violation(
+                "stopped-vms-stay-stopped",
+                format!("{vm} is to run, although its user has stopped it"),
+            );
+        }
+        self.is_recovering &= self.log.restores == 0 || state.recovery().is_some();
+        if !self.is_recovering {
+            self.wanted = state.vms().filter_map(wanted).collect();
+        }
+    }
+}
+
+fn wanted(vm: &Vm) -> Option<(String, Wanted)> {
+    let name = &vm
+        .spec
+        .as_ref()
+        .filter(|_| vm.desired_running && occupies(vm))?
+        .name;
+    let run = Wanted {
+        host: host_of(vm).to_owned(),
+        epoch: epoch_of(vm),
+        without_lease: vm.without_lease,
+    };
+    Some((name.clone(), run))
+}

@@ -1,0 +1,203 @@
+//! Rules for a cluster whose faults have healed.
+
+use std::time::Duration;
+
+use drover_proto::Code;
+use drover_proto::v1::{DrainPhase, HostState, SnapshotPhase, Vm, VmState};
+use drover_state::placement::select_host;
+use drover_state::{State, drain_phase, epoch_of, host_of, is_importing, is_permanent, start_purpose};
+
+use super::with;
+use crate::cluster::{cluster, until};
+use crate::kernel::net::{Effect, impair};
+use crate::timeline::{note, violation};
+use crate::vmm::{self, Observed};
+
+/// Longer than the longest pause between two starts of a VM, and than a drain that waits for guests to shut down.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
+/// Several elections.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// A controller cannot be elected if the others have got an entry that it lacks.
+const ELECTIONS_MAX: u32 = 4;
+
+/// A broken rule, and what is wrong.
+type Unsettled = (&'static str, String);
+
+/// Waits until the cluster is at rest, lets each controller lead, and checks what it has done on the way.
+pub async fn settle() {
+    await_rest().await;
+    for controller in cluster().controllers() {
+        let leads = || {
+            cluster()
+                .leader()
+                .is_some_and(|(leader, _)| leader.machine == controller.machine)
+        };
+        let mut others = cluster().controller_machines();
+        others.retain(|machine| *machine != controller.machine);
+        for _ in 0..ELECTIONS_MAX {
+            let _muted =
+                (!leads()).then(|| impair(&others, &cluster().controller_machines(), Effect::CutCalls));
+            if until(ELECTION_TIMEOUT, leads).await {
+                break;
+            }
+            drop(_muted);
+            until(ELECTION_TIMEOUT, || unsettled().is_none()).await;
+        }
+        if !leads() {
+            violation(
+                "each-controller-can-lead",
+                format!("{} does not become the leader", controller.name),
+            );
+        }
+    }
+    await_rest().await;
+    with(|memory| {
+        cluster().look(|state| Some(memory.check_acknowledged("at the end", state)));
+        let has_no_reason = |(host, _): &&(String, String)| {
+            cluster()
+                .server(host)
+                .is_some_and(|server| !server.was_troubled())
+        };
+        if let Some((host, how)) = memory.given_up.iter().find(has_no_reason) {
+            violation(
+                "no-needless-restart",
+                format!("{host} {how}, although no fault has concerned it alone"),
+            );
+        }
+    });
+    note!("settled");
+}
+
+async fn await_rest() {
+    if !until(SETTLE_TIMEOUT, || unsettled().is_none()).await
+        && let Some((rule, what)) = unsettled()
+    {
+        violation(
+            rule,
+            format!("{what}, {} s after the last fault", SETTLE_TIMEOUT.as_secs()),
+        );
+    }
+}
+
+fn unsettled() -> Option<Unsettled> {
+    let Some(leader) = cluster().leader().and_then(|(leader, _)| leader.consensus()) else {
+        return Some(("each-controller-can-lead", "there is no leader".to_owned()));
+    };
+    let vmms = vmm::observe();
+    let in_state = leader.read(|state| {
+        let of_vm = |vm| unsettled_vm(state, vm, &vmms);
+        let of_operations = || unended_operation(state).map(|what| ("operation-ends", what));
+        state
+            .vms()
+            .find_map(of_vm)
+            .or_else(of_operations)
+            .or_else(|| stray_vmm(state, &vmms))
+    });
+    in_state.or_else(|| {
+        let state = leader.read(State::encode);
+        let controllers = cluster().controllers();
+        let differs = |one: &&std::sync::Arc<crate::controller::Controller>| {
+            one.consensus().is_none_or(|one| one.read(State::encode) != state)
+        };
+        let name = controllers.iter().find(differs)?.name;
+        Some((
+            "replicas-agree",
+            format!("{name} does not have the leader's state"),
+        ))
+    })
+}
+
+fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> {
+    let spec = vm.spec.as_ref()?;
+    let reason = vm.reason.clone().unwrap_or_default();
+    let runs = vmms.iter().any(|vmm| {
+        vmm.runs && vmm.vm == spec.name && vmm.epoch == epoch_of(vm) && vmm.machine.name() == host_of(vm)
+    });
+    let is_settled = match vm.state() {
+        _ if vm.deleting => false,
+        VmState::Stopped => !vm.desired_running,
+        // A guest may ignore its power button.
+        VmState::Running | VmState::Stopping if !vm.desired_running => {
+            runs && vm.shutdown != 0 && vm.force_after_ms == 0
+        }
+        VmState::Running => runs,
+        VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
+        VmState::Failed if reason.code == Code::Held.as_str() => {
+            cluster().servers.iter().any(|server| server.was_troubled())
+        }
+        VmState::Failed => !vm.desired_running || vm.left_alone || is_permanent(&reason),
+        _ => false,
+    };
+    let what = || {
+        format!(
+            "{} is {:?} on {:?} ({}), its guest runs: {runs}",
+            spec.name,
+            vm.state(),
+            host_of(vm),
+            reason.message
+        )
+    };
+    (!is_settled).then(|| ("wanted-vms-run", what()))
+}
+
+fn unended_operation(state: &State) -> Option<String> {
+    let migrations = state.active_migrations().map(|migration| {
+        format!(
+            "{} migrates: {} is {:?}",
+            migration.vm,
+            migration.id,
+            migration.phase()
+        )
+    });
+    let snapshots = state.snapshots().filter(|snapshot| {
+        matches!(
+            snapshot.phase(),
+            SnapshotPhase::Creating | SnapshotPhase::Deleting
+        )
+    });
+    let snapshots = snapshots.map(|snapshot| {
+        format!(
+            "snapshot {} of {} is {:?}",
+            snapshot.id,
+            snapshot.vm,
+            snapshot.phase()
+        )
+    });
+    let imports = state.volumes_with_users().into_iter().filter(is_importing);
+    let hosts = state.hosts().filter_map(|host| {
+        let name = &host.spec.as_ref()?.name;
+        match drain_phase(host) {
+            phase @ (DrainPhase::Moving | DrainPhase::Returning) => {
+                Some(format!("the drain of {name} is {phase:?}"))
+            }
+            _ => (host.state() != HostState::Up).then(|| format!("{name} is down")),
+        }
+    });
+    let off = cluster()
+        .servers
+        .iter()
+        .filter(|server| !server.is_on() && state.host(server.name).is_some());
+    let mut all = migrations
+        .chain(snapshots)
+        .chain(imports.map(|volume| format!("{} is being imported", volume.name)))
+        .chain(off.map(|server| format!("{} is switched off", server.name)))
+        .chain(hosts);
+    all.next()
+}
+
+/// A VMM that the cluster does not know of. Nobody tells a host that was removed to end its VMMs.
+fn stray_vmm(state: &State, vmms: &[Observed]) -> Option<Unsettled> {
+    let is_known = |vmm: &&Observed| {
+        let host = vmm.machine.name();
+        let is_its = |vm: &Vm| epoch_of(vm) == vmm.epoch && host_of(vm) == host;
+        state.vm(&vmm.vm).is_some_and(is_its) || (state.host(&host).is_none() && !vmm.runs)
+    };
+    let stray = vmms.iter().find(|vmm| !is_known(vmm))?;
+    let what = format!(
+        "{} has a VMM of epoch {} on {}",
+        stray.vm,
+        stray.epoch,
+        stray.machine.name()
+    );
+    Some(("operation-ends", what))
+}

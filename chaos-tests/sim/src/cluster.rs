@@ -1,0 +1,224 @@
+//! The machines of a run: three controllers, five hosts, and the administrator's.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use drover_controller::config::Config;
+use drover_controller::consensus::Consensus;
+use drover_state::State;
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::controller::{Controller, PORT};
+use crate::host::Host;
+use crate::identities::{CLUSTER_ID, CONTROLLERS, HOSTS, Identities};
+use crate::kernel::{self, MachineId, lock, random};
+use crate::server::Server;
+
+/// Clocks run at most this much fast or slow. The default margin of a lease allows 10 % between two machines.
+const DRIFT_PPM_MAX: u64 = 30_000;
+/// Interval at which [`until`] looks.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The machines.
+pub struct Cluster {
+    /// The certificates.
+    pub identities: &'static Identities,
+    /// The machine of users.
+    pub admin: MachineId,
+    /// The hosts.
+    pub servers: Vec<Arc<Server>>,
+    controllers: Mutex<Vec<Arc<Controller>>>,
+    folders: Folders,
+    /// Entries between two snapshots of the log, and entries that are kept behind one.
+    log: (u64, u64),
+    drift_ppm: u64,
+}
+
+static CLUSTER: OnceLock<Cluster> = OnceLock::new();
+
+/// The cluster of this run.
+///
+/// # Panics
+/// Before [`start`].
+pub fn cluster() -> &'static Cluster {
+    CLUSTER.get().expect("the run has begun")
+}
+
+/// The disks of the machines.
+struct Folders {
+    parent: PathBuf,
+    made: AtomicU32,
+}
+
+impl Folders {
+    fn make(&self) -> PathBuf {
+        let folder = self
+            .parent
+            .join(self.made.fetch_add(1, Ordering::Relaxed).to_string());
+        std::fs::create_dir_all(&folder).expect("the run's folder can be written to");
+        folder
+    }
+}
+
+fn machine(name: &str, ip: Ipv4Addr, drift_ppm: u64) -> MachineId {
+    let machine = kernel::add_machine(name, ip);
+    machine.set_drift(random::between(0, 2 * drift_ppm).cast_signed() - drift_ppm.cast_signed());
+    machine
+}
+
+/// Switches all machines on; their disks are folders in `parent`.
+pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf) {
+    let made = AtomicU32::new(0);
+    let (folders, drift_ppm) = (Folders { parent, made }, random::one_of([0, 100, DRIFT_PPM_MAX]));
+    let members: Vec<_> = (1..=3)
+        .zip(CONTROLLERS)
+        .map(|(number, name)| (name, Ipv4Addr::new(10, 0, 0, number)))
+        .collect();
+    let addrs: Vec<_> = members
+        .iter()
+        .map(|(_, ip)| SocketAddr::from((*ip, PORT)))
+        .collect();
+    let server = |(number, name): (u8, &'static str)| {
+        let machine = machine(name, Ipv4Addr::new(10, 0, 1, number), drift_ppm);
+        let host = Host::new(
+            machine,
+            name,
+            CLUSTER_ID,
+            folders.make(),
+            addrs.clone(),
+            identities.of(name),
+        );
+        Server::new(name, machine, host)
+    };
+    let servers = (1..).zip(HOSTS).map(server).collect();
+    let cluster = CLUSTER.get_or_init(|| Cluster {
+        identities,
+        admin,
+        servers,
+        controllers: Mutex::default(),
+        folders,
+        log: random::one_of([(5_000, 1_000), (40, 10), (10, 2), (4, 0)]),
+        drift_ppm,
+    });
+    for (name, _) in &members {
+        cluster.add_controller(name, &members, false);
+    }
+}
+
+impl Cluster {
+    /// A new machine and an empty folder as its disk.
+    pub fn new_machine(&self, name: &str, ip: Ipv4Addr) -> (MachineId, PathBuf) {
+        (machine(name, ip, self.drift_ppm), self.folders.make())
+    }
+
+    /// Starts the controller `name`, one of `members`, on a new machine. It `only_joins`, or may form a cluster.
+    pub fn add_controller(
+        &self,
+        name: &'static str,
+        members: &[(&str, Ipv4Addr)],
+        only_joins: bool,
+    ) -> Arc<Controller> {
+        let at = members
+            .iter()
+            .position(|(member, _)| *member == name)
+            .expect("it is a member");
+        let (machine, folder) = self.new_machine(name, members[at].1);
+        let credentials = self.identities.of(name);
+        let files = credentials.files();
+        let addr = |ip: Ipv4Addr| SocketAddr::from((ip, PORT));
+        let member =
+            |(id, (name, ip)): (u64, &(&str, Ipv4Addr))| json!({"id": id, "name": name, "addr": addr(*ip)});
+        let config = json!({
+            "cluster_id": CLUSTER_ID, "id": at + 1, "name": name, "data_dir": folder, "join": only_joins,
+            "listen": addr(machine.ip()), "advertise": addr(machine.ip()),
+            "members": (1..).zip(members).map(member).collect::<Vec<_>>(),
+            "tls": {"ca": files.ca, "cert": files.cert, "key": files.key},
+            "raft": {"snapshot_every": self.log.0, "entries_kept": self.log.1},
+        });
+        let config: Config = serde_json::from_value(config).expect("the configuration has the right form");
+        let controller = Controller::new(name, machine, config, credentials);
+        lock(&self.controllers).push(controller.clone());
+        controller
+    }
+
+    /// Stops counting a machine as a controller of the cluster.
+    pub fn forget_controller(&self, machine: MachineId) {
+        lock(&self.controllers).retain(|controller| controller.machine != machine);
+    }
+
+    /// The controllers of the cluster, also those that are down or joining.
+    pub fn controllers(&self) -> Vec<Arc<Controller>> {
+        lock(&self.controllers).clone()
+    }
+
+    /// The controller on `machine`.
+    pub fn controller_on(&self, machine: MachineId) -> Option<Arc<Controller>> {
+        lock(&self.controllers)
+            .iter()
+            .find(|controller| controller.machine == machine)
+            .cloned()
+    }
+
+    /// Names and addresses of the controllers.
+    pub fn members(&self) -> Vec<(&'static str, Ipv4Addr)> {
+        self.controllers()
+            .iter()
+            .map(|controller| (controller.name, controller.machine.ip()))
+            .collect()
+    }
+
+    /// The machines of the controllers.
+    pub fn controller_machines(&self) -> Vec<MachineId> {
+        self.controllers()
+            .iter()
+            .map(|controller| controller.machine)
+            .collect()
+    }
+
+    /// The host of this name.
+    pub fn server(&self, name: &str) -> Option<&Arc<Server>> {
+        self.servers.iter().find(|server| server.name == name)
+    }
+
+    /// The controller that has established itself as the leader in the highest term, and that term.
+    pub fn leader(&self) -> Option<(Arc<Controller>, u64)> {
+        let with_term = |controller: Arc<Controller>| {
+            let term = (*controller.consensus()?.leadership().borrow())?;
+            Some((controller, term))
+        };
+        self.controllers()
+            .into_iter()
+            .filter_map(with_term)
+            .max_by_key(|(_, term)| *term)
+    }
+
+    /// The log of the running controller that has applied most.
+    pub fn newest(&self) -> Option<Consensus> {
+        let running = self
+            .controllers()
+            .into_iter()
+            .filter_map(|controller| controller.consensus());
+        running.max_by_key(|consensus| consensus.read_at(|index, _| index))
+    }
+
+    /// Looks at the newest state that a running controller has.
+    pub fn look<R>(&self, look: impl FnOnce(&State) -> Option<R>) -> Option<R> {
+        self.newest()?.read(look)
+    }
+}
+
+/// Waits until `holds`, at most for `limit`. Returns whether it does.
+pub async fn until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
+    let end = kernel::now() + limit;
+    while !holds() {
+        if kernel::now() >= end {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    true
+}

@@ -1,0 +1,121 @@
+//! Faults of the network.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{BEGUN, Fault, HEALED, some_controller, some_server};
+use crate::cluster::cluster;
+use crate::kernel::net::{Effect, Impairment, impair};
+use crate::kernel::{MachineId, random};
+
+fn hosts() -> Vec<MachineId> {
+    cluster().servers.iter().map(|server| server.machine).collect()
+}
+
+fn everybody() -> Vec<MachineId> {
+    [cluster().controller_machines(), hosts(), vec![cluster().admin]].concat()
+}
+
+fn names(machines: &[MachineId]) -> String {
+    let names: Vec<_> = machines.iter().map(|machine| machine.name()).collect();
+    names.join(",")
+}
+
+fn both_ways(one: &[MachineId], other: &[MachineId], effect: Effect) -> [Impairment; 2] {
+    [impair(one, other, effect), impair(other, one, effect)]
+}
+
+fn trouble_all_hosts() {
+    cluster().servers.iter().for_each(|server| server.note_trouble());
+}
+
+/// Cuts both directions, or only one.
+async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
+    let (arrow, _cuts) = match random::below(6) {
+        0 => ("->", vec![impair(one, other, Effect::Cut)]),
+        1 => ("<-", vec![impair(other, one, Effect::Cut)]),
+        _ => ("<->", both_ways(one, other, Effect::Cut).into()),
+    };
+    fault
+        .last(&format!("no messages {} {arrow} {}", names(one), names(other)))
+        .await;
+}
+
+pub(super) async fn isolate_controller(fault: Fault) {
+    let victim = some_controller().machine;
+    let mut others = if random::chance(50) {
+        everybody()
+    } else {
+        cluster().controller_machines()
+    };
+    others.retain(|machine| *machine != victim);
+    cut(fault, &[victim], &others).await;
+}
+
+pub(super) async fn isolate_host(fault: Fault) {
+    let server = some_server();
+    server.note_trouble();
+    let mut others = random::one_of([everybody, everybody, || cluster().controller_machines(), hosts])();
+    others.retain(|machine| *machine != server.machine);
+    cut(fault, &[server.machine], &others).await;
+}
+
+/// Between two random groups. Machines in neither reach both.
+pub(super) async fn partition(fault: Fault) {
+    trouble_all_hosts();
+    let taking_part = everybody().into_iter().filter(|_| random::chance(85));
+    let (one, other): (Vec<_>, Vec<_>) = taking_part.partition(|_| random::chance(50));
+    cut(fault, &one, &other).await;
+}
+
+pub(super) async fn slow_host(fault: Fault) {
+    let server = some_server();
+    server.note_trouble();
+    let most = Duration::from_millis(random::one_of([300, 1_500, 2_500]));
+    let _slow = both_ways(&[server.machine], &everybody(), Effect::Delay(most));
+    fault
+        .last(&format!("messages of {} take up to {most:?}", server.name))
+        .await;
+}
+
+/// Delays or resets between all machines, or between those of one kind.
+pub(super) async fn noise(fault: Fault) {
+    trouble_all_hosts();
+    let among = random::one_of([everybody, || cluster().controller_machines(), hosts])();
+    let effect = match random::chance(50) {
+        true => Effect::Delay(Duration::from_millis(random::one_of([20, 70, 400, 2_000]))),
+        false => Effect::Reset(random::one_of([2, 10, 40])),
+    };
+    let _noise = impair(&among, &among, effect);
+    fault.last(&format!("{effect:?} among {}", names(&among))).await;
+}
+
+/// The controllers' switch restarts: all hosts are lost for more than a lease, and return within 3 s. By itself that is no
+/// reason to give one of them up.
+pub(super) async fn flap(mut fault: Fault) {
+    let others = || {
+        (
+            BEGUN.load(Ordering::Relaxed),
+            cluster().leader().map(|(_, term)| term),
+        )
+    };
+    let before = others();
+    let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1;
+    let controllers = cluster().controller_machines();
+    let mut cuts: Vec<_> = hosts()
+        .iter()
+        .map(|host| both_ways(&[*host], &controllers, Effect::Cut))
+        .collect();
+    fault.duration = random::millis(6_500, 10_000);
+    fault.last("the controllers reach no host").await;
+    while !cuts.is_empty() {
+        drop(cuts.swap_remove(usize::try_from(random::below(cuts.len() as u64)).unwrap_or(0)));
+        sleep(random::millis(0, 750)).await;
+    }
+    sleep(Duration::from_secs(2)).await;
+    if !is_alone || others() != before {
+        trouble_all_hosts();
+    }
+}

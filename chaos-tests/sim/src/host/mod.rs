@@ -1,0 +1,235 @@
+//! A host: the real agent on a simulated machine.
+//!
+//! ```text
+//!   process "agent" ── real tasks and data folder ─┬─ processes ──► process "vmms" (crate::vmm)
+//!                                                  ├─ storage ────► its images, the shared pool (crate::storage)
+//!                                                  └─ networks      devices that always work
+//! ```
+
+mod disk;
+mod networks;
+mod processes;
+mod storage;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_node_agent::agent::DataFolder;
+use drover_node_agent::host::store::StoreError;
+use drover_node_agent::machine::{Hardware, Machine};
+use drover_node_agent::network::Networks;
+use drover_node_agent::network::config::NetworksConfig;
+use drover_node_agent::sandbox::SandboxMode;
+use drover_node_agent::{Agent, AgentError, Config};
+use drover_pki::Credentials;
+use drover_proto::v1::HostCapacity;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use self::disk::Disk;
+use self::networks::Devices;
+use self::processes::Vmms;
+use self::storage::Folders;
+use crate::kernel::{MachineId, ProcessId, net, random};
+use crate::timeline::violation;
+
+/// The port of the Agent service.
+const PORT: u16 = 7002;
+const CAPACITY: HostCapacity = HostCapacity {
+    cpus: 8,
+    memory_mib: 8 << 10,
+};
+/// Pause before an agent starts again, because a killed one still holds the data folder.
+const RESTART_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A machine with an agent's configuration and data folder.
+pub struct Host {
+    machine: MachineId,
+    config: Config,
+    credentials: Arc<Credentials>,
+    disk: Disk,
+    /// The number of the installed VMM's build.
+    build: watch::Sender<u64>,
+    /// `None` while it is off.
+    boot: Option<Boot>,
+}
+
+/// What lasts until the machine is switched off.
+struct Boot {
+    id: String,
+    vmms: ProcessId,
+    agent: Option<ProcessId>,
+}
+
+impl Host {
+    /// A host that is off, with the kernel "probe" and the disk image "base". `folder` is its disk; the shared pool is
+    /// beside it.
+    pub fn new(
+        machine: MachineId,
+        name: &str,
+        cluster_id: &str,
+        folder: PathBuf,
+        controllers: Vec<SocketAddr>,
+        credentials: Arc<Credentials>,
+    ) -> Self {
+        let pool = crate::storage::mount(folder.parent().expect("it is in the run's folder"), cluster_id);
+        let (disk, addr) = (
+            Disk::install(folder, cluster_id, name),
+            (machine.ip(), PORT).into(),
+        );
+        let config = Config {
+            cluster_id: cluster_id.to_owned(),
+            name: name.to_owned(),
+            data_dir: disk.data(),
+            listen: addr,
+            advertise: addr,
+            migration_ip: machine.ip().into(),
+            controllers,
+            images_dir: disk.images(),
+            vmm: PathBuf::new(),
+            tls: credentials.files(),
+            memory_mib: None,
+            cpus: None,
+            huge_pages: false,
+            post_copy: true,
+            pools: [(crate::storage::POOL.to_owned(), pool)].into(),
+            exports: true,
+            networks: NetworksConfig::default(),
+            sandbox: SandboxMode::Off,
+            vmm_user: None,
+        };
+        Self {
+            machine,
+            config,
+            credentials,
+            disk,
+            build: watch::Sender::new(1),
+            boot: None,
+        }
+    }
+
+    /// Boots it and starts its agent, unless it is on.
+    pub fn power_on(&mut self) {
+        if self.boot.is_none() {
+            self.boot = Some(Boot {
+                id: random_id(),
+                vmms: self.machine.start("vmms"),
+                agent: None,
+            });
+            self.start_agent();
+        }
+    }
+
+    /// Cuts its power.
+    pub fn power_off(&mut self) {
+        if self.boot.take().is_some() {
+            self.machine.power_off();
+            self.disk.lose_unsynced();
+        }
+    }
+
+    /// The process of its agent, if that runs.
+    pub fn agent(&self) -> Option<ProcessId> {
+        self.boot.as_ref()?.agent.filter(|agent| agent.is_alive())
+    }
+
+    /// Kills its agent; the VMMs continue.
+    pub fn kill_agent(&mut self) {
+        if let Some(agent) = self.agent() {
+            agent.kill();
+        }
+    }
+
+    /// Starts its agent, unless that runs or the host is off.
+    pub fn start_agent(&mut self) {
+        let runs = self.agent().is_some();
+        let Some(boot) = self.boot.as_mut().filter(|_| !runs) else {
+            return;
+        };
+        let vmms = Vmms {
+            machine: self.machine,
+            process: boot.vmms,
+            build: self.build.subscribe(),
+        };
+        let (config, credentials, boot_id) = (self.config.clone(), self.credentials.clone(), boot.id.clone());
+        let process = self.machine.start("agent");
+        process.spawn(async move {
+            let name = config.name.clone();
+            let why = match start(config, credentials, boot_id, vmms).await {
+                Ok(mut agent) => agent.broken().await,
+                Err(error) => error.to_string(),
+            };
+            violation("agent-runs", format!("{name}: {why}"))
+        });
+        boot.agent = Some(process);
+    }
+
+    /// A host that is off, on another machine, with a copy of this one's disk in `folder`.
+    pub fn copy_to(&self, machine: MachineId, folder: PathBuf, credentials: Arc<Credentials>) -> Self {
+        let (disk, addr) = (self.disk.copy_to(folder), (machine.ip(), PORT).into());
+        let config = Config {
+            data_dir: disk.data(),
+            images_dir: disk.images(),
+            listen: addr,
+            advertise: addr,
+            migration_ip: machine.ip().into(),
+            tls: credentials.files(),
+            ..self.config.clone()
+        };
+        Self {
+            machine,
+            config,
+            credentials,
+            disk,
+            build: watch::Sender::new(*self.build.borrow()),
+            boot: None,
+        }
+    }
+
+    /// Installs another build of the VMM.
+    pub fn install_new_vmm(&mut self) {
+        self.build.send_modify(|build| *build += 1);
+    }
+
+    /// Sets whether the agent's writes fail.
+    pub fn set_disk_full(&mut self, full: bool) {
+        self.disk.set_full(full);
+    }
+}
+
+/// What `drover-agent` does on a real machine.
+async fn start(
+    config: Config,
+    credentials: Arc<Credentials>,
+    boot_id: String,
+    vmms: Vmms,
+) -> Result<Agent, AgentError> {
+    let data = loop {
+        match DataFolder::open(&config) {
+            Err(AgentError::Store(StoreError::InUse(_))) => sleep(RESTART_INTERVAL).await,
+            opened => break opened?,
+        }
+    };
+    let devices = Box::new(Devices(config.migration_ip));
+    let machine = Machine {
+        hardware: Hardware {
+            capacity: CAPACITY,
+            cpu_features: vec!["GenuineIntel".to_owned(), "sse2".to_owned()],
+            kvm_caps: Vec::new(),
+            boot_id,
+        },
+        processes: Arc::new(vmms),
+        storage: Arc::new(Folders::new(&config)),
+        networks: Networks::with_devices(&config, devices).await,
+    };
+    let (agent, service) = Agent::start_on(machine, config, credentials, data)?;
+    net::serve(PORT, service);
+    Ok(agent)
+}
+
+/// An id of a boot or an installation.
+fn random_id() -> String {
+    format!("{:012x}", random::below(1 << 48))
+}

@@ -1,0 +1,171 @@
+//! A host's view of the storage: the agent's own file operations, after the delays and faults of [`crate::storage`].
+//!
+//! Nothing is polled: the pool is always mounted, and only the agent changes its images.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use drover_node_agent::Config;
+use drover_node_agent::host::pools::PoolMonitor;
+use drover_node_agent::host::volumes::{self, Files};
+use drover_node_agent::inventory::digests::Digests;
+use drover_node_agent::inventory::images::Images;
+use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
+use drover_node_agent::vmm_id::VmmId;
+use drover_proto::v1::{
+    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use crate::storage::{POOL, check_space, delay, status, writer_generation};
+
+pub struct Folders {
+    real: LinuxStorage,
+    pool: PathBuf,
+    images_dir: PathBuf,
+    digests: Arc<Digests>,
+    images: watch::Sender<Vec<Image>>,
+}
+
+impl Folders {
+    pub fn new(config: &Config) -> Self {
+        let unwatched = PoolMonitor::start(&config.cluster_id, &BTreeMap::new());
+        let folders = Self {
+            real: LinuxStorage::start(config, unwatched),
+            pool: config.pools[POOL].clone(),
+            images_dir: config.images_dir.clone(),
+            digests: Arc::new(Digests::load(&config.data_dir)),
+            images: watch::Sender::default(),
+        };
+        folders.scan_images();
+        folders
+    }
+
+    fn scan_images(&self) {
+        let mut images = Images::new(&self.images_dir, &self.digests);
+        images.scan().expect("the run's folder is readable");
+        self.images.send_replace(images.list());
+    }
+}
+
+#[tonic::async_trait]
+impl Storage for Folders {
+    async fn describe(&self, spec: &mut HostSpec, _: Instant) {
+        spec.images.clone_from(&self.images.borrow());
+        spec.pools = vec![POOL.to_owned()];
+    }
+
+    async fn wait_for_change(&self, spec: &HostSpec) {
+        let mut images = self.images.subscribe();
+        // This cannot fail: `self` owns the sender.
+        let _ = images.wait_for(|images| *images != spec.images).await;
+    }
+
+    fn pool_statuses(&self) -> Vec<PoolStatus> {
+        vec![status()]
+    }
+
+    async fn check_pool(&self, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        delay().await;
+        let (mut volumes, last_snapshot) = self.real.list_pool(name).await?;
+        for volume in &mut volumes {
+            volume.writer_generation = writer_generation(&volume.name);
+        }
+        Ok((volumes, last_snapshot))
+    }
+
+    async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
+        delay().await;
+        if !volumes::path(&self.pool, volume).exists() {
+            check_space(Code::DiskUnusable)?;
+        }
+        self.real.volume_files(volume, creator, writes).await
+    }
+
+    async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
+        delay().await;
+        check_space(Code::DiskUnusable)?;
+        self.real.import_image(volume, may_continue).await
+    }
+
+    async fn restore_content(
+        &self,
+        volume: &Volume,
+        source: &Path,
+        creator: &VmmId,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        delay().await;
+        check_space(Code::DiskUnusable)?;
+        self.real
+            .restore_content(volume, source, creator, may_continue)
+            .await
+    }
+
+    fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        self.real.snapshot_folder(snapshot)
+    }
+
+    async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        delay().await;
+        check_space(Code::SnapshotFailed)?;
+        self.real.create_snapshot(snapshot).await
+    }
+
+    async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
+        delay().await;
+        self.real.complete_snapshot(snapshot).await
+    }
+
+    async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
+        delay().await;
+        self.real.remove(removal).await
+    }
+
+    fn has_image(&self, name: &str) -> bool {
+        self.images.borrow().iter().any(|image| image.name == name)
+    }
+
+    /// The agent's own code would block a thread while it waits for the network.
+    async fn store_image(
+        &self,
+        first: ImportImageRequest,
+        mut pieces: mpsc::Receiver<ImportImageRequest>,
+    ) -> Result<bool, ApiError> {
+        let (mut content, mut finished) = (Vec::new(), false);
+        while !finished {
+            let cut_off = || ApiError::new(Code::Cancelled, "the import ended before the image was complete");
+            let piece = pieces.recv().await.ok_or_else(cut_off)?;
+            content.extend_from_slice(&piece.data);
+            finished = piece.finished;
+        }
+        let path = self.images_dir.join(&first.name);
+        match fs::read(&path) {
+            Ok(existing) if existing == content => return Ok(true),
+            Ok(_) if !first.replace => {
+                let message = format!("another file is named {}", first.name);
+                return Err(ApiError::new(Code::ImageUnusable, message).field("replace"));
+            }
+            _ => {}
+        }
+        fs::write(path, content).expect("the run's folder is writable");
+        // The file's real times may be the same as before, which must not decide anything.
+        self.digests.update(Vec::new(), |name| name != first.name);
+        self.scan_images();
+        Ok(false)
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<bool, ApiError> {
+        let existed = fs::remove_file(self.images_dir.join(name)).is_ok();
+        self.scan_images();
+        Ok(existed)
+    }
+}

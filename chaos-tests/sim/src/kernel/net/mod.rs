@@ -1,0 +1,113 @@
+//! The network between machines. It carries whole gRPC calls ([`calls`]) and streams of values ([`stream`]), and
+//! delays each message by itself, so messages overtake each other.
+
+mod calls;
+pub mod stream;
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+pub use self::calls::{Simulated, local, serve};
+use super::{MachineId, lock, random};
+
+/// Interval at which TCP sends a lost message again, ms.
+const RETRANSMIT_MS: (u64, u64) = (200, 600);
+
+/// What a fault does to messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// None arrives.
+    Cut,
+    /// Calls do not arrive, answers do.
+    CutCalls,
+    /// Each takes up to this much longer.
+    Delay(Duration),
+    /// So many of 100 calls and answers end with a reset of their connection.
+    Reset(u64),
+}
+
+/// A fault of the way from some machines to others. It lasts until it is dropped.
+#[must_use]
+pub struct Impairment(u64);
+
+struct Rule {
+    number: u64,
+    from: Vec<MachineId>,
+    to: Vec<MachineId>,
+    effect: Effect,
+}
+
+struct Net {
+    rules: Vec<Rule>,
+    rules_made: u64,
+    latency_max_us: u64,
+}
+
+static NET: Mutex<Net> = Mutex::new(Net {
+    rules: Vec::new(),
+    rules_made: 0,
+    latency_max_us: 500,
+});
+
+/// Sets how long a message takes at most in a healthy network.
+pub fn set_latency(most: Duration) {
+    lock(&NET).latency_max_us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
+}
+
+/// Impairs messages from each of `from` to each of `to`, in this direction only.
+pub fn impair(from: &[MachineId], to: &[MachineId], effect: Effect) -> Impairment {
+    let mut net = lock(&NET);
+    net.rules_made += 1;
+    let number = net.rules_made;
+    net.rules.push(Rule {
+        number,
+        from: from.to_vec(),
+        to: to.to_vec(),
+        effect,
+    });
+    Impairment(number)
+}
+
+impl Drop for Impairment {
+    fn drop(&mut self) {
+        lock(&NET).rules.retain(|rule| rule.number != self.0);
+    }
+}
+
+/// What happens to one attempt to send a message.
+enum Fate {
+    Arrives(Duration),
+    Lost,
+    Reset,
+}
+
+fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
+    if from == to {
+        return Fate::Arrives(Duration::from_micros(random::between(20, 150)));
+    }
+    let net = lock(&NET);
+    let mut delay = Duration::from_micros(random::between(50, net.latency_max_us));
+    let mut is_reset = false;
+    for rule in net
+        .rules
+        .iter()
+        .filter(|rule| rule.from.contains(&from) && rule.to.contains(&to))
+    {
+        match rule.effect {
+            Effect::Cut => return Fate::Lost,
+            Effect::CutCalls if is_call => return Fate::Lost,
+            Effect::CutCalls => {}
+            Effect::Delay(most) => delay += most * u32::try_from(random::below(1_000)).unwrap_or(0) / 1_000,
+            Effect::Reset(percent) => is_reset |= random::chance(percent),
+        }
+    }
+    if is_reset {
+        Fate::Reset
+    } else {
+        Fate::Arrives(delay)
+    }
+}
+
+fn retransmit_interval() -> Duration {
+    random::millis(RETRANSMIT_MS.0, RETRANSMIT_MS.1)
+}

@@ -1,0 +1,107 @@
+//! `drover-sim`: runs real controllers and agents under simulated time, networks, disks and faults. See docs/testing.md.
+//!
+//! ```text
+//!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc
+//!                                              │           └─ server ─ host ── real agent, vmm, storage
+//!                                              ├─ users, faults
+//!                                              └─ checks ─► timeline
+//!                                        all on the kernel: processes, clocks, random numbers, network
+//! ```
+
+mod bmc;
+mod checks;
+mod child;
+mod cluster;
+mod controller;
+mod disk;
+mod faults;
+mod host;
+mod identities;
+mod kernel;
+mod logs;
+mod run;
+mod search;
+mod server;
+mod storage;
+mod timeline;
+mod users;
+mod vmm;
+
+use std::num::NonZero;
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+use tracing::Level;
+
+/// Seeds of a search without `--seeds` and `--minutes`.
+const SEEDS_DEFAULT: u64 = 1_000;
+
+/// Searches for orders of events in which a cluster breaks one of its rules.
+#[derive(Parser)]
+#[command(name = "cargo xtask sim")]
+struct Arguments {
+    /// How many seeds to run [default: 1000; with --minutes no limit]
+    #[arg(long, value_name = "N")]
+    seeds: Option<NonZero<u64>>,
+    /// Run only this seed, and print its whole timeline
+    #[arg(long, value_name = "S", conflicts_with_all = ["seeds", "first"])]
+    seed: Option<u64>,
+    /// Start no further seed after this time
+    #[arg(long, value_name = "M")]
+    minutes: Option<NonZero<u64>>,
+    /// The first seed
+    #[arg(long, value_name = "S", default_value_t = 1)]
+    first: u64,
+    /// Continue after a violation
+    #[arg(long)]
+    keep_going: bool,
+    /// Run each seed twice, and compare the traces
+    #[arg(long)]
+    twice: bool,
+    /// With --seed: also print the logs of controllers and agents (warn, info, debug)
+    #[arg(long, value_name = "LEVEL", requires = "seed")]
+    logs: Option<Level>,
+    /// Print how often each kind of fault struck and each command was accepted
+    #[arg(long)]
+    counts: bool,
+    /// Seeds that run at the same time [default: one for each processor]
+    #[arg(long, value_name = "N")]
+    jobs: Option<NonZero<usize>>,
+}
+
+impl Arguments {
+    fn seeds(&self) -> RangeInclusive<u64> {
+        let default = if self.minutes.is_some() {
+            u64::MAX
+        } else {
+            SEEDS_DEFAULT
+        };
+        let last = self
+            .first
+            .saturating_add(self.seeds.map_or(default, NonZero::get) - 1);
+        self.seed.map_or(self.first..=last, |seed| seed..=seed)
+    }
+
+    fn jobs(&self) -> usize {
+        let jobs = self.jobs.or_else(|| std::thread::available_parallelism().ok());
+        jobs.filter(|_| self.seed.is_none()).map_or(1, NonZero::get)
+    }
+
+    fn is_over(&self, elapsed: Duration) -> bool {
+        self.minutes
+            .is_some_and(|minutes| elapsed.as_secs() / 60 >= minutes.get())
+    }
+}
+
+fn main() -> ExitCode {
+    match search::search(&Arguments::parse()) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("drover-sim: {error:#}");
+            ExitCode::from(2)
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Runs many seeds and sums them up.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+
+use crate::Arguments;
+use crate::child::{Child, Output, next_outcome};
+use crate::identities::Identities;
+use crate::timeline::{Outcome, Violation};
+use crate::users;
+
+/// In so many seeds the cluster must accept each kind of command at least once; otherwise its generator is useless.
+const SEEDS_FOR_ALL_COMMANDS: u64 = 1_000;
+const FOLDER_PREFIX: &str = "drover-sim-";
+
+/// The sums of all runs.
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    simulated: Duration,
+    faults: BTreeMap<String, u64>,
+    accepted: BTreeMap<String, u64>,
+    violations: u64,
+}
+
+impl Totals {
+    fn add(&mut self, outcome: &Outcome) {
+        self.seeds += 1;
+        self.simulated += outcome.simulated;
+        for (sums, counts) in [
+            (&mut self.faults, &outcome.faults),
+            (&mut self.accepted, &outcome.accepted),
+        ] {
+            for (name, count) in counts {
+                *sums.entry(name.clone()).or_default() += count;
+            }
+        }
+    }
+
+    fn report(&mut self, seed: u64, violation: &Violation) {
+        self.violations += 1;
+        let bug = std::env::var("DROVER_SEEDED_BUG")
+            .map_or(String::new(), |bug| format!("DROVER_SEEDED_BUG={bug} "));
+        println!("{}", violation.timeline);
+        println!(
+            "seed {seed} breaks the rule {}: {}",
+            violation.rule, violation.what
+        );
+        println!("replay: {bug}cargo xtask sim --seed {seed}\n");
+    }
+
+    fn check_commands(&mut self) {
+        let unused: Vec<_> = users::methods()
+            .filter(|method| !self.accepted.contains_key(*method))
+            .collect();
+        if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
+            self.violations += 1;
+            println!(
+                "the cluster has accepted none of the generated commands {}",
+                unused.join(", ")
+            );
+        }
+    }
+}
+
+/// The folder for all files, in memory if possible. Removed when dropped; that of a killed search by the next one.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn new() -> std::io::Result<Self> {
+        let parent = Some(PathBuf::from("/dev/shm")).filter(|memory| memory.is_dir());
+        let parent = parent.unwrap_or_else(std::env::temp_dir);
+        for entry in std::fs::read_dir(&parent)?.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let pid = name
+                .strip_prefix(FOLDER_PREFIX)
+                .and_then(|pid| pid.parse::<u32>().ok());
+            if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+                drop(Self(entry.path()));
+            }
+        }
+        // Of equal length in all searches, because paths are part of messages.
+        let folder = parent.join(format!("{FOLDER_PREFIX}{:08}", std::process::id()));
+        std::fs::create_dir(&folder)?;
+        Ok(Self(folder))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // What remains, the next search removes.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Runs the seeds and prints the results. Returns whether all rules held.
+pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
+    let scratch = Scratch::new().context("cannot make a temporary folder")?;
+    let identities = &*Box::leak(Box::new(Identities::issue(&scratch.0)?));
+    let output = Output {
+        timeline: arguments.seed.is_some(),
+        logs: arguments.logs,
+    };
+    let times = if arguments.twice { 2 } else { 1 };
+    let mut runs = arguments
+        .seeds()
+        .flat_map(|seed| (0..times).map(move |time| (seed, time)));
+    let (mut children, mut totals, mut traces) = (Vec::new(), Totals::default(), BTreeMap::new());
+    let (began, jobs) = (Instant::now(), arguments.jobs());
+    loop {
+        let goes_on = (totals.violations == 0 || arguments.keep_going) && !arguments.is_over(began.elapsed());
+        while let Some((seed, time)) = (goes_on && children.len() < jobs).then(|| runs.next()).flatten() {
+            let folder = scratch.0.join(format!("{seed:020}-{time}"));
+            children.push(Child::start(seed, identities, &folder, output)?);
+        }
+        if children.is_empty() {
+            break;
+        }
+        let (seed, mut outcome) = next_outcome(&mut children)?;
+        match arguments
+            .twice
+            .then(|| traces.insert(seed, outcome.trace))
+            .flatten()
+        {
+            Some(first) if first == outcome.trace => continue,
+            Some(first) => {
+                outcome.violation = Some(Violation {
+                    rule: "seed-replays".to_owned(),
+                    what: format!("two runs have the traces {first:016x} and {:016x}", outcome.trace),
+                    timeline: String::new(),
+                });
+            }
+            None => totals.add(&outcome),
+        }
+        if let Some(violation) = &outcome.violation {
+            totals.report(seed, violation);
+        }
+        if output.timeline {
+            println!("trace {:016x}", outcome.trace);
+        }
+    }
+    totals.check_commands();
+    if arguments.counts {
+        let counts = totals.faults.iter().chain(&totals.accepted);
+        counts.for_each(|(name, count)| println!("{count:8} {name}"));
+    }
+    let (simulated_s, faults) = (
+        totals.simulated.as_secs_f64(),
+        totals.faults.values().sum::<u64>(),
+    );
+    println!(
+        "{} seeds, {:.1} simulated hours, {faults} faults, {} violations; {:.0} simulated seconds per CPU-second",
+        totals.seeds,
+        simulated_s / 3_600.0,
+        totals.violations,
+        simulated_s * f64::from(times) / children_cpu_s()?
+    );
+    Ok(totals.violations == 0)
+}
+
+/// The CPU time of all ended children: fields 16 and 17 of proc_pid_stat(5), in hundredths of a second.
+fn children_cpu_s() -> anyhow::Result<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    let ticks: Result<Vec<f64>, _> = fields.skip(13).take(2).map(str::parse).collect();
+    Ok(ticks?.iter().sum::<f64>().max(1.0) / 100.0)
+}

@@ -1,0 +1,169 @@
+//! What a command is about: mostly something for which the cluster will accept it. There are few names, so they are reused.
+
+use drover_proto::v1::{
+    CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot, Vm, VmDisk, VmNic,
+    VmSpec, VmState, Volume,
+};
+use drover_state::State;
+
+use crate::identities::HOSTS;
+use crate::kernel::random::{self, chance, one_of};
+
+/// The state that a user looks at.
+pub struct Choices<'a>(pub &'a State);
+
+/// One of the items that fit; sometimes any.
+fn one<T: Clone>(items: impl Iterator<Item = T>, fits: impl Fn(&T) -> bool) -> Option<T> {
+    let any = chance(10);
+    random::pick(&items.filter(|item| any || fits(item)).collect::<Vec<_>>()).cloned()
+}
+
+/// One of the names `{prefix}1` to `{prefix}{count}`.
+pub fn name(prefix: &str, count: u64) -> String {
+    format!("{prefix}{}", random::between(1, count))
+}
+
+fn unused_name(prefix: &str, count: u64, is_used: impl Fn(&str) -> bool) -> Option<String> {
+    one((1..=count).map(|number| format!("{prefix}{number}")), |name| {
+        !is_used(name)
+    })
+}
+
+/// `value` in `percent` of 100 calls, else the default.
+pub fn sometimes<T: Default>(percent: u64, value: T) -> T {
+    if chance(percent) { value } else { T::default() }
+}
+
+/// The name of a host.
+pub fn host_name() -> String {
+    one_of(HOSTS).to_owned()
+}
+
+/// A restart policy, as in messages.
+pub fn restart_policy() -> i32 {
+    one_of([
+        RestartPolicy::OnFailure,
+        RestartPolicy::OnFailure,
+        RestartPolicy::Never,
+    ])
+    .into()
+}
+
+/// A placement rule.
+pub fn rule() -> PlacementRule {
+    let (kind, name) = one_of([
+        (PlacementRuleKind::Affinity, "together"),
+        (PlacementRuleKind::AntiAffinity, "apart"),
+        (PlacementRuleKind::HostLabel, "rack=a"),
+    ]);
+    PlacementRule {
+        kind: kind.into(),
+        name: name.to_owned(),
+        preferred: chance(50),
+    }
+}
+
+impl Choices<'_> {
+    /// The specification of a VM.
+    pub fn spec(&self, fits: impl Fn(&Vm) -> bool) -> Option<&VmSpec> {
+        one(self.0.vms(), |vm| fits(vm))?.spec.as_ref()
+    }
+
+    /// The name of a VM.
+    pub fn vm(&self, fits: impl Fn(&Vm) -> bool) -> Option<String> {
+        self.spec(fits).map(|spec| spec.name.clone())
+    }
+
+    /// The name of a VM that runs.
+    pub fn running_vm(&self) -> Option<String> {
+        self.vm(|vm| vm.state() == VmState::Running)
+    }
+
+    /// A name for a new VM.
+    pub fn new_vm_name(&self) -> Option<String> {
+        unused_name("vm", 8, |name| self.0.vm(name).is_some())
+    }
+
+    /// A new VM.
+    pub fn new_vm(&self) -> Option<VmSpec> {
+        Some(VmSpec {
+            name: self.new_vm_name()?,
+            vcpus: one_of([1, 1, 2]),
+            memory_mib: one_of([128, 512, 512, 3_072]),
+            kernel: "probe".to_owned(),
+            restart: restart_policy(),
+            host: sometimes(15, host_name()),
+            disks: sometimes(70, self.new_disk().into_iter().collect()),
+            nics: sometimes(40, self.new_nic().into_iter().collect()),
+            cloud_init: chance(10).then(CloudInit::default),
+            rules: sometimes(10, vec![rule()]),
+            priority: one_of([0, 1, 2, 3]),
+            ..VmSpec::default()
+        })
+    }
+
+    /// A disk on a volume that no VM has.
+    pub fn new_disk(&self) -> Option<VmDisk> {
+        Some(VmDisk {
+            volume: self.free_volume()?.name,
+            read_only: chance(5),
+            ..VmDisk::default()
+        })
+    }
+
+    /// A NIC in a network.
+    pub fn new_nic(&self) -> Option<VmNic> {
+        Some(VmNic {
+            network: self.network()?,
+            ..VmNic::default()
+        })
+    }
+
+    /// A volume.
+    pub fn volume(&self, fits: impl Fn(&Volume) -> bool) -> Option<Volume> {
+        one(self.0.volumes_with_users().into_iter(), fits)
+    }
+
+    /// A volume that no VM has.
+    pub fn free_volume(&self) -> Option<Volume> {
+        self.volume(|volume| volume.vms.is_empty())
+    }
+
+    /// A new volume: empty, of an image, or on an export.
+    pub fn new_volume(&self) -> Option<Volume> {
+        let name = unused_name("d", 5, |name| self.0.volume(name).is_some())?;
+        let mut volume = Volume::default();
+        match random::below(10) {
+            0 => volume.image = "base".to_owned(),
+            1 | 2 => volume.export = format!("nbd://10.0.9.1/{name}"),
+            _ => volume.size_bytes = 64 << 20,
+        }
+        Some(Volume { name, ..volume })
+    }
+
+    /// The name of a network.
+    pub fn network(&self) -> Option<String> {
+        one(self.0.networks(), |_| true).map(|network| network.name.clone())
+    }
+
+    /// The name of a host.
+    pub fn host(&self, fits: impl Fn(&Host) -> bool) -> Option<String> {
+        Some(
+            one(self.0.hosts(), |host| fits(host))?
+                .spec
+                .as_ref()?
+                .name
+                .clone(),
+        )
+    }
+
+    /// A snapshot.
+    pub fn snapshot(&self, fits: impl Fn(&Snapshot) -> bool) -> Option<&Snapshot> {
+        one(self.0.snapshots(), |snapshot| fits(snapshot))
+    }
+
+    /// The id of a migration that has not ended.
+    pub fn migration(&self, fits: impl Fn(&Migration) -> bool) -> Option<String> {
+        one(self.0.active_migrations(), |migration| fits(migration)).map(|migration| migration.id.clone())
+    }
+}

@@ -1,0 +1,117 @@
+//! Calls the service `Controller` as `ctl` does: any controller, and again with the same request id if the outcome is unknown.
+
+use std::time::Duration;
+
+use drover_pki::{controller_dns, dial};
+use drover_proto::{ApiError, Code};
+use prost::Message;
+use prost::bytes::Bytes;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::transport::Endpoint;
+use tower::Service;
+
+use crate::cluster::cluster;
+use crate::identities::ADMIN;
+use crate::kernel::random;
+use crate::server::Off;
+use crate::timeline::{self, note};
+
+/// Time limit of one attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// gRPC puts a flag and a length before each message.
+const PREFIX_BYTES: usize = 5;
+
+/// A request, already encoded.
+pub struct Request {
+    body: Bytes,
+    caller: &'static str,
+    /// Hosts that must stay off until the answer has come.
+    _off: Vec<Off>,
+}
+
+impl Request {
+    /// A request of the administrator.
+    pub fn new(message: impl Message) -> Self {
+        Self::stream(&[message])
+    }
+
+    /// A request of several messages.
+    pub fn stream(messages: &[impl Message]) -> Self {
+        let mut body = Vec::new();
+        for message in messages {
+            body.push(0);
+            body.extend(
+                u32::try_from(message.encoded_len())
+                    .unwrap_or(u32::MAX)
+                    .to_be_bytes(),
+            );
+            body.extend(message.encode_to_vec());
+        }
+        Self {
+            body: body.into(),
+            caller: ADMIN,
+            _off: Vec::new(),
+        }
+    }
+
+    /// The same, as a controller makes it for somebody without a certificate.
+    pub fn by_controller(self) -> Self {
+        Self { caller: "c1", ..self }
+    }
+
+    /// The same, from somebody who has seen that these hosts are off.
+    pub fn while_off(self, _off: Vec<Off>) -> Self {
+        Self { _off, ..self }
+    }
+}
+
+/// Whether the request may or may not have been carried out.
+pub fn is_unknown(fault: &ApiError) -> bool {
+    matches!(fault.code, Code::NoLeader | Code::HostUnreachable)
+}
+
+/// Calls `method` until the outcome is known, at most `attempts` times. Returns the encoded response.
+pub async fn call(method: &str, request: &Request, attempts: u32) -> Result<Bytes, ApiError> {
+    let mut outcome = attempt(method, request).await;
+    for _ in 1..attempts {
+        if !outcome.as_ref().is_err_and(is_unknown) {
+            break;
+        }
+        sleep(RETRY_INTERVAL).await;
+        outcome = attempt(method, request).await;
+    }
+    match &outcome {
+        Ok(_) => timeline::accepted(method),
+        Err(fault) if is_unknown(fault) => note!("user: the outcome of {method} is unknown"),
+        Err(_) => {}
+    }
+    outcome
+}
+
+async fn attempt(method: &str, request: &Request) -> Result<Bytes, ApiError> {
+    let unknown = |why: &dyn ToString| ApiError::new(Code::NoLeader, why.to_string());
+    let addr = random::pick(&cluster().controllers())
+        .ok_or_else(|| unknown(&"no controller"))?
+        .addr();
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| unknown(&error))?;
+    let credentials = cluster().identities.of(request.caller);
+    let mut link = credentials.link(&endpoint, &controller_dns(None), move || dial(addr.to_string()))?;
+    let request = http::Request::post(format!("/drover.v1.Controller/{method}"))
+        .header("content-type", "application/grpc")
+        .body(Body::new(axum::body::Body::from(request.body.clone())))
+        .map_err(|error| unknown(&error))?;
+    let answer = timeout(ATTEMPT_TIMEOUT, link.call(request))
+        .await
+        .map_err(|error| unknown(&error))?;
+    let answer = answer.map_err(|status| unknown(&status.message()))?;
+    if let Some(status) = Status::from_header_map(answer.headers()) {
+        return Err(ApiError::from(&status));
+    }
+    let body = axum::body::to_bytes(axum::body::Body::new(answer.into_body()), usize::MAX).await;
+    let body = body.map_err(|error| unknown(&error))?;
+    Ok(body.slice(PREFIX_BYTES.min(body.len())..))
+}

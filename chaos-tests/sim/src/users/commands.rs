@@ -1,0 +1,190 @@
+//! The commands that users send by themselves, one entry for each method of the service `Controller`.
+
+use drover_proto::v1::{self, DrainPhase, NetworkKind, Role, SnapshotPhase, VmState};
+use drover_state::access::{list_tokens, list_users, new_secret};
+use drover_state::drain_phase;
+
+use super::choices::{Choices, host_name, name, restart_policy, rule, sometimes};
+use super::client::Request;
+use crate::bmc;
+use crate::cluster::cluster;
+use crate::kernel::random::{self, between, chance, one_of};
+
+/// A command.
+pub struct Command {
+    /// The method.
+    pub method: &'static str,
+    /// How often it is sent, compared with the others.
+    pub weight: u64,
+    /// Makes a request with the given id, if there is something that it can be about.
+    pub make: fn(&Choices<'_>, String) -> Option<Request>,
+}
+
+impl Command {
+    /// Whether the state remembers the request's id.
+    pub fn keeps_id(&self) -> bool {
+        !["ImportImage", "JoinCluster"].contains(&self.method)
+    }
+}
+
+/// An entry whose request is one message with a `request_id`; fields that are left out have their defaults.
+macro_rules! command {
+    ($method:literal, $weight:literal, |$of:pat_param| $([$($lets:tt)*])? let $name:ident = $value:expr; $($rest:tt)*) => {
+        command!($method, $weight, |$of| [$($($lets)*)? let $name = $value;] $($rest)*)
+    };
+    ($method:literal, $weight:literal, |$of:pat_param| $([$($lets:tt)*])? $message:ident { $($field:ident: $set:expr),* $(,)? } $(.$then:ident())?) => {
+        Command {
+            method: $method,
+            weight: $weight,
+            make: |$of, request_id| {
+                $($($lets)*)?
+                #[allow(clippy::needless_update, reason = "some entries name all fields")]
+                let message = v1::$message { request_id, $($field: $set,)* ..Default::default() };
+                Some(Request::new(message)$(.$then())?)
+            },
+        }
+    };
+}
+
+const IMAGE: &str = "extra";
+const IMAGE_BYTES: &[u8] = b"an initrd";
+/// The secret of every join token.
+const JOIN_SECRET: [u8; 32] = [7; 32];
+
+fn viewer() -> Vec<v1::RoleBinding> {
+    vec![v1::RoleBinding {
+        role: Role::Viewer.into(),
+        vms: sometimes(50, "team=a".to_owned()),
+    }]
+}
+
+fn user(of: &Choices<'_>) -> Option<String> {
+    random::pick(&list_users(of.0)).map(|user| user.name.clone())
+}
+
+/// All commands.
+#[rustfmt::skip]
+pub const COMMANDS: &[Command] = &[
+    // VMs.
+    command!("CreateVm", 8, |of| CreateVmRequest { spec: Some(of.new_vm()?), start: chance(90) }),
+    command!("StartVm", 10, |of| StartVmRequest { name: of.vm(|vm| vm.state() != VmState::Running)? }),
+    command!("StopVm", 5, |of| StopVmRequest { name: of.vm(|vm| vm.desired_running || chance(30))? }),
+    command!("ShutdownVm", 2, |of| ShutdownVmRequest { name: of.running_vm()?, force_after_ms: one_of([0, 2_000, 8_000]) }),
+    command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
+    command!("SetVmAvailability", 6, |of| SetVmAvailabilityRequest { vm: of.vm(|_| true)?, restart: restart_policy(), priority: one_of([0, 1, 3]) }),
+    command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
+    command!("ChangeVm", 2, |of| ChangeVmRequest {
+        vm: of.vm(|vm| !vm.desired_running || chance(30))?, memory_mib: one_of([0, 0, 256]), host: chance(40).then(|| sometimes(50, host_name())),
+        clear_rules: chance(50), rules: sometimes(20, vec![rule()]), set_labels: sometimes(30, vec!["team=a".to_owned()]),
+    }),
+    command!("AttachDisk", 4, |of| AttachDiskToVmRequest { vm: of.vm(|_| true)?, disk: Some(of.new_disk()?) }),
+    command!("DetachDisk", 4, |of| let disk = of.volume(|volume| !volume.vms.is_empty())?;
+        DetachDiskFromVmRequest { vm: disk.vms.first()?.clone(), volume: disk.name }),
+    command!("AttachNic", 1, |of| AttachNicToVmRequest { vm: of.vm(|_| true)?, nic: Some(of.new_nic()?) }),
+    command!("DetachNic", 1, |of| let spec = of.spec(|vm| vm.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty()))?;
+        DetachNicFromVmRequest { vm: spec.name.clone(), nic: spec.nics.first()?.mac.clone() }),
+    // Migrations.
+    command!("MigrateVm", 10, |of| let upgrade = chance(15);
+        MigrateVmRequest {
+            vm: of.running_vm()?, upgrade: upgrade, to: if upgrade { String::new() } else { sometimes(60, host_name()) },
+            options: Some(v1::MigrationOptions { allow_postcopy: !upgrade && chance(35), deadline_ms: sometimes(15, between(200, 5_000)), ..Default::default() }),
+        }),
+    command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
+    command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
+    // Snapshots.
+    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()? }),
+    command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
+        DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
+    command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;
+        let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
+        let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };
+        RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), clone: clone }),
+    // Volumes, networks and images.
+    command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
+    command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;
+        ResizeVolumeRequest { size_bytes: volume.size_bytes + (16 << 20), name: volume.name }),
+    command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
+    command!("CreateNetwork", 1, |_| let number = one_of([1, 2]);
+        CreateNetworkRequest { network: Some(v1::Network {
+            name: format!("n{number}"), kind: NetworkKind::Vxlan.into(), vni: number, subnet: format!("10.{number}.0.0/24"), nat: chance(40), ..Default::default()
+        }) }),
+    command!("SetNetwork", 1, |of| SetNetworkRequest { name: of.network()?, dns: Some(v1::TextList { values: vec![name("10.9.9.", 3)] }) }),
+    command!("DeleteNetwork", 1, |of| DeleteNetworkRequest { name: of.network()? }),
+    Command { method: "ImportImage", weight: 1, make: import_image },
+    command!("DeleteImage", 1, |_| DeleteImageRequest { name: IMAGE.to_owned() }),
+    // Hosts.
+    command!("CordonHost", 1, |_| CordonHostRequest { name: host_name() }),
+    command!("UncordonHost", 2, |of| UncordonHostRequest { name: of.host(|host| host.cordon.is_some())? }),
+    command!("DrainHost", 3, |_| DrainHostRequest { name: host_name(), within_ms: between(2_000, 20_000), on_stuck: one_of([1, 2, 3]) }),
+    command!("AbortDrain", 2, |of| AbortDrainRequest { name: of.host(|host| drain_phase(host) == DrainPhase::Moving)? }),
+    command!("RestoreHost", 4, |of| RestoreHostRequest { name: of.host(|host| host.drain.is_some())?, none: chance(15) }),
+    command!("ReleaseHost", 1, |of| ReleaseHostRequest { name: of.host(|host| host.quarantined_ms != 0)? }),
+    command!("SetHostLabels", 1, |_| SetHostLabelsRequest { name: host_name(), set: vec![one_of(["rack=a", "rack=b"]).to_owned()] }),
+    command!("SetHostBmc", 1, |_| let host = host_name();
+        SetHostBmcRequest { url: bmc::url_of(&host), name: host, user: "root".to_owned(), password: "secret".to_owned() }),
+    command!("RemoveHost", 1, |of| RemoveHostRequest { name: of.host(|_| true).filter(|_| of.0.hosts().count() > 4)? }),
+    Command { method: "ConfirmHostOff", weight: 4, make: confirm_host_off },
+    // The cluster.
+    command!("SetPolicy", 1, |_| SetPolicyRequest { policy: Some(v1::Policy { failures_to_tolerate: one_of([0, 1, 2]), enforce: chance(30), balance: chance(50) }) }),
+    command!("StepDown", 1, |_| StepDownRequest {}),
+    command!("SetAuthority", 1, |_| let ca = &cluster().identities.ca;
+        SetAuthorityRequest { authority: Some(v1::Authority { certificate: ca.cert_pem().to_owned(), key: ca.key_pem(), ..Default::default() }) }),
+    command!("CreateJoinToken", 1, |_| CreateJoinTokenRequest { secret: new_secret(JOIN_SECRET), address: "10.0.0.1:7443".to_owned(), uses: 3 }),
+    Command { method: "JoinCluster", weight: 1, make: join_cluster },
+    // Users. They have no passwords, whose hashes take longer than a run.
+    command!("CreateUser", 1, |_| CreateUserRequest { user: Some(v1::User { name: name("u", 2), roles: viewer(), ..Default::default() }) }),
+    command!("ChangeUser", 1, |of| ChangeUserRequest { name: user(of)?, set_roles: true, roles: viewer(), disabled: Some(chance(30)) }),
+    command!("DeleteUser", 1, |of| DeleteUserRequest { name: user(of)? }),
+    command!("CreateToken", 1, |of| CreateTokenRequest { token: Some(v1::Token { user: user(of)?, ..Default::default() }), secret: secret() }),
+    command!("RevokeToken", 1, |of| RevokeTokenRequest { id: random::pick(&list_tokens(of.0, ""))?.id.clone() }),
+    command!("LogIn", 1, |_| LogInRequest {
+        name: "u3".to_owned(), secret: secret(), from: "10.0.8.1".to_owned(),
+        sso: Some(v1::SingleSignOn { subject: "https://sso.example u3".to_owned(), roles: viewer() }),
+    }.by_controller()),
+];
+
+fn secret() -> String {
+    new_secret(std::array::from_fn(|_| random::below(256).to_le_bytes()[0]))
+}
+
+fn import_image(_: &Choices<'_>, _: String) -> Option<Request> {
+    let first = v1::ImportImageRequest {
+        name: IMAGE.to_owned(),
+        ..Default::default()
+    };
+    let data = v1::ImportImageRequest {
+        data: IMAGE_BYTES.into(),
+        ..Default::default()
+    };
+    let last = v1::ImportImageRequest {
+        blake3: blake3::hash(IMAGE_BYTES).to_string(),
+        bytes: IMAGE_BYTES.len() as u64,
+        finished: true,
+        ..Default::default()
+    };
+    Some(Request::stream(&[first, data, last]))
+}
+
+/// The user tells the truth: otherwise VMs may run twice, as the manual says.
+fn confirm_host_off(_: &Choices<'_>, request_id: String) -> Option<Request> {
+    let servers = cluster().servers.iter();
+    let off: Vec<_> = servers
+        .filter(|server| !server.is_on() && !server.was_copied())
+        .collect();
+    let server = random::pick(&off)?;
+    let name = server.name.to_owned();
+    Some(Request::new(v1::ConfirmHostOffRequest { request_id, name }).while_off(vec![server.power_off()]))
+}
+
+fn join_cluster(_: &Choices<'_>, _: String) -> Option<Request> {
+    let secret = new_secret(JOIN_SECRET);
+    let hash = drover_state::access::hash_secret(&secret);
+    let request = v1::JoinClusterRequest {
+        token_id: hash.iter().take(6).map(|byte| format!("{byte:02x}")).collect(),
+        secret,
+        name: name("new", 2),
+        host_request: cluster().identities.signing_request.der().to_vec(),
+        ..Default::default()
+    };
+    Some(Request::new(request).by_controller())
+}

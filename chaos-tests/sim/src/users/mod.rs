@@ -1,0 +1,128 @@
+//! The workload: users who send random commands, and an administrator who changes and restores the controllers.
+
+mod choices;
+mod client;
+mod commands;
+mod procedures;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::RwLock;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::choices::Choices;
+use self::commands::{COMMANDS, Command};
+use crate::checks;
+use crate::cluster::cluster;
+use crate::kernel::{self, random};
+
+/// Users that work at the same time.
+const USERS: usize = 2;
+/// How often a user sends a command whose outcome is unknown.
+const ATTEMPTS: u32 = 2;
+
+/// Users hold it for a command. The administrator holds it while new controllers wait for the backup.
+static OPEN: RwLock<()> = RwLock::const_new(());
+
+/// The methods of the service `Controller` that the workload calls.
+pub fn methods() -> impl Iterator<Item = &'static str> {
+    COMMANDS
+        .iter()
+        .map(|command| command.method)
+        .chain(procedures::METHODS)
+}
+
+fn new_request_id() -> String {
+    static REQUESTS: AtomicU64 = AtomicU64::new(1);
+    format!("r{}", REQUESTS.fetch_add(1, Ordering::Relaxed))
+}
+
+/// Sends the command, if the cluster has something that it can be about.
+async fn send(command: &Command) {
+    let _open = OPEN.read().await;
+    let id = new_request_id();
+    let Some(request) = cluster().look(|state| (command.make)(&Choices(state), id.clone())) else {
+        return;
+    };
+    let accepted = client::call(command.method, &request, ATTEMPTS).await.is_ok();
+    if accepted && command.keeps_id() {
+        checks::note_acknowledged(id, command.method);
+    }
+}
+
+/// Gives a new cluster volumes, networks, VMs and BMCs.
+pub async fn populate() {
+    let counts = [
+        ("CreateVolume", random::between(2, 4)),
+        ("CreateNetwork", random::below(2)),
+        ("SetHostBmc", random::one_of([0, 0, 3, 10])),
+        ("CreateVm", random::between(3, 7)),
+    ];
+    for (method, count) in counts {
+        let command = COMMANDS.iter().find(|command| command.method == method);
+        for _ in 0..count {
+            send(command.expect("the table has it")).await;
+        }
+    }
+}
+
+/// Sends commands until `end`, and returns when the administrator has finished. Like faults, a run uses only some kinds
+/// of commands, and a few of them often.
+pub async fn work(end: Duration) {
+    let share = random::one_of([15, 40, 80]);
+    let chosen = COMMANDS
+        .iter()
+        .filter(|command| random::chance(share + command.weight * 3));
+    let weighted = |command: &'static Command| (command.weight * random::one_of([1, 1, 1, 8]), command);
+    let commands: Vec<_> = chosen.map(weighted).collect();
+    let pause_ms = random::one_of([500, 1_500, 4_000]);
+    let mut users = JoinSet::new();
+    for _ in 0..USERS {
+        let commands = commands.clone();
+        users.spawn(async move {
+            while let Some(command) = random::weighted(&commands).filter(|_| kernel::now() < end) {
+                send(command).await;
+                sleep(random::millis(0, pause_ms)).await;
+            }
+        });
+    }
+    procedures::administer(end).await;
+    users.join_all().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Methods that change nothing in the cluster, or that only another controller calls.
+    fn needs_no_command(method: &str) -> bool {
+        let reads = ["Get", "List", "Watch", "Plan", "Explain", "Forecast", "WhoAmI"];
+        let others = [
+            "ReadConsole",
+            "WriteConsole",
+            "ConnectPort",
+            "IssueAdminCertificate",
+            "NoteImport",
+        ];
+        method != "GetBackup"
+            && (reads.iter().any(|verb| method.starts_with(verb)) || others.contains(&method))
+    }
+
+    #[test]
+    fn every_method_that_changes_the_cluster_is_generated() {
+        let proto = include_str!("../../../../proto/proto/drover/v1/controller.proto");
+        let declared = proto
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+        let changing: BTreeSet<_> = declared.filter(|method| !needs_no_command(method)).collect();
+        assert_eq!(
+            methods().collect::<BTreeSet<_>>(),
+            changing,
+            "add the command to users/commands.rs"
+        );
+    }
+}

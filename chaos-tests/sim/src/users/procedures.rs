@@ -1,0 +1,330 @@
+//! What an administrator does in several steps, by docs/operations.md: exchange, move and restore controllers.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_proto::v1;
+use prost::Message;
+use prost::bytes::Bytes;
+use tokio::time::sleep;
+
+use super::client::{self, Request};
+use super::{OPEN, new_request_id};
+use crate::checks;
+use crate::cluster::{cluster, until};
+use crate::controller::{Controller, Down, PORT};
+use crate::identities::CONTROLLERS;
+use crate::kernel::{self, random};
+use crate::timeline::{self, note, violation};
+
+/// The methods that only procedures call.
+pub const METHODS: [&str; 6] = [
+    "AddController",
+    "RemoveController",
+    "MoveController",
+    "GetBackup",
+    "RestoreCluster",
+    "EndRecovery",
+];
+
+/// Time limit of a step, which must outlast all faults.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long new controllers get to form a cluster.
+const FORM_TIMEOUT: Duration = Duration::from_secs(12);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Carries out some procedures before `end`, one after the other.
+pub async fn administer(end: Duration) {
+    let some_time =
+        || sleep(end.saturating_sub(kernel::now()) * u32::try_from(random::below(70)).unwrap_or(0) / 100);
+    let mut backup = None;
+    if random::chance(20) {
+        sleep(random::millis(0, 4_000)).await;
+        backup = Some(take_backup().await);
+    }
+    if random::chance(20) {
+        some_time().await;
+        match random::below(3) {
+            0 => replace().await,
+            1 => add_and_remove().await,
+            _ => relocate().await,
+        }
+    }
+    if let Some(backup) = backup {
+        some_time().await;
+        restore(&backup).await;
+        if random::chance(15) {
+            some_time().await;
+            restore(&backup).await;
+        }
+    }
+}
+
+/// Sends a request until `is_done`, or until it is accepted if there is no such test. After a refusal it is a new request.
+async fn insist(method: &str, make: impl Fn(String) -> Request, is_done: impl Fn() -> Option<bool>) -> Bytes {
+    let (end, mut id) = (kernel::now() + STEP_TIMEOUT, new_request_id());
+    loop {
+        let outcome = client::call(method, &make(id.clone()), 1).await;
+        if is_done().unwrap_or(outcome.is_ok()) {
+            return outcome.unwrap_or_default();
+        }
+        if kernel::now() >= end {
+            violation(
+                "operation-ends",
+                format!("{method} does not succeed: {outcome:?}"),
+            );
+        }
+        if !outcome.as_ref().is_err_and(client::is_unknown) {
+            id = new_request_id();
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The members as `ctl cluster status` shows them, if the leader has a majority.
+async fn members() -> Option<Vec<v1::Member>> {
+    let answer = client::call("GetCluster", &Request::new(v1::GetClusterRequest::default()), 1).await;
+    Some(v1::Cluster::decode(answer.ok()?).ok()?.members)
+}
+
+/// Waits until the cluster has exactly the controllers that it should have, and all vote.
+async fn await_members() {
+    let end = kernel::now() + STEP_TIMEOUT;
+    loop {
+        let members = members().await.unwrap_or_default();
+        let is_member = |controller: &Arc<Controller>| {
+            let id = controller.consensus().map(|consensus| consensus.me().id);
+            let is_it =
+                |member: &&v1::Member| Some(member.id) == id && member.addr == controller.addr().to_string();
+            members
+                .iter()
+                .find(is_it)
+                .is_some_and(|member| ["leader", "follower"].contains(&member.role.as_str()))
+        };
+        let controllers = cluster().controllers();
+        let is_settled = cluster().look(|state| Some(state.awaited_controllers().count() == 0));
+        if members.len() == controllers.len() && controllers.iter().all(is_member) && is_settled == Some(true)
+        {
+            return;
+        }
+        if kernel::now() >= end {
+            violation(
+                "operation-ends",
+                format!("the change of the controllers does not end: {members:?}"),
+            );
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn some_controller() -> Arc<Controller> {
+    random::pick(&cluster().controllers())
+        .expect("there are controllers")
+        .clone()
+}
+
+/// The machine never returns.
+fn scrap(down: Down) {
+    std::mem::forget(down);
+}
+
+fn has_entries(controller: &Controller) -> bool {
+    let consensus = controller.consensus();
+    consensus.is_some_and(|consensus| consensus.read_at(|index, _| index > 0))
+}
+
+async fn admit(new: &Controller, replaces: &str) {
+    let request = |request_id| {
+        Request::new(v1::AddControllerRequest {
+            request_id,
+            name: new.name.to_owned(),
+            addr: new.addr().to_string(),
+            replaces: replaces.to_owned(),
+            ..Default::default()
+        })
+    };
+    // The repetition of a request that has succeeded is refused once the controller is a member.
+    insist("AddController", request, || has_entries(new).then_some(true)).await;
+    await_members().await;
+}
+
+/// A controller loses its disk.
+async fn replace() {
+    let (lost, members) = (some_controller(), cluster().members());
+    timeline::fault("lost disk", &format!("{} loses its disk", lost.name));
+    scrap(lost.power_off());
+    cluster().forget_controller(lost.machine);
+    admit(&cluster().add_controller(lost.name, &members, false), lost.name).await;
+}
+
+async fn add_and_remove() {
+    let mut members = cluster().members();
+    members.push((CONTROLLERS[3], Ipv4Addr::new(10, 0, 0, 4)));
+    note!("admin: adds {}", CONTROLLERS[3]);
+    admit(&cluster().add_controller(CONTROLLERS[3], &members, true), "").await;
+    let removed = some_controller();
+    note!("admin: removes {}", removed.name);
+    removed.expect_exit();
+    let name = removed.name.to_owned();
+    let request = |request_id| {
+        Request::new(v1::RemoveControllerRequest {
+            request_id,
+            name: name.clone(),
+        })
+    };
+    let end = kernel::now() + STEP_TIMEOUT;
+    while self::members()
+        .await
+        .is_none_or(|members| members.iter().any(|member| member.name == name))
+    {
+        if let Err(fault) = client::call("RemoveController", &request(new_request_id()), 1).await
+            && kernel::now() >= end
+        {
+            violation("operation-ends", format!("{name} cannot be removed: {fault}"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    cluster().forget_controller(removed.machine);
+    await_members().await;
+    scrap(removed.power_off());
+}
+
+async fn relocate() {
+    let (moved, ip) = (some_controller(), Ipv4Addr::new(10, 0, 0, 9));
+    note!("admin: moves {} to {ip}", moved.name);
+    let down = moved.power_off();
+    moved.move_to(ip);
+    drop(down);
+    let request = |request_id| {
+        let (name, addr) = (moved.name.to_owned(), SocketAddr::from((ip, PORT)).to_string());
+        Request::new(v1::MoveControllerRequest {
+            name,
+            addr,
+            request_id,
+        })
+    };
+    insist("MoveController", request, || None).await;
+    await_members().await;
+}
+
+async fn take_backup() -> Vec<u8> {
+    let answer = insist(
+        "GetBackup",
+        |_| Request::new(v1::GetBackupRequest::default()),
+        || None,
+    )
+    .await;
+    note!("admin: has a backup");
+    v1::Backup::decode(answer)
+        .map(|backup| backup.state)
+        .unwrap_or_default()
+}
+
+/// All controllers are lost. New ones get their addresses and the backup; some old ones power up again.
+async fn restore(backup: &[u8]) {
+    let closed = OPEN.write().await;
+    timeline::fault("lost controllers", "all controllers are lost");
+    checks::note_loss_of_controllers();
+    let mut lost = start_new_controllers();
+    // A controller that restarts before it has an entry cannot know that it has forgotten nothing, and waits to be admitted.
+    let end = kernel::now() + STEP_TIMEOUT;
+    let has_formed = || {
+        cluster().look(|state| Some(state.feature_level() > 0)) == Some(true)
+            && cluster().controllers().iter().all(|new| has_entries(new))
+    };
+    while !until(FORM_TIMEOUT, has_formed).await {
+        if kernel::now() >= end {
+            violation("operation-ends", "the new controllers form no cluster".to_owned());
+        }
+        note!("admin: empties the new controllers again");
+        checks::note_loss_of_controllers();
+        start_new_controllers()
+            .into_iter()
+            .for_each(|(_, down)| scrap(down));
+    }
+    let (total, half) = (backup.len() as u64, backup.len().div_ceil(2).min(200 << 10));
+    for (offset, data) in (0..).step_by(half).zip(backup.chunks(half)) {
+        let piece = |request_id| {
+            Request::new(v1::RestoreClusterRequest {
+                request_id,
+                data: data.to_vec(),
+                offset,
+                total,
+            })
+        };
+        let is_restored = || cluster().look(|state| (state.lineage().restores > 0).then_some(true));
+        insist("RestoreCluster", piece, is_restored).await;
+    }
+    drop(closed);
+    // An old majority is a cluster of its own, and a host that has not heard of the new one rightly obeys it.
+    let mut returned = Vec::new();
+    if random::chance(50) {
+        sleep(random::millis(0, 3_000)).await;
+        let at = usize::try_from(random::below(lost.len() as u64)).unwrap_or(0);
+        returned.push(power_up(lost.swap_remove(at)));
+    }
+    if end_recovery().await && random::chance(40) {
+        returned.extend(lost.drain(..).map(power_up));
+    }
+    lost.into_iter().for_each(|(_, down)| scrap(down));
+    if !returned.is_empty() {
+        sleep(random::millis(2_000, 8_000)).await;
+        returned.iter().for_each(|old| scrap(old.power_off()));
+    }
+}
+
+/// Puts empty controllers in the place of the present ones, and returns those.
+fn start_new_controllers() -> Vec<(&'static str, Down)> {
+    let members = cluster().members();
+    let replace = |old: &Arc<Controller>| {
+        let down = old.power_off();
+        cluster().forget_controller(old.machine);
+        cluster().add_controller(old.name, &members, false);
+        (old.name, down)
+    };
+    cluster().controllers().iter().map(replace).collect()
+}
+
+fn power_up((name, down): (&str, Down)) -> Arc<Controller> {
+    timeline::fault("returning controller", &format!("the old {name} powers up"));
+    down.controller()
+}
+
+/// Waits for the end of the recovery. Returns whether all hosts have reported.
+async fn end_recovery() -> bool {
+    let missing = || cluster().look(|state| Some(state.recovery().map(|recovery| recovery.hosts.clone())));
+    sleep(random::millis(1_000, 4_000)).await;
+    let hosts = missing().flatten().unwrap_or_default();
+    let servers: Vec<_> = hosts.iter().filter_map(|host| cluster().server(host)).collect();
+    if servers
+        .iter()
+        .all(|server| !server.is_on() && !server.was_copied())
+        && random::chance(60)
+    {
+        let request = Request::new(v1::EndRecoveryRequest {
+            request_id: new_request_id(),
+        });
+        let off = servers.iter().map(|server| server.power_off()).collect();
+        // Otherwise the recovery ends by itself.
+        let _ = client::call("EndRecovery", &request.while_off(off), 1).await;
+    }
+    if !until(STEP_TIMEOUT, || missing() == Some(None)).await {
+        violation(
+            "operation-ends",
+            format!(
+                "the recovery does not end; it waits for {:?}",
+                missing().flatten()
+            ),
+        );
+    }
+    let has_reported = |state: &drover_state::State| {
+        Some(
+            cluster()
+                .servers
+                .iter()
+                .all(|server| !state.awaits_report_of(server.name)),
+        )
+    };
+    cluster().look(has_reported) == Some(true) && cluster().servers.iter().all(|server| !server.was_copied())
+}

@@ -1,0 +1,39 @@
+//! Some seeds, each twice: they break no rule, and replay exactly.
+
+use std::process::Command;
+
+fn simulate(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_drover-sim"))
+        .args(arguments)
+        .output()
+        .expect("it was built");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+    text
+}
+
+#[test]
+fn seeds_break_no_rule_and_have_the_same_trace_twice() {
+    let output = simulate(&["--seeds", "8", "--twice", "--jobs", "1"]);
+    assert!(
+        output.starts_with("8 seeds, ") && output.contains(" 0 violations"),
+        "{output}"
+    );
+    assert!(!output.contains(" 0 faults"), "{output}");
+}
+
+#[test]
+fn a_seed_has_the_same_timeline_in_another_process_and_with_logs() {
+    let timeline = |arguments: &[&str]| -> Vec<String> {
+        let output = simulate(arguments);
+        let is_event = |line: &&str| !line.contains(" s      ") && !line.contains("per CPU-second");
+        output.lines().filter(is_event).map(str::to_owned).collect()
+    };
+    let first = timeline(&["--seed", "9"]);
+    assert_eq!(first, timeline(&["--seed", "9", "--logs", "info"]));
+    assert!(
+        first.last().is_some_and(|line| line.starts_with("trace ")),
+        "{first:?}"
+    );
+    assert_ne!(first.last(), timeline(&["--seed", "10"]).last());
+}
