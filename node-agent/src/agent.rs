@@ -197,16 +197,17 @@ impl Agent {
             config.listen,
             host_spec(&config, &machine.hardware, &data.installation),
         );
+        // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
+        let before = lineage::load_desired(&config.data_dir);
+        machine.networks.set_gateways(&before.gateways);
         let context = Arc::new(Context::new(
             config,
             credentials,
             data.store,
             data.installation,
+            before,
             machine,
         )?);
-        // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
-        let before = lineage::load_desired(&context.config.data_dir);
-        context.networks.set_gateways(&before.gateways);
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let service = Routes::new(AgentServer::new(Console::new(context.clone())));
         let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);

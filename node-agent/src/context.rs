@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use drover_pki::Credentials;
-use drover_proto::v1::Settings;
+use drover_proto::v1::{HostDesired, Settings};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::config::Config;
@@ -31,6 +31,8 @@ pub struct Context {
     pub store: Mutex<Store>,
     /// The VMMs of this host.
     pub vmms: Mutex<BTreeMap<VmmId, Arc<VmmHandle>>>,
+    /// The newest desired state, for a cluster that is restored: see [`crate::lineage`].
+    pub desired: Mutex<HostDesired>,
     /// The cluster's settings, once registered.
     pub settings: watch::Sender<Option<Settings>>,
     /// The networks of the VMs' NICs.
@@ -56,12 +58,13 @@ pub struct Context {
 }
 
 impl Context {
-    /// The state of an agent that starts.
+    /// The state of an agent that starts. `desired`: what it has stored.
     pub fn new(
         config: Config,
         credentials: Arc<Credentials>,
         store: Store,
         installation: String,
+        desired: HostDesired,
         machine: Machine,
     ) -> Result<Self, ConnectError> {
         Ok(Self {
@@ -69,6 +72,7 @@ impl Context {
             credentials,
             store: Mutex::new(store),
             vmms: Mutex::default(),
+            desired: Mutex::new(desired),
             settings: watch::Sender::new(None),
             networks: machine.networks,
             processes: machine.processes,

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use drover_proto::v1::{HostDesired, HostRuns, Lineage, VmDesired, VmRef, VmRole, VmRun};
+use drover_proto::v1::{HostDesired, HostRuns, Lineage, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -71,9 +71,21 @@ pub fn save(data_dir: &Path, registration: Registration) -> io::Result<()> {
     replace_private(&data_dir.join(LINEAGE_FILE), &serde_json::to_vec(&registration)?)
 }
 
-/// Stores the newest desired state.
-pub fn save_desired(data_dir: &Path, desired: &HostDesired) -> io::Result<()> {
-    replace_private(&data_dir.join(DESIRED_FILE), &desired.encode_to_vec())
+/// Remembers the newest desired state, also if it cannot be stored. A VM that has left it is kept while its VMM exists:
+/// the controllers may be lost before that VMM is ended.
+pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Result<()> {
+    let running = running(context);
+    let mut remembered = context.desired.lock().expect("the lock is never poisoned");
+    let mut leaving = std::mem::take(&mut remembered.vms);
+    leaving.retain(|old| {
+        running.iter().any(|id| id.vm == old.vm) && desired.vms.iter().all(|new| new.vm != old.vm)
+    });
+    desired.vms.extend(leaving);
+    *remembered = desired;
+    replace_private(
+        &context.config.data_dir.join(DESIRED_FILE),
+        &remembered.encode_to_vec(),
+    )
 }
 
 /// The stored desired state; empty if it cannot be read.
@@ -82,12 +94,16 @@ pub fn load_desired(data_dir: &Path) -> HostDesired {
     HostDesired::decode(desired.as_slice()).unwrap_or_default()
 }
 
-/// The running VMMs that own their epoch.
+/// The VMMs that own their epoch and still have a guest. The end of the others may have been reported to lost controllers,
+/// and is not reported again.
 fn running(context: &Context) -> Vec<VmmId> {
     let vmms = context.vmms.lock().expect("the lock is never poisoned");
-    let runs = vmms
-        .values()
-        .filter(|vmm| *vmm.epoch_confirmed.borrow() && !vmm.exited.load(Ordering::SeqCst));
+    let has_ended = |info: VmmInfo| matches!(info.state(), VmmState::Failed | VmmState::Exited);
+    let runs = vmms.values().filter(|vmm| {
+        *vmm.epoch_confirmed.borrow()
+            && !vmm.exited.load(Ordering::SeqCst)
+            && !vmm.newest_info().is_some_and(has_ended)
+    });
     runs.map(|vmm| vmm.id.clone()).collect()
 }
 
@@ -131,7 +147,11 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
 
 /// All VMs that run here.
 fn runs(context: &Context) -> HostRuns {
-    let desired = load_desired(&context.config.data_dir);
+    let desired = context
+        .desired
+        .lock()
+        .expect("the lock is never poisoned")
+        .clone();
     let highest = context.store.lock().expect("the lock is never poisoned");
     let epoch_of = |(vm, epoch): (&String, &u64)| VmRef {
         vm: vm.clone(),

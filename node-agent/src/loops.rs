@@ -102,10 +102,14 @@ pub async fn heartbeat(context: Arc<Context>) {
                     context.register_again.notify_one();
                 }
                 context.grants.send_replace(Grants::new(sent_ns, answer));
-                match period {
+                let period = match period {
                     0 => HEARTBEAT_INTERVAL_DEFAULT,
                     period => Duration::from_millis(period),
-                }
+                };
+                // Counted from the request: after an outage several old answers wait, and a pause after each would keep
+                // the host silent for a whole lease.
+                let age = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
+                period.saturating_sub(age).max(HEARTBEAT_INTERVAL_MIN)
             }
             Err(fault) => retry_interval(&fault),
         };

@@ -426,7 +426,14 @@ mod tests {
         let config = serde_json::from_value(config).unwrap();
         let (store, _) = Store::open(&dir.join("data")).unwrap();
         let machine = Machine::linux(&config, || Ok(Vec::new())).await.unwrap();
-        let context = Context::new(config, credentials, store, String::new(), machine);
+        let context = Context::new(
+            config,
+            credentials,
+            store,
+            String::new(),
+            Default::default(),
+            machine,
+        );
         Arc::new(context.unwrap())
     }
 

@@ -190,7 +190,7 @@ impl Supervisor {
                 );
                 self.context.networks.set_peers(&desired.peers);
                 self.context.networks.set_gateways(&desired.gateways);
-                if let Err(error) = lineage::save_desired(&self.context.config.data_dir, &desired) {
+                if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }
                 let fills = desired

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use drover_controller::config::Config;
 use drover_controller::consensus::Consensus;
-use drover_state::State;
+use drover_state::{State, power_orders};
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::controller::{Controller, PORT};
+use crate::disk::Disk;
 use crate::host::Host;
 use crate::identities::{CLUSTER_ID, CONTROLLERS, HOSTS, Identities};
 use crate::kernel::{self, MachineId, lock, random};
@@ -35,6 +36,8 @@ pub struct Cluster {
     folders: Folders,
     /// Entries between two snapshots of the log, and entries that are kept behind one.
     log: (u64, u64),
+    /// How long a sync of a log takes at most.
+    sync_time: Duration,
     drift_ppm: u64,
 }
 
@@ -102,6 +105,7 @@ pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf)
         controllers: Mutex::default(),
         folders,
         log: random::one_of([(5_000, 1_000), (40, 10), (10, 2), (4, 0)]),
+        sync_time: Duration::from_millis(random::one_of([1, 4, 60])),
         drift_ppm,
     });
     for (name, _) in &members {
@@ -140,7 +144,7 @@ impl Cluster {
             "raft": {"snapshot_every": self.log.0, "entries_kept": self.log.1},
         });
         let config: Config = serde_json::from_value(config).expect("the configuration has the right form");
-        let controller = Controller::new(name, machine, config, credentials);
+        let controller = Controller::new(name, machine, Disk::new(self.sync_time), config, credentials);
         lock(&self.controllers).push(controller.clone());
         controller
     }
@@ -182,6 +186,26 @@ impl Cluster {
     /// The host of this name.
     pub fn server(&self, name: &str) -> Option<&Arc<Server>> {
         self.servers.iter().find(|server| server.name == name)
+    }
+
+    /// After a restore the administrator switches on the hosts that the lost controllers have switched off.
+    pub fn switch_on_forgotten_hosts(&self) {
+        for server in self
+            .servers
+            .iter()
+            .filter(|server| lock(&server.switched_off).is_some())
+        {
+            let is_forgotten = |state: &State| {
+                let is_handled = power_orders(state)
+                    .iter()
+                    .any(|order| order.login.host == server.name);
+                Some(state.lineage().restores > 0 && !is_handled)
+            };
+            if self.look(is_forgotten) == Some(true) {
+                let off = lock(&server.switched_off).take();
+                drop(off);
+            }
+        }
     }
 
     /// The controller that has established itself as the leader in the highest term, and that term.

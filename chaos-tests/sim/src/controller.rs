@@ -67,13 +67,14 @@ impl Controller {
     pub fn new(
         name: &'static str,
         machine: MachineId,
+        disk: Disk,
         config: Config,
         credentials: Arc<Credentials>,
     ) -> Arc<Self> {
         let controller = Arc::new(Self {
             name,
             machine,
-            disk: Disk::default(),
+            disk,
             credentials,
             config: Mutex::new(config),
             life: Mutex::default(),

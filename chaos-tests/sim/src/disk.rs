@@ -44,6 +44,8 @@ struct Medium {
     is_syncing: bool,
     /// Rises with each crash, so that the sync of an earlier process does nothing.
     crashes: u64,
+    /// How long a sync takes at most without a fault.
+    usual: Duration,
     slow_by: Duration,
     is_full: bool,
     has_failed: bool,
@@ -51,7 +53,7 @@ struct Medium {
 }
 
 /// The disk. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Disk(Arc<Mutex<Medium>>);
 
 /// Lets a write of a [`MemoryStore`], which finishes at once, return its result.
@@ -62,6 +64,14 @@ fn result_of(write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
 }
 
 impl Disk {
+    /// An empty disk whose syncs take up to `usual`.
+    pub fn new(usual: Duration) -> Self {
+        Self(Arc::new(Mutex::new(Medium {
+            usual,
+            ..Medium::default()
+        })))
+    }
+
     /// Opens the store as a new process finds it.
     ///
     /// # Errors
@@ -129,8 +139,7 @@ impl Disk {
         }
         medium.is_syncing = true;
         let (disk, crashes, count) = (self.clone(), medium.crashes, medium.unsynced.len());
-        let slow_us = u64::try_from(medium.slow_by.as_micros()).unwrap_or(0);
-        let takes = Duration::from_micros(random::between(200, 4_000 + slow_us));
+        let takes = random::part_of(medium.usual + medium.slow_by);
         kernel::after(takes, move || disk.end_sync(crashes, count));
     }
 

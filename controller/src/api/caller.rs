@@ -12,7 +12,7 @@
 
 use std::net::IpAddr;
 
-use drover_pki::{Identity, IdentityKind, peer_identity};
+use drover_pki::{Identity, IdentityKind, peer_identity, peer_issued_s};
 use drover_proto::{ApiError, Code};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
@@ -25,6 +25,8 @@ pub(crate) const FORWARDED_KEY: &str = "drover-forwarded";
 const TOKEN_KEY: &str = "drover-token";
 /// Metadata: the IP address that the caller's request came from.
 const FROM_KEY: &str = "drover-from";
+/// Metadata: when the certificate of the calling host was issued, Unix seconds.
+const ISSUED_KEY: &str = "drover-issued";
 /// Metadata: the revision that the object must still have.
 const IF_MATCH_KEY: &str = "drover-if-match";
 
@@ -46,6 +48,8 @@ pub(crate) struct Caller {
     pub(crate) token: Option<String>,
     /// The address that the request came from, if known.
     pub(crate) from: Option<IpAddr>,
+    /// When the certificate of a host was issued, Unix seconds; an older controller does not forward it.
+    pub(crate) issued_s: Option<u64>,
     /// The revision that the object must still have, or the change is refused.
     pub(crate) if_match: Option<String>,
     /// Whether a controller has already forwarded the call.
@@ -59,6 +63,7 @@ impl Caller {
             identity,
             token: None,
             from: None,
+            issued_s: None,
             if_match: None,
             forwarded: false,
         }
@@ -75,9 +80,12 @@ impl Caller {
             known.check_service(service)?;
             return Ok(known.clone());
         }
+        let identity = peer_identity(request, cluster)?;
+        let is_host = identity.kind == IdentityKind::Host;
         let peer = Self {
+            issued_s: is_host.then(|| peer_issued_s(request).unwrap_or_default()),
             from: request.remote_addr().map(|addr| addr.ip().to_canonical()),
-            ..Self::new(peer_identity(request, cluster)?)
+            ..Self::new(identity)
         };
         let caller = named(peer, request.metadata())?;
         caller.check_service(service)?;
@@ -96,6 +104,7 @@ impl Caller {
             (CALLER_KEY, Some(self.identity.to_string())),
             (TOKEN_KEY, self.token.clone()),
             (FROM_KEY, from),
+            (ISSUED_KEY, self.issued_s.map(|issued_s| issued_s.to_string())),
             (IF_MATCH_KEY, self.if_match.clone()),
         ];
         for (key, value) in values {
@@ -172,6 +181,7 @@ fn named(peer: Caller, metadata: &MetadataMap) -> Result<Caller, ApiError> {
         identity,
         token: text(TOKEN_KEY)?.map(str::to_owned),
         from: from.map_err(|_| denied(format!("{FROM_KEY} must be an IP address")))?,
+        issued_s: text(ISSUED_KEY)?.map(|issued_s| issued_s.parse().unwrap_or_default()),
         if_match: text(IF_MATCH_KEY)?.map(str::to_owned),
         forwarded: true,
     })

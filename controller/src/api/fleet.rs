@@ -23,7 +23,7 @@ use prost::Message;
 use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 
-use super::caller::Service;
+use super::caller::{Caller, Service};
 use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
 use super::lineage::check_call;
 use super::on_leader::Call;
@@ -52,9 +52,8 @@ impl Api {
         Fut: Future<Output = Result<Resp, ApiError>>,
     {
         let shared = &self.shared;
-        shared
-            .consensus
-            .read(|state| refuse_removed(state, &request, &shared.cluster))?;
+        let caller = Caller::from_request(&request, &shared.cluster, Service::Fleet)?;
+        shared.consensus.read(|state| refuse_removed(state, &caller))?;
         // A registration has its own rules.
         let known = Lineage::from_metadata(request.metadata()).filter(|_| path != REGISTER_PATH);
         let check = || check_call(shared.consensus.read(State::lineage), known);

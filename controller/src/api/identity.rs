@@ -1,12 +1,11 @@
 //! Identifies hosts. The certificate proves the name of an agent; two ids prove that it is the agent that the cluster
 //! knows by that name: see [`drover_state::check_takeover`].
 
-use drover_pki::{Identity, IdentityKind, peer_identity, peer_issued_s};
 use drover_proto::{ApiError, Code};
 use drover_state::levels::INSTALLATIONS;
 use drover_state::{State, check_host_ids};
-use tonic::Request;
 
+use super::caller::Caller;
 use super::on_leader::Call;
 
 /// Whether the ids match the known host. A new boot id is accepted if the host is declared down, because it has
@@ -22,22 +21,13 @@ pub(super) fn is_known_as(
 }
 
 /// Refuses a certificate that was issued before its host was removed. A host that returns needs a new one.
-pub(super) fn refuse_removed<T>(state: &State, request: &Request<T>, cluster: &str) -> Result<(), ApiError> {
-    if !state.has_removed_hosts() {
-        return Ok(());
-    }
-    let Ok(Identity {
-        kind: IdentityKind::Host,
-        name,
-        ..
-    }) = peer_identity(request, cluster)
-    else {
+///
+/// The leader checks it again, because the state of a follower may lack the removal.
+pub(super) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiError> {
+    let name = &caller.identity.name;
+    let (Some(issued_s), Some(removed_ms)) = (caller.issued_s, state.removed_ms(name)) else {
         return Ok(());
     };
-    let Some(removed_ms) = state.removed_ms(&name) else {
-        return Ok(());
-    };
-    let issued_s = peer_issued_s(request).unwrap_or_default();
     if issued_s >= removed_ms / 1_000 {
         return Ok(());
     }

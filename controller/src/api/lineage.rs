@@ -14,8 +14,7 @@ use drover_proto::v1::Lineage;
 use drover_proto::{ApiError, Code};
 
 const FOREIGN: &str = "VMs of another cluster with this id are running here. They keep running until its backup is restored in this one (`ctl cluster restore`)";
-const OUTDATED: &str =
-    "the cluster was restored from a backup since, so these controllers are outdated: stop them";
+const OUTDATED: &str = "the cluster was restored from a backup since, so these controllers are outdated: stop them. If they are the newest, an earlier restore had a wrong clock: delete cluster.json in this host's data_dir and restart its agent";
 
 fn is_foreign(own: Lineage, known: Lineage) -> bool {
     // A cluster that was restored from a very old backup has no lineage of its own.

@@ -18,6 +18,7 @@ use drover_state::State;
 use drover_state::levels::{INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
 use prost::Message;
 
+use super::identity::refuse_removed;
 use super::lineage::check_registration;
 use super::on_leader::Call;
 use crate::pieces::pieces;
@@ -53,6 +54,7 @@ pub(super) async fn register_host(
         if state.feature_level() < OPTIONAL_CPU_FEATURES {
             spec.optional_cpu_features.clear();
         }
+        refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
         check_registration(state.lineage(), request.lineage, request.has_runs)?;
         check_has_vms(state, &spec.name, request.has_runs)?;

@@ -19,7 +19,7 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire;
 
 /// Bytes of the entries in one message to a follower; well below [`super::wire::MESSAGE_BYTES_MAX`].
-const REPLICATION_BYTES_MAX: usize = 2 << 20;
+const REPLICATION_BYTES_MAX: usize = 512 << 10;
 
 type Stored<T> = Result<T, StorageError<u64>>;
 type IoError = StorageIOError<u64>;

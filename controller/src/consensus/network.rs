@@ -33,7 +33,7 @@ use super::types::{Address, LogId, TypeConfig, Vote};
 use super::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
 /// Chunk size of a snapshot.
-pub(crate) const SNAPSHOT_PIECE_BYTES: u64 = 1 << 20;
+pub(crate) const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
 /// Interval before openraft calls an unreachable peer again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// An append of more bytes outlives openraft's timeout.

@@ -7,6 +7,7 @@ use drover_pki::{Credentials, Link};
 use drover_proto::v1::raft_client::RaftClient;
 use drover_proto::{ApiError, v1};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request};
 
@@ -18,6 +19,9 @@ use super::wire::{self, NOT_A_MEMBER};
 
 /// Joining writes a log entry and changes the membership.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a pre-vote waits for the others after one member has refused. Two candidates refuse each other, and must not
+/// both wait for a member that hangs before they try again.
+const AFTER_REFUSAL: Duration = Duration::from_millis(200);
 
 /// The outcome of a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,13 +83,17 @@ impl PeerCalls {
         }
         let (all, mut agree, mut strange) = (asked.len(), Vec::new(), 0);
         let is_ours = |metadata: &MetadataMap| self.formation.check_metadata(metadata).is_ok();
+        let mut until = Instant::now() + answers_in;
         while !suffices(&agree)
             && strange * 2 <= all
-            && let Some(answer) = asked.join_next().await
+            && let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await
         {
             match answer {
                 Ok((id, Ok(answer))) if is_ours(answer.metadata()) && answer.get_ref().granted => {
                     agree.push(id)
+                }
+                Ok((_, Ok(answer))) if is_ours(answer.metadata()) => {
+                    until = until.min(Instant::now() + AFTER_REFUSAL)
                 }
                 Ok((id, Err(status))) if is_ours(status.metadata()) => {
                     agree.extend((status.code() == Code::Unimplemented).then_some(id));

@@ -207,7 +207,12 @@ impl HostDrain<'_> {
             if !vm.migration.is_empty() {
                 continue;
             }
-            match self.plan_move(vm, self.host, &failed) {
+            // One that has failed for good, or finds no host, must not hold the end up until the deadline.
+            let next = match drover_state::occupies(vm) {
+                true => self.plan_move(vm, self.host, &failed),
+                false => Next::Stuck(ApiError::new(Code::VmState, "it does not run").into()),
+            };
+            match next {
                 Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
                 Next::Later | Next::TargetBusy => {}
                 Next::Stuck(why) if is_new_reason(Some(entry), &why) => {

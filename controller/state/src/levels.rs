@@ -82,6 +82,9 @@ pub const SAFE_RESTORES: u32 = 2;
 /// Every backup that can be made can be restored. Below this level only those of up to half the size.
 pub const LARGE_BACKUPS: u32 = 2;
 
+/// A VM that was shutting down is stopped once its host is known to be off. Before, it stayed pending.
+pub const LOST_SHUTDOWNS: u32 = 2;
+
 /// The level that a controller needs to apply the command.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
@@ -114,7 +117,8 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::SetNetwork(_) | Kind::NoteControllers(_) => NETWORKS,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,
         Kind::AdoptHost(report)
-            if (report.runs.as_ref()).is_some_and(|runs| !runs.volumes.is_empty() || runs.last_snapshot != 0) =>
+            if (report.runs.as_ref())
+                .is_some_and(|runs| !runs.volumes.is_empty() || runs.last_snapshot != 0) =>
         {
             SAFE_RESTORES
         }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use drover_proto::v1::{
-    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, ClusterClock, CommandResponse, Event, Host, HostState,
-    JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy, Recovery, RequestRecord, RestoredBackup, Settings,
-    Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
+    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, ClusterClock, CommandResponse, Event,
+    Host, HostState, JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy, Recovery,
+    RequestRecord, RestoredBackup, Settings, Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
 };
 
 /// Old contents to remove: volume and content id, with the pool.
@@ -149,11 +149,6 @@ impl State {
     /// The IP addresses of the controllers, sorted.
     pub fn controllers(&self) -> &[String] {
         &self.controllers
-    }
-
-    /// Whether any host was ever removed.
-    pub fn has_removed_hosts(&self) -> bool {
-        !self.removed_hosts.is_empty()
     }
 
     /// When a host of this name was last removed, Unix milliseconds. Certificates that were issued before are refused.

@@ -85,7 +85,9 @@ impl Memory {
             };
             let (vm, host) = (&ending.vm, ending.machine.name());
             let is_wanted = self.wanted.get(vm).is_some_and(|run| {
-                run.host == host && self.newest_runs.get(vm) == Some(&(ending.guest, run.epoch))
+                run.host == host
+                    && !self.ending.contains(&(vm.clone(), run.epoch))
+                    && self.newest_runs.get(vm) == Some(&(ending.guest, run.epoch))
             });
             if is_wanted && !was_copied(ending.machine) {
                 let what = format!(

@@ -47,6 +47,8 @@ struct Memory {
     log: Log,
     /// By VM.
     wanted: BTreeMap<String, Wanted>,
+    /// Runs that were told to end, by VM and epoch. A start that follows does not save them.
+    ending: BTreeSet<(String, u64)>,
     /// From the loss of all controllers until the recovery has ended, `wanted` is what the lost ones wanted.
     is_recovering: bool,
     /// VMs that no user had started when all controllers were lost, nor since.

@@ -1,6 +1,6 @@
 //! Rules for the controllers' states: replicas agree, and every leader has every acknowledged command.
 
-use drover_proto::v1::{ListAuditRequest, Vm};
+use drover_proto::v1::{ListAuditRequest, Vm, VmState};
 use drover_state::access::list_audit;
 use drover_state::{State, epoch_of, host_of, occupies};
 
@@ -120,6 +120,12 @@ impl Memory {
         }
         self.is_recovering &= self.log.restores == 0 || state.recovery().is_some();
         if !self.is_recovering {
+            let is_ending = |vm: &&Vm| {
+                vm.shutdown == 0 && occupies(vm) && (!vm.desired_running || vm.state() == VmState::Stopping)
+            };
+            let run_of = |vm: &Vm| Some((vm.spec.as_ref()?.name.clone(), epoch_of(vm)));
+            self.ending
+                .extend(state.vms().filter(is_ending).filter_map(run_of));
             self.wanted = state.vms().filter_map(wanted).collect();
         }
     }

@@ -80,6 +80,7 @@ async fn await_rest() {
 }
 
 fn unsettled() -> Option<Unsettled> {
+    cluster().switch_on_forgotten_hosts();
     let Some(leader) = cluster().leader().and_then(|(leader, _)| leader.consensus()) else {
         return Some(("each-controller-can-lead", "there is no leader".to_owned()));
     };

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::{Fault, some_server};
 use crate::cluster::cluster;
-use crate::kernel::{lock, random};
+use crate::kernel::{lock, net, random};
 use crate::{bmc, checks, storage, vmm};
 
 pub(super) async fn power_cut(fault: Fault) {
@@ -63,6 +63,9 @@ pub(super) async fn copy(mut fault: Fault) {
     let ip = Ipv4Addr::new(10, 0, 3, COPIES.fetch_add(1, Ordering::Relaxed));
     let (machine, folder) = cluster().new_machine(&format!("{}-copy", server.name), ip);
     let mut copy = lock(&server.host).copy_to(machine, folder, cluster().identities.of(server.name));
+    if random::chance(75) {
+        net::share_port(machine, server.machine);
+    }
     copy.power_on();
     fault.duration += random::millis(4_000, 10_000);
     fault.last(&format!("a copy of {} runs", server.name)).await;

@@ -70,13 +70,21 @@ pub(super) async fn partition(fault: Fault) {
     cut(fault, &one, &other).await;
 }
 
-pub(super) async fn slow_host(fault: Fault) {
-    let server = some_server();
-    server.note_trouble();
-    let most = Duration::from_millis(random::one_of([300, 1_500, 2_500]));
-    let _slow = both_ways(&[server.machine], &everybody(), Effect::Delay(most));
+/// The links of one host or of all are congested.
+pub(super) async fn slow_host(mut fault: Fault) {
+    let servers = if random::chance(50) {
+        cluster().servers.clone()
+    } else {
+        vec![some_server()]
+    };
+    servers.iter().for_each(|server| server.note_trouble());
+    let slow: Vec<_> = servers.iter().map(|server| server.machine).collect();
+    let most = Duration::from_millis(random::one_of([300, 1_500, 2_500, 2_500]));
+    let effect = random::one_of([Effect::Delay(most), Effect::Stall(most), Effect::Stall(most)]);
+    let _slow = both_ways(&slow, &everybody(), effect);
+    fault.duration += random::millis(0, 6_000);
     fault
-        .last(&format!("messages of {} take up to {most:?}", server.name))
+        .last(&format!("{effect:?} for messages of {}", names(&slow)))
         .await;
 }
 
@@ -110,8 +118,8 @@ pub(super) async fn flap(mut fault: Fault) {
         .collect();
     fault.duration = random::millis(6_500, 10_000);
     fault.last("the controllers reach no host").await;
-    while !cuts.is_empty() {
-        drop(cuts.swap_remove(usize::try_from(random::below(cuts.len() as u64)).unwrap_or(0)));
+    while let Some(healed) = random::take(&mut cuts) {
+        drop(healed);
         sleep(random::millis(0, 750)).await;
     }
     sleep(Duration::from_secs(2)).await;

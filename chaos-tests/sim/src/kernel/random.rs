@@ -68,3 +68,14 @@ pub fn weighted<T>(items: &[(u64, T)]) -> Option<&T> {
 pub fn millis(low: u64, high: u64) -> Duration {
     Duration::from_micros(between(low * 1_000, high * 1_000))
 }
+
+/// A duration of less than `most`.
+pub fn part_of(most: Duration) -> Duration {
+    Duration::from_micros(below(u64::try_from(most.as_micros()).unwrap_or(u64::MAX)))
+}
+
+/// Removes one of `items`.
+pub fn take<T>(items: &mut Vec<T>) -> Option<T> {
+    let at = usize::try_from(below(items.len() as u64)).ok()?;
+    (at < items.len()).then(|| items.swap_remove(at))
+}

@@ -1,8 +1,8 @@
 //! What a command is about: mostly something for which the cluster will accept it. There are few names, so they are reused.
 
 use drover_proto::v1::{
-    CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot, Vm, VmDisk, VmNic,
-    VmSpec, VmState, Volume,
+    Balloon, CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot, Vm,
+    VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_state::State;
 
@@ -40,7 +40,7 @@ pub fn host_name() -> String {
 }
 
 /// A restart policy, as in messages.
-pub fn restart_policy() -> i32 {
+fn restart_policy() -> i32 {
     one_of([
         RestartPolicy::OnFailure,
         RestartPolicy::OnFailure,
@@ -97,6 +97,7 @@ impl Choices<'_> {
             nics: sometimes(40, self.new_nic().into_iter().collect()),
             cloud_init: chance(10).then(CloudInit::default),
             rules: sometimes(10, vec![rule()]),
+            balloon: sometimes(50, Balloon::On.into()),
             priority: one_of([0, 1, 2, 3]),
             ..VmSpec::default()
         })

@@ -1,10 +1,10 @@
 //! The commands that users send by themselves, one entry for each method of the service `Controller`.
 
-use drover_proto::v1::{self, DrainPhase, NetworkKind, Role, SnapshotPhase, VmState};
+use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, SnapshotPhase, VmState};
 use drover_state::access::{list_tokens, list_users, new_secret};
 use drover_state::drain_phase;
 
-use super::choices::{Choices, host_name, name, restart_policy, rule, sometimes};
+use super::choices::{Choices, host_name, name, rule, sometimes};
 use super::client::Request;
 use crate::bmc;
 use crate::cluster::cluster;
@@ -58,6 +58,15 @@ fn viewer() -> Vec<v1::RoleBinding> {
     }]
 }
 
+fn other_policy(policy: RestartPolicy) -> i32 {
+    let other = if policy == RestartPolicy::OnFailure {
+        RestartPolicy::Never
+    } else {
+        RestartPolicy::OnFailure
+    };
+    other.into()
+}
+
 fn user(of: &Choices<'_>) -> Option<String> {
     random::pick(&list_users(of.0)).map(|user| user.name.clone())
 }
@@ -71,7 +80,8 @@ pub const COMMANDS: &[Command] = &[
     command!("StopVm", 5, |of| StopVmRequest { name: of.vm(|vm| vm.desired_running || chance(30))? }),
     command!("ShutdownVm", 2, |of| ShutdownVmRequest { name: of.running_vm()?, force_after_ms: one_of([0, 2_000, 8_000]) }),
     command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
-    command!("SetVmAvailability", 6, |of| SetVmAvailabilityRequest { vm: of.vm(|_| true)?, restart: restart_policy(), priority: one_of([0, 1, 3]) }),
+    command!("SetVmAvailability", 8, |of| let spec = of.spec(|_| true)?;
+        SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
     command!("ChangeVm", 2, |of| ChangeVmRequest {
         vm: of.vm(|vm| !vm.desired_running || chance(30))?, memory_mib: one_of([0, 0, 256]), host: chance(40).then(|| sometimes(50, host_name())),

@@ -54,10 +54,13 @@ async fn send(command: &Command) {
 
 /// Gives a new cluster volumes, networks, VMs and BMCs.
 pub async fn populate() {
+    let invites = u64::from(random::chance(10));
     let counts = [
         ("CreateVolume", random::between(2, 4)),
         ("CreateNetwork", random::below(2)),
         ("SetHostBmc", random::one_of([0, 0, 3, 10])),
+        ("SetAuthority", invites),
+        ("CreateJoinToken", invites),
         ("CreateVm", random::between(3, 7)),
     ];
     for (method, count) in counts {
@@ -77,19 +80,24 @@ pub async fn work(end: Duration) {
         .filter(|command| random::chance(share + command.weight * 3));
     let weighted = |command: &'static Command| (command.weight * random::one_of([1, 1, 1, 8]), command);
     let commands: Vec<_> = chosen.map(weighted).collect();
-    let pause_ms = random::one_of([500, 1_500, 4_000]);
+    let pause_ms = random::one_of([700, 2_000, 4_000]);
     let mut users = JoinSet::new();
     for _ in 0..USERS {
-        let commands = commands.clone();
-        users.spawn(async move {
-            while let Some(command) = random::weighted(&commands).filter(|_| kernel::now() < end) {
-                send(command).await;
-                sleep(random::millis(0, pause_ms)).await;
-            }
-        });
+        users.spawn(keep_sending(commands.clone(), pause_ms, end));
+    }
+    // A script that repeats one command.
+    if let Some(command) = random::weighted(&commands).filter(|_| random::chance(40)) {
+        users.spawn(keep_sending(vec![(1, *command)], 800, end));
     }
     procedures::administer(end).await;
     users.join_all().await;
+}
+
+async fn keep_sending(commands: Vec<(u64, &'static Command)>, pause_ms: u64, end: Duration) {
+    while let Some(command) = random::weighted(&commands).filter(|_| kernel::now() < end) {
+        send(command).await;
+        sleep(random::millis(0, pause_ms)).await;
+    }
 }
 
 #[cfg(test)]

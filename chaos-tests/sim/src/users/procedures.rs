@@ -15,6 +15,7 @@ use crate::checks;
 use crate::cluster::{cluster, until};
 use crate::controller::{Controller, Down, PORT};
 use crate::identities::CONTROLLERS;
+use crate::kernel::net::{Effect, impair};
 use crate::kernel::{self, random};
 use crate::timeline::{self, note, violation};
 
@@ -36,8 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Carries out some procedures before `end`, one after the other.
 pub async fn administer(end: Duration) {
-    let some_time =
-        || sleep(end.saturating_sub(kernel::now()) * u32::try_from(random::below(70)).unwrap_or(0) / 100);
+    let some_time = || sleep(random::part_of(end.saturating_sub(kernel::now()) * 2 / 3));
     let mut backup = None;
     if random::chance(20) {
         sleep(random::millis(0, 4_000)).await;
@@ -195,6 +195,7 @@ async fn relocate() {
     note!("admin: moves {} to {ip}", moved.name);
     let down = moved.power_off();
     moved.move_to(ip);
+    sleep(random::millis(2_000, 6_000)).await;
     drop(down);
     let request = |request_id| {
         let (name, addr) = (moved.name.to_owned(), SocketAddr::from((ip, PORT)).to_string());
@@ -261,8 +262,7 @@ async fn restore(backup: &[u8]) {
     let mut returned = Vec::new();
     if random::chance(50) {
         sleep(random::millis(0, 3_000)).await;
-        let at = usize::try_from(random::below(lost.len() as u64)).unwrap_or(0);
-        returned.push(power_up(lost.swap_remove(at)));
+        returned.extend(random::take(&mut lost).map(power_up));
     }
     if end_recovery().await && random::chance(40) {
         returned.extend(lost.drain(..).map(power_up));
@@ -288,7 +288,10 @@ fn start_new_controllers() -> Vec<(&'static str, Down)> {
 
 fn power_up((name, down): (&str, Down)) -> Arc<Controller> {
     timeline::fault("returning controller", &format!("the old {name} powers up"));
-    down.controller()
+    let old = down.controller();
+    // What users tell an old majority is lost. They use the new machines.
+    std::mem::forget(impair(&[cluster().admin], &[old.machine], Effect::Cut));
+    old
 }
 
 /// Waits for the end of the recovery. Returns whether all hosts have reported.
@@ -309,7 +312,12 @@ async fn end_recovery() -> bool {
         // Otherwise the recovery ends by itself.
         let _ = client::call("EndRecovery", &request.while_off(off), 1).await;
     }
-    if !until(STEP_TIMEOUT, || missing() == Some(None)).await {
+    if !until(STEP_TIMEOUT, || {
+        cluster().switch_on_forgotten_hosts();
+        missing() == Some(None)
+    })
+    .await
+    {
         violation(
             "operation-ends",
             format!(

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::Code;
 use drover_proto::v1::{
-    AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Placement, VmDesired, VmRef, VmRun, VmSpec,
-    VmState, Volume,
+    AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Placement, VmDesired, VmDisk, VmRef, VmRun,
+    VmSpec, VmState, Volume,
 };
 
 use super::conflicts::{is_unconfirmed, keeps_vms_apart};
@@ -103,6 +103,18 @@ impl Tx<'_> {
             .as_ref()
             .is_some_and(|desired| desired.restore.is_some());
         if run.epoch > EPOCH_MAX || awaits_restore && state.restored_backup.is_some() {
+            return false;
+        }
+        // After a restore by an earlier version, nothing tells which of two users of a volume is the newer.
+        let is_late_and_unchecked =
+            state.restored_backup.is_none() && state.recovery.is_none() && keeps_vms_apart(state);
+        let specs = run.desired.iter().filter_map(|desired| desired.spec.as_ref());
+        let is_taken = |disk: &VmDisk| {
+            state
+                .find_user(&disk.volume, &run.vm, |writes| writes || !disk.read_only)
+                .is_some()
+        };
+        if is_late_and_unchecked && specs.flat_map(|spec| &spec.disks).any(is_taken) {
             return false;
         }
         let Some(vm) = state.vm(&run.vm) else {

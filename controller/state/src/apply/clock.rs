@@ -91,7 +91,16 @@ impl State {
                 vm.instance_ms = vm.created_ms;
             }
         }
+        // The certificate of a host that has joined again keeps its date, so its removal must not pass that date.
+        let rejoined = self
+            .removed_hosts
+            .iter()
+            .filter(|(name, _)| self.hosts.contains_key(*name));
+        let rejoined: Vec<_> = rejoined
+            .map(|(name, time_ms)| (name.clone(), new(*time_ms).min(*time_ms)))
+            .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
+        self.removed_hosts.extend(rejoined);
         self.clock.set_back_ms = self
             .clock
             .set_back_ms

@@ -125,8 +125,14 @@ impl Tx<'_> {
 
     /// A user's decision about a VM replaces what the backup says, and what a late host reports.
     pub(super) fn note_decision(&mut self, kind: Option<&Kind>) {
+        // The start of a VM on a lost host changes nothing.
+        let is_lost = |name| {
+            self.state
+                .vm(name)
+                .is_some_and(|vm| vm.state() == VmState::Unknown)
+        };
         let name = match kind {
-            Some(Kind::StartVm(start)) => &start.name,
+            Some(Kind::StartVm(start)) if !is_lost(&start.name) => &start.name,
             Some(Kind::StopVm(stop)) => &stop.name,
             Some(Kind::ShutdownVm(shutdown)) => &shutdown.name,
             Some(Kind::DeleteVm(delete)) => &delete.name,

@@ -15,7 +15,7 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
 use crate::hosts::id_changed;
-use crate::levels::{FAILOVER, RESTORED_LEASES};
+use crate::levels::{FAILOVER, LOST_SHUTDOWNS, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl Tx<'_> {
@@ -128,7 +128,9 @@ impl Tx<'_> {
     /// Ends a run that was lost with its host, which is off according to `who`.
     pub(super) fn release_lost_run(&mut self, name: &str, host: &str, who: &str) {
         let because = format!("{host} is off, confirmed by {who}");
-        if self.vm_mut(name).state() == VmState::Stopping {
+        let ends_shutdowns = self.state.feature_level >= LOST_SHUTDOWNS;
+        let vm = self.vm_mut(name);
+        if vm.state() == VmState::Stopping || (ends_shutdowns && !vm.desired_running) {
             self.finish_run(name, &because);
             return;
         }

@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx};
 use crate::limits::MEMORY_MIB_MIN;
 use crate::state::spec_of;
+use crate::vm_checks::check_no_restore;
 
 impl Tx<'_> {
     pub(super) fn set_vm_memory(&mut self, set: &SetVmMemory) -> Applied {
@@ -21,6 +22,10 @@ impl Tx<'_> {
         if vm.deleting {
             let message = format!("{name} is being deleted");
             return Err(ApiError::new(Code::VmState, message).field("vm"));
+        }
+        // Cancelling the restore would undo the change.
+        if vm.spec_before_restore.is_some() {
+            check_no_restore("vm", vm)?;
         }
         let spec = spec_of(vm);
         if spec.balloon() != Balloon::On {

@@ -89,7 +89,11 @@ impl State {
         if known.pool != found.pool || known.is_on_export() || is_used_since {
             return None;
         }
-        let mut files = found.files.iter().filter(is_valid);
+        // A volume that was deleted with `--keep-data` leaves its file beside that of its successor.
+        let is_successor =
+            |file: &&PoolFile| created_ms(file).is_some() && file.content_id > known.content_id;
+        let has_successor = newer.first().is_some_and(is_successor) && generation > known.writer_generation;
+        let mut files = found.files.iter().filter(is_valid).filter(|_| !has_successor);
         if let Some(file) = files.find(|file| file.content_id == known.content_id) {
             let volume = Volume {
                 size_bytes: file.size_bytes.max(known.size_bytes),

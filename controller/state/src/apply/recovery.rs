@@ -44,12 +44,10 @@ impl State {
 
     /// A host has seen this epoch of the VM, which may be deleted or unknown: later starts get much higher ones.
     pub(super) fn skip_epochs(&mut self, vm: &str, seen: u64) {
-        let floor = match (self.vms.get_mut(vm), self.retired.get_mut(vm)) {
-            (Some(vm), _) => &mut vm.epoch_floor,
-            // A host may still report a run of a VM that was created again under this name.
-            (None, Some(last)) if self.recovery.is_none() => last,
-            (None, _) => &mut self.epoch_floor,
-        };
+        let floor = self
+            .vms
+            .get_mut(vm)
+            .map_or(&mut self.epoch_floor, |vm| &mut vm.epoch_floor);
         if seen > *floor {
             *floor = seen + RESTORE_GAP;
         }
@@ -102,10 +100,8 @@ impl State {
         for vm in self.vms.values_mut() {
             vm.epoch_floor = skip(epoch_of(vm).max(vm.epoch_floor));
         }
-        for epoch in self.retired.values_mut() {
-            *epoch = skip(*epoch);
-        }
-        self.epoch_floor = skip(0);
+        // `retired` stays as it is: a late host's run with a higher epoch belongs to a VM that was created again.
+        self.epoch_floor = skip(self.retired.values().copied().max().unwrap_or(0));
     }
 
     /// Like [`State::skip_unreported_epochs`], for a restore below [`SAFE_RESTORES`].

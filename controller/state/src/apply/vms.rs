@@ -73,7 +73,10 @@ impl Tx<'_> {
 
     pub(super) fn insert_vm(&mut self, spec: VmSpec, start: bool) {
         let name = spec.name.clone();
-        let epoch = self.state.retired.remove(&name).unwrap_or(self.state.epoch_floor);
+        // After a restore, hosts may have used higher epochs of this name than the backup knows.
+        let least = self.state.restored_backup.map_or(0, |_| self.state.epoch_floor);
+        let retired = self.state.retired.remove(&name);
+        let epoch = retired.map_or(self.state.epoch_floor, |last| last.max(least));
         let mut vm = Vm {
             left_alone: is_left_alone(self.state, spec.restart()),
             spec: Some(spec),

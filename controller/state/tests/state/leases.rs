@@ -4,7 +4,7 @@ use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ConfirmHostOffRequest, CreateVm, HostSpec, RaiseFeatureLevel, ReportVmRequest, RestartPolicy,
-    SetVmAvailabilityRequest, VmSpec, VmState,
+    SetVmAvailabilityRequest, ShutdownVm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::FEATURE_LEVEL;
@@ -85,6 +85,18 @@ fn a_vm_that_is_left_alone_waits_for_its_host_and_so_does_who_stops_it() {
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     assert_eq!(c.vm("vm1").state(), VmState::Pending);
     c.ok(place("vm1", "host2", 1));
+}
+
+#[test]
+fn a_vm_that_was_shutting_down_is_stopped_once_its_host_is_off() {
+    let mut c = running(RestartPolicy::Never);
+    c.ok(Kind::ShutdownVm(ShutdownVm {
+        name: "vm1".into(),
+        force_after_ms: 0,
+    }));
+    c.ok(host_down("host1"));
+    c.ok(confirm_off("host1"));
+    assert_eq!(c.vm("vm1").state(), VmState::Stopped);
 }
 
 #[test]

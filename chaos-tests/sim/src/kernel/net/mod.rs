@@ -4,6 +4,7 @@
 mod calls;
 pub mod stream;
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub enum Effect {
     CutCalls,
     /// Each takes up to this much longer.
     Delay(Duration),
+    /// Every other one takes up to this much longer, and at least half of it.
+    Stall(Duration),
     /// So many of 100 calls and answers end with a reset of their connection.
     Reset(u64),
 }
@@ -40,18 +43,26 @@ struct Rule {
 struct Net {
     rules: Vec<Rule>,
     rules_made: u64,
+    /// Machines that are behind the switch port of another one.
+    ports: BTreeMap<MachineId, MachineId>,
     latency_max_us: u64,
 }
 
 static NET: Mutex<Net> = Mutex::new(Net {
     rules: Vec::new(),
     rules_made: 0,
+    ports: BTreeMap::new(),
     latency_max_us: 500,
 });
 
 /// Sets how long a message takes at most in a healthy network.
 pub fn set_latency(most: Duration) {
     lock(&NET).latency_max_us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
+}
+
+/// Lets the faults of the way to and from `owner` strike `machine`, too.
+pub fn share_port(machine: MachineId, owner: MachineId) {
+    lock(&NET).ports.insert(machine, owner);
 }
 
 /// Impairs messages from each of `from` to each of `to`, in this direction only.
@@ -87,6 +98,7 @@ fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
     }
     let net = lock(&NET);
     let mut delay = Duration::from_micros(random::between(50, net.latency_max_us));
+    let [from, to] = [from, to].map(|machine| net.ports.get(&machine).copied().unwrap_or(machine));
     let mut is_reset = false;
     for rule in net
         .rules
@@ -97,7 +109,9 @@ fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
             Effect::Cut => return Fate::Lost,
             Effect::CutCalls if is_call => return Fate::Lost,
             Effect::CutCalls => {}
-            Effect::Delay(most) => delay += most * u32::try_from(random::below(1_000)).unwrap_or(0) / 1_000,
+            Effect::Delay(most) => delay += random::part_of(most),
+            Effect::Stall(most) if random::chance(50) => delay += most / 2 + random::part_of(most / 2),
+            Effect::Stall(_) => {}
             Effect::Reset(percent) => is_reset |= random::chance(percent),
         }
     }
