@@ -74,12 +74,7 @@ impl Channels {
     }
 
     /// Opens a separate connection through `endpoint`.
-    pub(crate) fn connect(
-        &self,
-        endpoint: &Endpoint,
-        dns_name: &str,
-        addr: &str,
-    ) -> Result<Link, ApiError> {
+    pub(crate) fn connect(&self, endpoint: &Endpoint, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
         let addr = addr.to_owned();
         let dial = move || dial(addr.clone());
         Ok(self.credentials.link(endpoint, dns_name, dial)?)

@@ -437,6 +437,35 @@ mod tests {
     }
 
     #[test]
+    fn a_vm_that_has_failed_elsewhere_does_not_hold_up_the_return() {
+        let mut state = draining(&[("web", 100)], OnStuck::Fail);
+        let step = |state: &mut State, unix_ms| {
+            let next = Drains.plan(state, at(unix_ms)).remove(0);
+            apply(state, next);
+        };
+        step(&mut state, 0);
+        carry_out(&mut state);
+        step(&mut state, 0);
+        let mut report = ReportVmRequest {
+            host: host_of(state.vm("web").unwrap()).into(),
+            vm: "web".into(),
+            epoch: 2,
+            ..ReportVmRequest::default()
+        };
+        report.set_state(VmState::Failed);
+        apply(&mut state, Kind::ReportVm(report));
+        let restore = RestoreHostRequest {
+            name: "host1".into(),
+            ..RestoreHostRequest::default()
+        };
+        apply(&mut state, Kind::RestoreHost(restore));
+        assert_eq!(phase(&state), DrainPhase::Returning);
+        step(&mut state, 0);
+        step(&mut state, STUCK_AFTER_MS);
+        assert_ne!(phase(&state), DrainPhase::Returning);
+    }
+
+    #[test]
     fn the_drain_of_a_host_that_dies_halfway_fails_and_says_so() {
         let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Wait);
         let first = Drains.plan(&state, at(0)).remove(0);

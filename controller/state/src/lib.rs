@@ -51,8 +51,8 @@ mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
 pub use apply::{
-    Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent, known_answer,
-    may_restart, needs_failover, power_orders, refusal,
+    Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent,
+    known_answer, may_restart, needs_failover, power_orders, refusal,
 };
 pub use cloud::{snapshot_without_secrets, without_secrets};
 pub use desired::{desired, grants};

@@ -47,7 +47,7 @@ const KINDS: &[Kind] = &[
     }),
     ("isolated host", 4, |fault| Box::pin(network::isolate_host(fault))),
     ("partition", 3, |fault| Box::pin(network::partition(fault))),
-    ("slow host link", 3, |fault| Box::pin(network::slow_host(fault))),
+    ("slow host link", 5, |fault| Box::pin(network::slow_host(fault))),
     ("noise", 2, |fault| Box::pin(network::noise(fault))),
     ("flap", 2, |fault| Box::pin(network::flap(fault))),
 ];

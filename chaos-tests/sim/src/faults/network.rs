@@ -80,11 +80,26 @@ pub(super) async fn slow_host(mut fault: Fault) {
     servers.iter().for_each(|server| server.note_trouble());
     let slow: Vec<_> = servers.iter().map(|server| server.machine).collect();
     let most = Duration::from_millis(random::one_of([300, 1_500, 2_500, 2_500]));
-    let effect = random::one_of([Effect::Delay(most), Effect::Stall(most), Effect::Stall(most)]);
-    let _slow = both_ways(&slow, &everybody(), effect);
+    let mut paths = Vec::new();
+    let how = if random::chance(30) {
+        paths.extend(both_ways(&slow, &everybody(), Effect::Delay(most)));
+        "both ways"
+    } else {
+        for (host, other) in slow
+            .iter()
+            .flat_map(|host| everybody().into_iter().map(|other| (*host, other)))
+        {
+            let (from, to) = random::one_of([(host, other), (other, host)]);
+            paths.push(impair(&[from], &[to], Effect::Stall(most)));
+        }
+        "one way on each path"
+    };
     fault.duration += random::millis(0, 6_000);
     fault
-        .last(&format!("{effect:?} for messages of {}", names(&slow)))
+        .last(&format!(
+            "messages of {} take up to {most:?}, {how},",
+            names(&slow)
+        ))
         .await;
 }
 

@@ -80,7 +80,7 @@ pub const COMMANDS: &[Command] = &[
     command!("StopVm", 5, |of| StopVmRequest { name: of.vm(|vm| vm.desired_running || chance(30))? }),
     command!("ShutdownVm", 2, |of| ShutdownVmRequest { name: of.running_vm()?, force_after_ms: one_of([0, 2_000, 8_000]) }),
     command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
-    command!("SetVmAvailability", 8, |of| let spec = of.spec(|_| true)?;
+    command!("SetVmAvailability", 12, |of| let spec = of.spec(|_| true)?;
         SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
     command!("ChangeVm", 2, |of| ChangeVmRequest {

@@ -468,6 +468,55 @@ fn a_volume_keeps_its_content_beside_the_copy_for_a_restore() {
 }
 
 #[test]
+fn a_volume_that_was_created_again_is_not_taken_for_its_predecessor() {
+    let mut old = with_one();
+    end(&mut old, "one", delete);
+    let backup = old.state.clone();
+    old.ok(Kind::DeleteVolume(drover_proto::v1::DeleteVolume {
+        name: "db".into(),
+        remove_content: false,
+    }));
+    old.ok(create_volume("db", "", 2 * MIB));
+    old.ok(create_with_disks("two", &["db"]));
+    old.run("two", "host1");
+    end(&mut old, "two", delete);
+    let mut db = folder(&old.state, "db");
+    db.files.extend(folder(&backup, "db").files);
+    let mut c = restored(&backup, &old);
+    report_pool(&mut c, "host1", vec![db]);
+    assert_eq!(content(&c.state, "db"), content(&old.state, "db"));
+}
+
+#[test]
+fn a_late_host_keeps_a_vm_whose_name_a_deleted_one_had() {
+    let mut old = with_one();
+    end(&mut old, "one", delete);
+    let backup = old.state.clone();
+    old.ok(create("one"));
+    old.run("one", "host3");
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &["host1", "host2"], &old);
+    c.ok(report_of("host3", &old.state));
+    is_on(&c, "one", "host3", 2);
+}
+
+#[test]
+fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
+    let mut old = cluster();
+    old.ok(create("one"));
+    old.run("one", "host3");
+    let backup = old.state.clone();
+    end(&mut old, "one", stop);
+    old.ok(start("one"));
+    old.run("one", "host3");
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &["host1", "host2"], &old);
+    c.ok(start("one"));
+    c.ok(report_of("host3", &old.state));
+    is_on(&c, "one", "host3", 2);
+}
+
+#[test]
 fn a_snapshot_restore_that_began_after_the_backup_keeps_its_files() {
     for (clone, vm, volume) in [("", "one", "db"), ("copy", "copy", "copy-db")] {
         let mut old = with_snapshot();

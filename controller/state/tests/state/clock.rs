@@ -192,3 +192,16 @@ fn a_skew_causes_one_event_when_it_begins_and_one_when_it_ends() {
     assert_eq!(kinds, ["cluster.clock_skew", "cluster.clock_skew_ended"]);
     assert!(events[0].message.contains("c2 is 90 s behind"), "{events:?}");
 }
+
+#[test]
+fn the_removal_of_a_host_that_has_joined_again_does_not_move_past_its_certificate() {
+    let mut c = cluster();
+    c.ok(Kind::RemoveHost(drover_proto::v1::RemoveHostRequest {
+        name: "host3".into(),
+        ..Default::default()
+    }));
+    c.ok(Kind::RegisterHost(host_spec("host3")));
+    let before = c.state.removed_ms("host3").unwrap();
+    set_clock(&mut c, 1);
+    assert_eq!(c.state.removed_ms("host3"), Some(before));
+}

@@ -23,7 +23,7 @@ pub enum Effect {
     CutCalls,
     /// Each takes up to this much longer.
     Delay(Duration),
-    /// Every other one takes up to this much longer, and at least half of it.
+    /// Each takes up to this much longer, and at least half of it.
     Stall(Duration),
     /// So many of 100 calls and answers end with a reset of their connection.
     Reset(u64),
@@ -110,8 +110,7 @@ fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
             Effect::CutCalls if is_call => return Fate::Lost,
             Effect::CutCalls => {}
             Effect::Delay(most) => delay += random::part_of(most),
-            Effect::Stall(most) if random::chance(50) => delay += most / 2 + random::part_of(most / 2),
-            Effect::Stall(_) => {}
+            Effect::Stall(most) => delay += most / 2 + random::part_of(most / 2),
             Effect::Reset(percent) => is_reset |= random::chance(percent),
         }
     }
