@@ -250,7 +250,8 @@ async fn commit_when_ready<F: Future<Output = ()>>(
                 }
             }
             context.heartbeat_now.notify_one();
-        } else {
+        } else if !*vmm.epoch_confirmed.borrow() {
+            // Otherwise an earlier attempt was committed, and these controllers do not know the migration any more.
             let aborted = || ApiError::new(Code::MigrationEnded, "the migration was aborted").into();
             notify(VmmEvent::CommitRefused(answer.reason.unwrap_or_else(aborted))).await;
         }

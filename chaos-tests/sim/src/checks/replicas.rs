@@ -47,7 +47,7 @@ impl Memory {
         if let Some((id, method)) = acknowledged.find(|(id, _)| state.answer_to(id).is_none()) {
             violation(
                 "acknowledged-commands-stay",
-                format!("the leader {leader} has lost {method} with the id {id}"),
+                format!("{leader} has lost {method} with the id {id}"),
             );
         }
     }

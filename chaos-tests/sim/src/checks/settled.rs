@@ -52,7 +52,9 @@ pub async fn settle() {
     }
     await_rest().await;
     with(|memory| {
-        cluster().look(|state| Some(memory.check_acknowledged("at the end", state)));
+        if let Some(newest) = cluster().newest() {
+            newest.read(|state| memory.check_acknowledged(&newest.me().name, state));
+        }
         let has_no_reason = |(host, _): &&(String, String)| {
             cluster()
                 .server(host)

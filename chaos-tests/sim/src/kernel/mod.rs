@@ -21,7 +21,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::{Handle, Runtime, RuntimeMetrics};
 use tokio::task::JoinHandle;
 
 use self::clock::Clock;
@@ -55,6 +55,7 @@ struct Process {
     /// `None` while it runs, and after its end.
     runtime: Option<Runtime>,
     handle: Handle,
+    metrics: RuntimeMetrics,
     is_paused: bool,
     /// Its place in the queue.
     due: Option<Key>,
@@ -135,7 +136,7 @@ impl Kernel {
             let is_soon = process
                 .due
                 .is_some_and(|(at_ns, _)| at_ns <= clock::now_ns() + WAKE_UP_NS);
-            if !is_soon && process.handle.metrics().global_queue_depth() > 0 && !self.is_paused(id) {
+            if !is_soon && process.metrics.global_queue_depth() > 0 && !self.is_paused(id) {
                 self.wake(id, random::below(WAKE_UP_NS));
             }
         }
@@ -290,6 +291,7 @@ impl MachineId {
             machine: self,
             name: name.to_owned(),
             handle: runtime.handle().clone(),
+            metrics: runtime.metrics(),
             runtime: Some(runtime),
             is_paused: false,
             due: None,

@@ -162,10 +162,15 @@ impl Tx<'_> {
         if is_allowed_in_recovery(kind) {
             return Ok(());
         }
-        let message = format!(
-            "the cluster is being restored and waits for reports of its hosts: {}. Give up on lost hosts with `ctl cluster restore --end`",
-            recovery.hosts.join(", ")
-        );
+        let message = match recovery.hosts.join(", ") {
+            none if none.is_empty() => {
+                "the cluster is being restored and waits some seconds for hosts that its backup does not know"
+                    .to_owned()
+            }
+            hosts => format!(
+                "the cluster is being restored and waits for reports of its hosts: {hosts}. Give up on lost hosts with `ctl cluster restore --end`"
+            ),
+        };
         Err(ApiError::new(Code::Recovering, message))
     }
 

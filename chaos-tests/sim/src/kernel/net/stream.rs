@@ -15,8 +15,10 @@ use super::{Fate, fate, retransmit_interval};
 use crate::kernel::{self, MachineId, lock};
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(30_000);
-/// The machine of each listener, and its `UnboundedSender<Stream<T>>`.
-static LISTENERS: Mutex<BTreeMap<SocketAddr, (MachineId, Box<dyn Any + Send>)>> = Mutex::new(BTreeMap::new());
+static LISTENERS: Mutex<BTreeMap<SocketAddr, Port>> = Mutex::new(BTreeMap::new());
+
+/// The machine of a listener, and its `UnboundedSender<Stream<T>>`.
+type Port = (MachineId, Box<dyn Any + Send>);
 
 /// A port that accepts streams.
 pub struct Listener<T: Send + 'static> {
