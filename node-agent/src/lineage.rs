@@ -66,9 +66,12 @@ pub fn load(data_dir: &Path) -> Registration {
     serde_json::from_slice(&record).unwrap_or_default()
 }
 
-/// Stores the cluster with which the host has registered.
+/// Stores the cluster with which the host has registered. Durably: a host that forgot it would obey lost controllers.
 pub fn save(data_dir: &Path, registration: Registration) -> io::Result<()> {
-    replace_private(&data_dir.join(LINEAGE_FILE), &serde_json::to_vec(&registration)?)
+    let path = data_dir.join(LINEAGE_FILE);
+    replace_private(&path, &serde_json::to_vec(&registration)?)?;
+    fs::File::open(path)?.sync_all()?;
+    fs::File::open(data_dir)?.sync_all()
 }
 
 /// Remembers the newest desired state, also if it cannot be stored. A VM that has left it is kept while its VMM exists:

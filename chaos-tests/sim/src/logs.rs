@@ -8,7 +8,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::kernel::{self, ProcessId};
-use crate::timeline::stamped;
+use crate::timeline::{print_line, stamped};
 
 /// Prints events of this level and the more important ones.
 pub struct Logs(pub Level);
@@ -27,7 +27,7 @@ impl Subscriber for Logs {
         let process = kernel::running_process().map_or_else(String::new, ProcessId::name);
         let mut line = Line(format!("    {process} {}", event.metadata().level()));
         event.record(&mut line);
-        println!("{}", stamped(kernel::now(), &line.0));
+        print_line(&stamped(kernel::now(), &line.0));
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

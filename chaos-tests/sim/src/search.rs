@@ -1,15 +1,17 @@
 //! Runs many seeds and sums them up.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use drover_failpoints::SEEDED_BUGS;
 
 use crate::Arguments;
 use crate::child::{Child, Output, next_outcome};
 use crate::identities::Identities;
-use crate::timeline::{Outcome, Violation};
+use crate::timeline::{Outcome, Violation, print_line};
 use crate::users;
 
 /// In so many seeds the cluster must accept each kind of command at least once; otherwise its generator is useless.
@@ -42,14 +44,14 @@ impl Totals {
 
     fn report(&mut self, seed: u64, violation: &Violation) {
         self.violations += 1;
-        let bug = std::env::var("DROVER_SEEDED_BUG")
-            .map_or(String::new(), |bug| format!("DROVER_SEEDED_BUG={bug} "));
-        println!("{}", violation.timeline);
-        println!(
+        let bug = Some(seeded_bug()).filter(|bug| !bug.is_empty());
+        let bug = bug.map_or(String::new(), |bug| format!("DROVER_SEEDED_BUG={bug} "));
+        print_line(&violation.timeline);
+        print_line(&format!(
             "seed {seed} breaks the rule {}: {}",
             violation.rule, violation.what
-        );
-        println!("replay: {bug}cargo xtask sim --seed {seed}\n");
+        ));
+        print_line(&format!("replay: {bug}cargo xtask sim --seed {seed}\n"));
     }
 
     fn check_commands(&mut self) {
@@ -58,10 +60,10 @@ impl Totals {
             .collect();
         if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
             self.violations += 1;
-            println!(
+            print_line(&format!(
                 "the cluster has accepted none of the generated commands {}",
                 unused.join(", ")
-            );
+            ));
         }
     }
 }
@@ -73,17 +75,22 @@ impl Scratch {
     fn new() -> std::io::Result<Self> {
         let parent = Some(PathBuf::from("/dev/shm")).filter(|memory| memory.is_dir());
         let parent = parent.unwrap_or_else(std::env::temp_dir);
+        // Process ids mean something only in their namespace.
+        let prefix = format!(
+            "{FOLDER_PREFIX}{:020}-",
+            std::fs::metadata("/proc/self/ns/pid")?.ino()
+        );
         for entry in std::fs::read_dir(&parent)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let pid = name
-                .strip_prefix(FOLDER_PREFIX)
-                .and_then(|pid| pid.parse::<u32>().ok());
-            if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+            let pid = name.strip_prefix(&prefix).and_then(|pid| pid.parse::<u32>().ok());
+            if pid
+                .is_some_and(|pid| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists())
+            {
                 drop(Self(entry.path()));
             }
         }
         // Of equal length in all searches, because paths are part of messages.
-        let folder = parent.join(format!("{FOLDER_PREFIX}{:08}", std::process::id()));
+        let folder = parent.join(format!("{prefix}{:08}", std::process::id()));
         std::fs::create_dir(&folder)?;
         Ok(Self(folder))
     }
@@ -96,8 +103,20 @@ impl Drop for Scratch {
     }
 }
 
+/// The name of the seeded bug that is switched on; empty if none is.
+fn seeded_bug() -> String {
+    std::env::var("DROVER_SEEDED_BUG").unwrap_or_default()
+}
+
 /// Runs the seeds and prints the results. Returns whether all rules held.
 pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
+    let bug = seeded_bug();
+    let is_known = bug.is_empty() || SEEDED_BUGS.contains(&bug.as_str());
+    ensure!(
+        is_known,
+        "DROVER_SEEDED_BUG is {bug:?}, expected one of {}",
+        SEEDED_BUGS.join(", ")
+    );
     let scratch = Scratch::new().context("cannot make a temporary folder")?;
     let identities = &*Box::leak(Box::new(Identities::issue(&scratch.0)?));
     let output = Output {
@@ -139,25 +158,25 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
             totals.report(seed, violation);
         }
         if output.timeline {
-            println!("trace {:016x}", outcome.trace);
+            print_line(&format!("trace {:016x}", outcome.trace));
         }
     }
     totals.check_commands();
     if arguments.counts {
         let counts = totals.faults.iter().chain(&totals.accepted);
-        counts.for_each(|(name, count)| println!("{count:8} {name}"));
+        counts.for_each(|(name, count)| print_line(&format!("{count:8} {name}")));
     }
     let (simulated_s, faults) = (
         totals.simulated.as_secs_f64(),
         totals.faults.values().sum::<u64>(),
     );
-    println!(
+    print_line(&format!(
         "{} seeds, {:.1} simulated hours, {faults} faults, {} violations; {:.0} simulated seconds per CPU-second",
         totals.seeds,
         simulated_s / 3_600.0,
         totals.violations,
         simulated_s * f64::from(times) / children_cpu_s()?
-    );
+    ));
     Ok(totals.violations == 0)
 }
 

@@ -84,10 +84,17 @@ pub fn add_line(text: String) {
     text.bytes().for_each(|byte| trace(byte.into()));
     with(|timeline| {
         if timeline.prints_lines {
-            println!("{}", stamped(kernel::now(), &text));
+            print_line(&stamped(kernel::now(), &text));
         }
         timeline.lines.push((kernel::now(), text));
     });
+}
+
+/// Prints a line. Ends the process if nobody reads any more, as after `| head`.
+pub fn print_line(line: &str) {
+    if writeln!(std::io::stdout(), "{line}").is_err() {
+        std::process::exit(1);
+    }
 }
 
 /// A line with its time.

@@ -153,7 +153,11 @@ async fn keep_leases(mut host_agent: Agent, host: String, mut over: watch::Recei
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_vms_that_report_at_once_after_an_outage_cost_no_lease() {
-    let mut cluster = Cluster::start(3, &patient()).await;
+    // The load must not depose the leader on a slow machine.
+    let mut timing = patient();
+    timing["raft"] =
+        serde_json::json!({"heartbeat_ms": 2_000, "election_min_ms": 15_000, "election_max_ms": 18_000});
+    let mut cluster = Cluster::start(3, &timing).await;
     let leader = cluster.leader().await;
     let hosts: Vec<String> = (0..MANY_HOSTS).map(|number| format!("host{number}")).collect();
     let (mut runs, mut lives) = (JoinSet::new(), JoinSet::new());

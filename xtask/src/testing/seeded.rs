@@ -21,7 +21,11 @@ const CAUGHT_BY: [Seeded; 5] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
-        rule: &["the guest complains: probe LOST", "the guest lost pages"],
+        rule: &[
+            "the guest complains: probe LOST",
+            "the guest lost pages",
+            "ticks went from",
+        ],
     },
     Seeded {
         bug: "resume-before-commit",

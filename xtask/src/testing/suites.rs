@@ -251,10 +251,7 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 1,
         paths: &["controller/"],
-        content: Content::Tests(&[Entry::new(
-            "drover-controller::controller freezes::thousands_of_vms",
-            Load::Guest,
-        )]),
+        content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
     },
     Suite {
         name: "upgrade",

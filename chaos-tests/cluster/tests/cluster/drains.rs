@@ -71,7 +71,7 @@ fn a_host_is_emptied_while_guests_write_and_has_them_back_whichever_controller_d
 
 #[test]
 fn a_drain_ends_with_a_reason_when_nothing_can_take_a_vm_and_stops_it_where_that_is_asked_for() {
-    let Some(cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster() else { return };
     boot(&cluster, 1, STEADY);
     let (host, _) = cluster.await_runs_exactly_once(VM);
     let home = host_name(host);
@@ -87,15 +87,28 @@ fn a_drain_ends_with_a_reason_when_nothing_can_take_a_vm_and_stops_it_where_that
         .expect("it can be drained");
     await_phase(&cluster, &home, DrainPhase::Failed);
     cluster.await_runs_exactly_once(VM);
-    // The probe does not heed its power button: it is stopped after its time, as a guest that hangs is.
-    client
-        .drain_host(&home, OnStuck::Stop)
-        .expect("it can be drained");
-    client.await_vm(VM, "asked to shut down", |vm| !vm.desired_running);
-    client.stop_vm(VM).expect("it can be stopped at once");
-    await_phase(&cluster, &home, DrainPhase::Empty);
-    client.restore_host(&home).expect("it is given back");
-    client.await_running(VM);
+    let drain_by_stopping = |cluster: &Cluster| {
+        let client = &cluster.client;
+        client
+            .drain_host(&home, OnStuck::Stop)
+            .expect("it can be drained");
+        client.await_vm(VM, "asked to shut down", |vm| !vm.desired_running);
+    };
+    let restore = |cluster: &Cluster| {
+        await_phase(cluster, &home, DrainPhase::Empty);
+        cluster.client.restore_host(&home).expect("it is given back");
+    };
+    // The probe does not heed its power button, and the drain would wait three minutes for it.
+    drain_by_stopping(&cluster);
+    assert_eq!(cluster.kill_vmms(host, VM), 1);
+    restore(&cluster);
+    cluster.client.await_running(VM);
     assert_eq!(cluster.await_runs_exactly_once(VM).0, host);
+
+    drain_by_stopping(&cluster);
+    cluster.client.stop_vm(VM).expect("it can be stopped at once");
+    restore(&cluster);
+    let vm = cluster.client.vm(VM).expect("it exists");
+    assert!(!vm.desired_running, "its user has stopped it: {vm:?}");
     cluster.at_most_one_runner.assert_clean();
 }

@@ -21,7 +21,9 @@ impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();
         // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/failover.md).
-        running.retain(|vmm| vmm.runs && !(vmm.without_lease && was_copied(vmm.machine)));
+        let excused = running.extract_if(.., |vmm| vmm.without_lease && was_copied(vmm.machine));
+        self.excused.extend(excused.flat_map(|vmm| vmm.writes));
+        running.retain(|vmm| vmm.runs);
         for (at, vmm) in running.iter().enumerate() {
             for other in &running[..at] {
                 if other.vm == vmm.vm {
@@ -50,7 +52,7 @@ impl Memory {
             );
         }
         self.newest_runs.insert(vmm.vm.clone(), (vmm.guest, vmm.epoch));
-        if vmm.has_stale_disk && !cluster().servers.iter().any(|server| server.was_copied()) {
+        if vmm.has_stale_disk && !vmm.writes.iter().any(|volume| self.excused.contains(volume)) {
             violation(
                 "one-writer",
                 format!(

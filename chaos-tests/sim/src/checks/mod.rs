@@ -55,6 +55,8 @@ struct Memory {
     at_rest: BTreeSet<String>,
     /// The newest guest and epoch that have run, by VM.
     newest_runs: BTreeMap<String, (u64, u64)>,
+    /// Volumes that VMs without a lease have written to on a copied host.
+    excused: BTreeSet<String>,
     /// Hosts that the cluster has given up, and how.
     given_up: Vec<(String, String)>,
     vmm_changes: u64,

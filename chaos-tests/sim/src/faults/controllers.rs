@@ -9,6 +9,7 @@ use super::{Fault, some_controller, some_server};
 use crate::cluster::cluster;
 use crate::disk::Kind;
 use crate::kernel::random;
+use crate::timeline::note;
 
 /// How long a crash waits for its kind of write.
 const TRAP_TIME: Duration = Duration::from_secs(12);
@@ -105,6 +106,6 @@ pub(super) async fn clock_step(fault: Fault) {
     if random::chance(70) {
         sleep(fault.duration).await;
         machine.step_wall_clock(-step_s * 1_000);
-        fault.begin(&format!("the clock of {} steps back", machine.name()));
+        note!("fault: the clock of {} steps back", machine.name());
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use super::{Fault, some_server};
 use crate::cluster::cluster;
 use crate::kernel::{lock, net, random};
+use crate::timeline::note;
 use crate::{bmc, checks, storage, vmm};
 
 pub(super) async fn power_cut(fault: Fault) {
@@ -72,7 +73,7 @@ pub(super) async fn copy(mut fault: Fault) {
     copy.power_off();
     // If the copy has taken the name, the original gets it back only with a new boot.
     drop(server.power_off());
-    fault.begin(&format!("{} reboots", server.name));
+    note!("fault: {} reboots", server.name);
 }
 
 pub(super) async fn vmm_failure(fault: Fault) {

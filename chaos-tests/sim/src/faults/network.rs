@@ -64,10 +64,12 @@ pub(super) async fn isolate_host(fault: Fault) {
 
 /// Between two random groups. Machines in neither reach both.
 pub(super) async fn partition(fault: Fault) {
-    trouble_all_hosts();
     let taking_part = everybody().into_iter().filter(|_| random::chance(85));
     let (one, other): (Vec<_>, Vec<_>) = taking_part.partition(|_| random::chance(50));
-    cut(fault, &one, &other).await;
+    if !one.is_empty() && !other.is_empty() {
+        trouble_all_hosts();
+        cut(fault, &one, &other).await;
+    }
 }
 
 /// The links of one host or of all are congested.
@@ -105,12 +107,14 @@ pub(super) async fn slow_host(mut fault: Fault) {
 
 /// Delays or resets between all machines, or between those of one kind.
 pub(super) async fn noise(fault: Fault) {
-    trouble_all_hosts();
     let among = random::one_of([everybody, || cluster().controller_machines(), hosts])();
     let effect = match random::chance(50) {
         true => Effect::Delay(Duration::from_millis(random::one_of([20, 70, 400, 2_000]))),
         false => Effect::Reset(random::one_of([2, 10, 40])),
     };
+    if !matches!(effect, Effect::Delay(most) if most < Duration::from_millis(100)) {
+        trouble_all_hosts();
+    }
     let _noise = impair(&among, &among, effect);
     fault.last(&format!("{effect:?} among {}", names(&among))).await;
 }

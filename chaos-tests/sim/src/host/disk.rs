@@ -12,7 +12,7 @@ const STAGED: [&str; 3] = ["desired.new", "cluster.new", "controllers.new"];
 /// The same in the folder of a VM.
 const STAGED_EPOCH: &str = "highest_epoch.new";
 /// Files that the agent does not sync, and may have written a moment ago.
-const UNSYNCED: [&str; 2] = ["desired.pb", "granted"];
+const UNSYNCED: [&str; 3] = ["desired.pb", "granted", "controllers.json"];
 const WRITABLE: &str = "the run's folder is writable";
 
 pub struct Disk {

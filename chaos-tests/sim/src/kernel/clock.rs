@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-/// The wall clock at the start of every run: 2027-01-01.
-const EPOCH_NS: u64 = 1_798_761_600 * 1_000_000_000;
+/// The wall clock at the start of every run: 2020-01-01. The agent compares it with the real times of its files, so it is
+/// before all of them.
+const EPOCH_NS: u64 = 1_577_836_800 * 1_000_000_000;
 /// How long a kernel has run when its first process starts.
 const BOOT_NS: u64 = 20 * 1_000_000_000;
 /// Least time that an event takes.
