@@ -82,7 +82,8 @@ pub const SAFE_RESTORES: u32 = 2;
 /// Every backup that can be made can be restored. Below this level only those of up to half the size.
 pub const LARGE_BACKUPS: u32 = 2;
 
-/// A VM that was shutting down is stopped once its host is known to be off. Before, it stayed pending.
+/// A shutdown ends with a stopped VM. Before, the VM stayed pending once its host was known to be off, and started again if
+/// a stop and a start had come just before.
 pub const LOST_SHUTDOWNS: u32 = 2;
 
 /// The level that a controller needs to apply the command.

@@ -22,7 +22,7 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded};
 use crate::fields::quoted;
-use crate::levels::FAILOVER;
+use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
 use crate::purpose::Purpose;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
@@ -355,7 +355,8 @@ impl Tx<'_> {
         if vm.deleting {
             return Err(ApiError::new(Code::VmState, format!("{name} is being deleted")).field("name"));
         }
-        if !occupies(vm) {
+        let is_ending = vm.state() == VmState::Stopping && self.state.feature_level >= LOST_SHUTDOWNS;
+        if !occupies(vm) || is_ending {
             return self.stop_vm(name);
         }
         if vm.state() != VmState::Stopping {

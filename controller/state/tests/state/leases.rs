@@ -88,6 +88,19 @@ fn a_vm_that_is_left_alone_waits_for_its_host_and_so_does_who_stops_it() {
 }
 
 #[test]
+fn a_shutdown_takes_back_a_start_that_waits_for_the_last_run_to_end() {
+    let mut c = running(RestartPolicy::Never);
+    c.ok(stop("vm1"));
+    c.ok(start("vm1"));
+    c.ok(Kind::ShutdownVm(ShutdownVm {
+        name: "vm1".into(),
+        force_after_ms: 0,
+    }));
+    c.ok(report("host1", "vm1", 1, VmState::Stopped));
+    assert_eq!(c.vm("vm1").state(), VmState::Stopped);
+}
+
+#[test]
 fn a_vm_that_was_shutting_down_is_stopped_once_its_host_is_off() {
     let mut c = running(RestartPolicy::Never);
     c.ok(Kind::ShutdownVm(ShutdownVm {
