@@ -98,14 +98,18 @@ async fn run_many(mut client: User, mut host_agent: Agent, host: String) {
         spec.set_restart(RestartPolicy::OnFailure);
         client.create_vm(vm).await.unwrap();
     }
-    // A host starts a few at a time.
-    let mut run = BTreeSet::new();
+    // A host starts a few at a time, and may wait until all others have theirs: only the runner limits that.
+    let (mut run, mut seen_revision) = (BTreeSet::new(), 0);
     while run.len() < MANY_OF_HOST {
-        let seen = run.len();
-        for vm in desired(&mut host_agent, &host, |desired| desired.vms.len() > seen)
-            .await
-            .vms
-        {
+        let watch = v1::WatchDesiredRequest {
+            host: host.clone(),
+            seen_revision,
+            wait_ms: 5_000,
+            ..Default::default()
+        };
+        let desired = host_agent.watch_desired(watch).await.unwrap().into_inner();
+        seen_revision = desired.revision;
+        for vm in desired.vms {
             if run.insert(vm.vm.clone()) {
                 assert!(report(&mut host_agent, &host, &vm.vm, vm.epoch, VmState::Running).await);
             }
@@ -167,7 +171,6 @@ async fn thousands_of_vms_that_report_at_once_after_an_outage_cost_no_lease() {
         lives.spawn(live(host_agent.clone(), host.clone()));
         runs.spawn(run_many(client, host_agent, host.clone()));
     }
-    // Each of their waits has a bound; on a slow machine all together take longer.
     runs.join_all().await;
     lives.shutdown().await;
     cluster.stop_all().await;

@@ -217,7 +217,6 @@ impl Fleet for FakeFleet {
             settings: Some(settings),
             cluster_id: "test".into(),
             tell_runs,
-            ..RegisterHostResponse::default()
         }))
     }
 

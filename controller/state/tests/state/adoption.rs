@@ -503,6 +503,10 @@ fn a_late_host_keeps_a_vm_whose_name_a_deleted_one_had() {
 #[test]
 fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
     let mut old = cluster();
+    old.ok(Kind::RegisterHost(HostSpec {
+        installation: "disk-3".into(),
+        ..host_spec("host3")
+    }));
     old.ok(create("one"));
     old.run("one", "host3");
     let backup = old.state.clone();
@@ -511,6 +515,7 @@ fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
     old.run("one", "host3");
     let mut c = restored(&backup, &old);
     recover(&mut c, &["host1", "host2"], &old);
+    assert_eq!(c.vm("one").state(), VmState::Unknown);
     c.ok(start("one"));
     c.ok(report_of("host3", &old.state));
     is_on(&c, "one", "host3", 2);
