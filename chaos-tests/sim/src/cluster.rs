@@ -159,6 +159,13 @@ impl Cluster {
         lock(&self.controllers).clone()
     }
 
+    /// One of the controllers, at random.
+    pub fn any_controller(&self) -> Arc<Controller> {
+        random::pick(&self.controllers())
+            .expect("there are controllers")
+            .clone()
+    }
+
     /// The controller on `machine`.
     pub fn controller_on(&self, machine: MachineId) -> Option<Arc<Controller>> {
         lock(&self.controllers)

@@ -103,9 +103,7 @@ fn some_server() -> Arc<Server> {
 fn some_controller() -> Arc<Controller> {
     match cluster().leader() {
         Some((leader, _)) if random::chance(40) => leader,
-        _ => random::pick(&cluster().controllers())
-            .expect("there are controllers")
-            .clone(),
+        _ => cluster().any_controller(),
     }
 }
 

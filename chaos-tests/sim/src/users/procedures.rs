@@ -118,12 +118,6 @@ async fn await_members() {
     }
 }
 
-fn some_controller() -> Arc<Controller> {
-    random::pick(&cluster().controllers())
-        .expect("there are controllers")
-        .clone()
-}
-
 /// The machine never returns.
 fn scrap(down: Down) {
     std::mem::forget(down);
@@ -151,7 +145,7 @@ async fn admit(new: &Controller, replaces: &str) {
 
 /// A controller loses its disk.
 async fn replace() {
-    let (lost, members) = (some_controller(), cluster().members());
+    let (lost, members) = (cluster().any_controller(), cluster().members());
     timeline::fault("lost disk", &format!("{} loses its disk", lost.name));
     scrap(lost.power_off());
     cluster().forget_controller(lost.machine);
@@ -163,7 +157,7 @@ async fn add_and_remove() {
     members.push((CONTROLLERS[3], Ipv4Addr::new(10, 0, 0, 4)));
     note!("admin: adds {}", CONTROLLERS[3]);
     admit(&cluster().add_controller(CONTROLLERS[3], &members, true), "").await;
-    let removed = some_controller();
+    let removed = cluster().any_controller();
     note!("admin: removes {}", removed.name);
     removed.expect_exit();
     let name = removed.name.to_owned();
@@ -191,7 +185,7 @@ async fn add_and_remove() {
 }
 
 async fn relocate() {
-    let (moved, ip) = (some_controller(), Ipv4Addr::new(10, 0, 0, 9));
+    let (moved, ip) = (cluster().any_controller(), Ipv4Addr::new(10, 0, 0, 9));
     note!("admin: moves {} to {ip}", moved.name);
     let down = moved.power_off();
     moved.move_to(ip);

@@ -6,7 +6,7 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdoptHost, ConfirmHostOffRequest, EndRecoveryRequest, FailOverVm, HostRuns, HostSpec, PoolFile,
-    PoolVolume, ResizeVolume, RestartPolicy, SnapshotUpdate, StateSnapshot, VmRole, VmRun, VmState,
+    PoolVolume, ResizeVolume, SnapshotUpdate, StateSnapshot, VmRole, VmRun, VmState,
 };
 use drover_state::{State, desired, host_of, needs_failover};
 use prost::Message;
@@ -24,17 +24,6 @@ fn cluster() -> Cluster {
     c.ok(create_network("lan", 0, "10.1.0.0/24"));
     c.ok(create_volume("db", "", 8 * MIB));
     c
-}
-
-fn highly_available(mut create: Kind) -> Kind {
-    if let Kind::CreateVm(create) = &mut create {
-        create
-            .spec
-            .as_mut()
-            .unwrap()
-            .set_restart(RestartPolicy::OnFailure);
-    }
-    create
 }
 
 /// The highly available VM `one` runs on host1 with `db`.

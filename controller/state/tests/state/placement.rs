@@ -4,8 +4,8 @@ use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ChangeVmRequest, CordonHostRequest, CreateVm, DrainHostRequest, FailOverVm, HostDown, PlacementRule,
-    PlacementRuleKind, Policy, PolicyChange, RemoveHostRequest, RestartPolicy, SetHostLabelsRequest,
-    SetPolicyRequest, VmSpec, VmState,
+    PlacementRuleKind, Policy, PolicyChange, RemoveHostRequest, SetHostLabelsRequest, SetPolicyRequest,
+    VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::placement::explain;
@@ -138,15 +138,10 @@ fn vms_that_are_to_be_together_start_follow_each_other_and_come_back_together() 
 fn vms_that_are_to_be_together_start_elsewhere_together_when_their_host_is_lost() {
     let mut c = Cluster::new();
     for vm in ["web", "cache"] {
-        let mut create = create_with(vm, &[rule(TOGETHER, "shop", false)]);
-        if let Kind::CreateVm(create) = &mut create {
-            create
-                .spec
-                .as_mut()
-                .unwrap()
-                .set_restart(RestartPolicy::OnFailure);
-        }
-        c.ok(create);
+        c.ok(highly_available(create_with(
+            vm,
+            &[rule(TOGETHER, "shop", false)],
+        )));
         c.run(vm, "host1");
     }
     c.ok(Kind::HostDown(HostDown { host: "host1".into() }));

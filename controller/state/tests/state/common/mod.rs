@@ -471,3 +471,15 @@ pub fn host_up(host: &str, boot_id: &str) -> Kind {
         installation: String::new(),
     })
 }
+
+/// The same command, for a VM with `--restart on-failure`.
+pub fn highly_available(mut create: Kind) -> Kind {
+    if let Kind::CreateVm(create) = &mut create {
+        create
+            .spec
+            .as_mut()
+            .unwrap()
+            .set_restart(drover_proto::v1::RestartPolicy::OnFailure);
+    }
+    create
+}
