@@ -9,9 +9,11 @@
 mod cgroups;
 mod kernel;
 mod packages;
+mod ports;
 mod programs;
 mod userfaultfd;
 
+pub use ports::reserved_addr;
 use programs::installed;
 
 /// The result of a probe. The error says why the capability is missing.

@@ -1,6 +1,5 @@
 //! A host with a BMC is lost: it is switched off before anything of it starts elsewhere. The BMC is OpenStack's Redfish emulator, sushy-tools.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -50,11 +49,7 @@ async fn start(programs: &Path, folder: &Path, shown: IssuedCert) -> Bmc {
     std::fs::write(folder.join("login"), login.stdout).unwrap();
     std::fs::write(folder.join("cert.pem"), &shown.cert_pem).unwrap();
     std::fs::write(folder.join("key.pem"), &shown.key_pem).unwrap();
-    let port = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    let port = drover_capabilities::reserved_addr().port();
     let at = folder.display();
     let config = format!(
         "SUSHY_EMULATOR_FAKE_DRIVER = True\nSUSHY_EMULATOR_LISTEN_IP = '127.0.0.1'\nSUSHY_EMULATOR_LISTEN_PORT = {port}\n\

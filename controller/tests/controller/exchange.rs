@@ -203,9 +203,7 @@ async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
     let next = cluster.leader().await;
     let moved = (next + 1) % 3;
     cluster.stop(moved).await;
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (old, new) = (cluster.files.addrs[moved], listener.local_addr().unwrap());
-    drop(listener);
+    let (old, new) = (cluster.files.addrs[moved], drover_capabilities::reserved_addr());
     let config = std::fs::read_to_string(cluster.files.config_file(moved)).unwrap();
     let config = config.replace(&old.to_string(), &new.to_string());
     std::fs::write(cluster.files.config_file(moved), config).unwrap();

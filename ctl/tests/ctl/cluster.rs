@@ -3,13 +3,14 @@
 use std::io::Read;
 use std::process::Stdio;
 
+use drover_capabilities::reserved_addr;
 use drover_pki::{ClusterCa, IdentityKind};
 use drover_proto::{ApiError, Code, v1};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use crate::fake::{Ended, Fake, ctl, dead_addr, migration, vm, write_context};
+use crate::fake::{Ended, Fake, ctl, migration, vm, write_context};
 use v1::MigrationPhase::{Aborted, Done, PreCopy, Switchover};
 use v1::VmState;
 
@@ -67,7 +68,7 @@ fn aborted(code: Code) -> v1::Migration {
 #[test]
 fn an_unreachable_cluster_ends_with_5_and_names_the_controllers() {
     let fake = Fake::start();
-    let (one, two) = (dead_addr(), dead_addr());
+    let (one, two) = (reserved_addr(), reserved_addr());
     let context = write_context(fake.dir.path(), "test", &[one, two]);
     let ended = Ended::new(ctl(&context, "vm list").output().unwrap());
     assert_eq!(ended.code, Some(5), "{ended:?}");
@@ -86,7 +87,7 @@ fn an_unreachable_cluster_ends_with_5_and_names_the_controllers() {
 fn a_dead_controller_is_passed_over() {
     let fake = Fake::start();
     fake.state().hosts = vec![host("host1"), host("host2")];
-    let context = write_context(fake.dir.path(), "test", &[dead_addr(), fake.addr]);
+    let context = write_context(fake.dir.path(), "test", &[reserved_addr(), fake.addr]);
     let ended = Ended::new(ctl(&context, "host list -q").output().unwrap());
     assert_eq!(
         (ended.code, ended.stdout.as_str()),

@@ -226,11 +226,6 @@ pub fn write_context(dir: &Path, cluster: &str, controllers: &[SocketAddr]) -> P
     path
 }
 
-/// An address that nobody listens on.
-pub fn dead_addr() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
-
 /// What became of a `ctl`.
 #[derive(Debug)]
 pub struct Ended {

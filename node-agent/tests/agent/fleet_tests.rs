@@ -81,10 +81,7 @@ pub async fn calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_an
 pub async fn dead_silent_and_leaderless_controllers_are_passed_over() {
     let mut world = World::new().await;
     // One controller is down, one accepts connections but never answers, one has no leader.
-    let dead = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap()
-    };
+    let dead = drover_capabilities::reserved_addr();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let tls = world
         .ca

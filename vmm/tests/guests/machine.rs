@@ -377,10 +377,8 @@ fn a_target_that_dies_early_leaves_the_source_running() {
     let world = World::new();
     let source = world.machine("host1", 1, |_| {});
     grant(&source);
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let addr = nobody.local_addr().unwrap().to_string();
-    drop(nobody);
-    send(&source, addr, "host2").unwrap();
+    let nobody = drover_capabilities::reserved_addr().to_string();
+    send(&source, nobody, "host2").unwrap();
     assert_eq!(failure(&source), Code::LinkLost.as_str());
     assert_eq!(source.info().state(), VmmState::Running);
     outcome(&source, false).unwrap();

@@ -113,10 +113,7 @@ fn an_export_that_is_no_disk_for_this_vm_is_refused_with_what_would_be() {
     let disk = opened(&server.uri(), read_only).unwrap();
     assert_eq!(disk.sectors(), ((MIB + TAIL) / SECTOR) as u64);
     assert!(disk.write_at(&[0; SECTOR], 0).is_err());
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let nobody = drover_capabilities::reserved_addr();
     assert!(refused(&format!("nbd://{nobody}/data"), part(1)).contains("cannot be reached"));
 }
 

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use drover_capabilities::reserved_addr;
 use drover_controller::config::Config;
 use drover_controller::consensus::Consensus;
 use drover_controller::server::Controller;
@@ -93,7 +94,7 @@ impl Files {
         let ca = ClusterCa::create(CLUSTER).unwrap();
         let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let listener = TcpListener::bind(reserved_addr()).await.unwrap();
             addrs.push(listener.local_addr().unwrap());
             listeners.push(listener);
         }
@@ -123,8 +124,7 @@ impl Files {
     /// The files of one more controller, whose configuration names all others but one.
     pub async fn add(&mut self, timing: &Value, without: usize) -> usize {
         let at = self.addrs.len();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.addrs.push(listener.local_addr().unwrap());
+        self.addrs.push(reserved_addr());
         self.ca
             .issue_to(&self.home(at), IdentityKind::Controller, &name(at))
             .unwrap();
