@@ -12,8 +12,10 @@ use crate::common::{
     PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,
 };
 
-/// A link that is slower than the guest writes.
-const SLOW_MIB_S: u64 = 20;
+const MIB: u64 = 1 << 20;
+const PAGE: u64 = 4096;
+/// The fastest link that counts as slow, bytes a second.
+const SLOW_MAX: u64 = 20 * MIB;
 
 /// A guest that rewrites 64 MiB as fast as it can.
 fn flat_out(config: &mut serde_json::Value) {
@@ -21,9 +23,20 @@ fn flat_out(config: &mut serde_json::Value) {
     config["cmdline"] = "own=64M".into();
 }
 
-fn request(mib_s: u64) -> ForecastRequest {
+/// What the guest says that it wrote between its last two lines, bytes a second.
+fn reported_rate(machine: &Machine) -> u64 {
+    let lines = text(machine.console());
+    let lines = &lines[..lines.rfind('\n').unwrap()];
+    let rise = |field| {
+        let values = seconds(lines, field);
+        values.last_chunk().map_or(0, |[before, last]| last - before)
+    };
+    rise("written") * PAGE / rise("t").max(1)
+}
+
+fn request(bandwidth_bytes_per_s: u64) -> ForecastRequest {
     ForecastRequest {
-        bandwidth_bytes_per_s: mib_s << 20,
+        bandwidth_bytes_per_s,
         options: Some(MigrationOptions {
             max_downtime_ms: 100,
             ..MigrationOptions::default()
@@ -73,7 +86,7 @@ fn a_dry_run_tells_what_the_guest_writes_and_a_move_right_after_it_loses_nothing
     let world = World::new();
     let source = world.machine("host1", 1, flat_out);
     assert_eq!(
-        forecast::make(&source, &request(100)).unwrap_err().code,
+        forecast::make(&source, &request(100 * MIB)).unwrap_err().code,
         Code::VmState,
         "it does not run yet"
     );
@@ -82,13 +95,16 @@ fn a_dry_run_tells_what_the_guest_writes_and_a_move_right_after_it_loses_nothing
     let seq = source.info().seq;
 
     // On a busy machine the guest may get no processor while it is watched.
-    const MIB: u64 = 1 << 20;
     let began = Instant::now();
-    let slow = loop {
-        let slow = forecast::make(&source, &request(SLOW_MIB_S)).unwrap();
-        println!("{slow:?}");
-        if slow.dirty_bytes_per_s > 2 * SLOW_MIB_S * MIB && slow.working_set_bytes > SLOW_MIB_S * MIB {
-            break slow;
+    let (link, slow) = loop {
+        // Slower than the guest writes on this machine.
+        let link = SLOW_MAX.min(reported_rate(&source) / 4);
+        let slow = forecast::make(&source, &request(link)).unwrap();
+        println!("{link} B/s: {slow:?}");
+        // The guest may also have had no processor in the second that it reported.
+        let is_comparable = link == SLOW_MAX || slow.dirty_bytes_per_s < 32 * link;
+        if is_comparable && slow.dirty_bytes_per_s > 2 * link && slow.working_set_bytes > link {
+            break (link, slow);
         }
         assert!(began.elapsed() < PATIENCE, "no dry run sees the guest write");
     };
@@ -100,9 +116,9 @@ fn a_dry_run_tells_what_the_guest_writes_and_a_move_right_after_it_loses_nothing
     );
     assert!(slow.working_set_bytes < 68 * MIB);
     assert!(!slow.converges && slow.max_downtime_ms_needed > 100, "{slow:?}");
-    assert!(slow.bandwidth_bytes_per_s_needed > SLOW_MIB_S * MIB);
+    assert!(slow.bandwidth_bytes_per_s_needed > link);
     assert!((1..=99).contains(&slow.throttle_percent_needed));
-    let fast = forecast::make(&source, &request(100_000)).unwrap();
+    let fast = forecast::make(&source, &request(100_000 * MIB)).unwrap();
     assert!(fast.converges && fast.blackout_us <= 100_000, "{fast:?}");
 
     let info = source.info();
@@ -111,7 +127,7 @@ fn a_dry_run_tells_what_the_guest_writes_and_a_move_right_after_it_loses_nothing
     let target = target(&world, flat_out);
     send(&source, &target);
     arrives_intact(&target);
-    let refused = forecast::make(&source, &request(100)).unwrap_err();
+    let refused = forecast::make(&source, &request(100 * MIB)).unwrap_err();
     assert_eq!(refused.code, Code::MigrationActive);
 }
 
@@ -128,7 +144,7 @@ fn a_migration_that_begins_while_the_guest_is_watched_takes_the_log_and_loses_no
             // Dry runs, one after another, until a migration is in their way.
             let mut done = 0;
             loop {
-                match forecast::make(&source, &request(100)) {
+                match forecast::make(&source, &request(100 * MIB)) {
                     Ok(_) => done += 1,
                     Err(fault) if fault.code == Code::MigrationActive => return done,
                     Err(fault) => panic!("{fault}"),

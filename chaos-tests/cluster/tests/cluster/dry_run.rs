@@ -7,6 +7,7 @@ use drover_proto::v1::{Forecast, MigrationOptions};
 use super::*;
 
 const MIB: u64 = 1 << 20;
+const PAGE: u64 = 4096;
 
 /// Whoever waits for it here wants to see the move, not how short it can be.
 fn patient() -> MigrationOptions {
@@ -33,8 +34,13 @@ fn a_dry_run_tells_what_a_busy_guest_writes_changes_nothing_and_the_move_after_i
     let answer = await_some("a dry run that sees the guest write", || {
         let answer = client.forecast(VM, &there, patient()).expect("a dry run");
         eprintln!("{answer:?}");
+        console.pull(client)?;
+        // A part of what the guest says that it writes in a second on this machine.
+        let [before, last] = console.reports.last_chunk().expect("two reports");
+        let least =
+            (8 * MIB).min((last.written - before.written) * PAGE / (last.t_s - before.t_s).max(1) / 4);
         let is_idle = |forecast: &Forecast| {
-            forecast.working_set_bytes <= 8 * MIB || forecast.dirty_bytes_per_s <= 8 * MIB
+            least == 0 || forecast.working_set_bytes <= least || forecast.dirty_bytes_per_s <= least
         };
         match answer.forecast.as_ref().filter(|forecast| is_idle(forecast)) {
             Some(forecast) => Err(format!("{forecast:?}")),
