@@ -142,24 +142,27 @@ impl RequestLimits {
         Ok(next.run(Request::from_parts(head, body)).await)
     }
 
-    /// The caller, if its requests are limited, and whether the call has a single message.
-    fn may_call(&self, request: &Request) -> Result<Option<(String, bool)>, Status> {
-        let headers = MetadataMap::from_headers(request.headers().clone());
-        let call = tonic::Request::from_parts(headers, request.extensions().clone(), ());
+    /// The caller, if its requests are limited, and whether the call has a single message. Adds the [`Caller`] to the
+    /// request, so that its certificate is not parsed again.
+    fn may_call(&self, request: &mut Request) -> Result<Option<(String, bool)>, Status> {
+        let headers = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+        let call = tonic::Request::from_parts(headers, std::mem::take(request.extensions_mut()), ());
         let path = request.uri().path();
-        let service = match path.split('/').nth(1).unwrap_or_default() {
-            "drover.v1.Controller" => Service::Controller,
-            "drover.v1.Fleet" => Service::Fleet,
-            "drover.v1.Raft" => {
-                return only_controllers(&peer_identity(&call, &self.cluster)?).map(|()| None);
-            }
-            // Metrics, which check the caller themselves, and unknown paths.
-            _ => return Ok(None),
-        };
-        let caller = Caller::from_request(&call, &self.cluster, service)?;
-        let is_held = caller.identity.kind != IdentityKind::Controller && !caller.forwarded;
         let is_one = !STREAMING_CALLS.iter().any(|call| path.ends_with(call));
-        Ok(is_held.then(|| (caller.audit_name(), is_one)))
+        let caller = match path.split('/').nth(1).unwrap_or_default() {
+            "drover.v1.Controller" => Some(Caller::from_request(&call, &self.cluster, Service::Controller)?),
+            "drover.v1.Fleet" => Some(Caller::from_request(&call, &self.cluster, Service::Fleet)?),
+            "drover.v1.Raft" => only_controllers(&peer_identity(&call, &self.cluster)?).map(|()| None)?,
+            // Metrics, which check the caller themselves, and unknown paths.
+            _ => None,
+        };
+        let (headers, extensions, ()) = call.into_parts();
+        (*request.headers_mut(), *request.extensions_mut()) = (headers.into_headers(), extensions);
+        let Some(caller) = caller else { return Ok(None) };
+        let is_held = caller.identity.kind != IdentityKind::Controller && !caller.forwarded;
+        let held = is_held.then(|| (caller.audit_name(), is_one));
+        request.extensions_mut().insert(caller);
+        Ok(held)
     }
 }
 
@@ -200,9 +203,9 @@ async fn read_message(
 }
 
 /// Middleware: passes on complete requests of permitted callers. The services check the caller again.
-pub(crate) async fn admit(State(door): State<RequestLimits>, request: Request, next: Next) -> Response {
+pub(crate) async fn admit(State(door): State<RequestLimits>, mut request: Request, next: Next) -> Response {
     let answer = async {
-        match door.may_call(&request)? {
+        match door.may_call(&mut request)? {
             None => Ok(next.run(request).await),
             Some((caller, true)) => door.pass(caller, BYTES_MAX, request, next).await,
             Some((caller, false)) => {

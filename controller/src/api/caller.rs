@@ -75,7 +75,7 @@ impl Caller {
         cluster: &str,
         service: Service,
     ) -> Result<Self, Status> {
-        // Only this process can add it: it has checked a token.
+        // Only this process can add it: it has checked a token or the certificate.
         if let Some(known) = request.extensions().get::<Self>() {
             known.check_service(service)?;
             return Ok(known.clone());
