@@ -14,9 +14,6 @@ use serde::{Deserialize, Serialize};
 /// The record's file.
 const FILE: &str = "agent.json";
 
-/// Returns a new id each time it is read (random(4)).
-const RANDOM_ID: &str = "/proc/sys/kernel/random/uuid";
-
 /// A host of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
@@ -93,10 +90,11 @@ pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
     if let Some(record) = recorded {
         return Ok(record.installation);
     }
-    let id = fs::read_to_string(RANDOM_ID).map_err(failed)?;
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(|error| failed(io::Error::other(error.to_string())))?;
     let record = Record {
         owner: owner.clone(),
-        installation: id.trim().to_owned(),
+        installation: format!("{:032x}", u128::from_le_bytes(id)),
     };
     write(data_dir, &path, &record).map_err(failed)?;
     Ok(record.installation)

@@ -4,7 +4,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::random_id;
 use crate::kernel::random;
 
 /// The names under which the agent prepares files in its data folder.
@@ -22,27 +21,23 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Writes the images, and the record that the agent would write with an id from the real kernel.
-    pub fn install(folder: PathBuf, cluster_id: &str, host: &str) -> Self {
+    /// Writes the images.
+    pub fn install(folder: PathBuf) -> Self {
         let disk = Self {
             folder,
             obstacles: Vec::new(),
         };
-        let id = random_id();
-        let record = format!(r#"{{"cluster_id": "{cluster_id}", "host": "{host}", "installation": "{id}"}}"#);
         let mut base = vec![0; 4096];
         base[0x1fe..0x200].copy_from_slice(&[0x55, 0xaa]);
         // The header of a bzImage: magic, protocol 2.15, loaded high.
         let mut probe = base.clone();
         probe[0x202..0x208].copy_from_slice(b"HdrS\x0f\x02");
         probe[0x211] = 1;
-        for (folder, name, content) in [
-            (disk.data(), "agent.json", record.into_bytes()),
-            (disk.images(), "base", base),
-            (disk.images(), "probe", probe),
-        ] {
-            fs::create_dir_all(&folder).expect(WRITABLE);
-            fs::write(folder.join(name), content).expect(WRITABLE);
+        for folder in [disk.data(), disk.images()] {
+            fs::create_dir_all(folder).expect(WRITABLE);
+        }
+        for (name, content) in [("base", base), ("probe", probe)] {
+            fs::write(disk.images().join(name), content).expect(WRITABLE);
         }
         disk
     }

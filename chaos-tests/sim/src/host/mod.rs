@@ -75,10 +75,7 @@ impl Host {
         credentials: Arc<Credentials>,
     ) -> Self {
         let pool = crate::storage::mount(folder.parent().expect("it is in the run's folder"), cluster_id);
-        let (disk, addr) = (
-            Disk::install(folder, cluster_id, name),
-            (machine.ip(), PORT).into(),
-        );
+        let (disk, addr) = (Disk::install(folder), (machine.ip(), PORT).into());
         let config = Config {
             cluster_id: cluster_id.to_owned(),
             name: name.to_owned(),
