@@ -1,10 +1,11 @@
 //! Backups, and restoring one in a new cluster: see `apply/recovery` in `drover_state`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Backup, Cluster, EndRecoveryRequest, GetBackupRequest, RestoreClusterRequest};
 use drover_proto::{ApiError, BACKUP_BYTES_MAX, Code};
+use drover_state::State;
 
 use super::Shared;
 use super::on_leader::Call;
@@ -12,6 +13,8 @@ use super::shown::cluster;
 
 /// How much longer than other calls a backup may take to get from the leader to a follower.
 pub(super) const TRANSFER_TIME: Duration = Duration::from_secs(40);
+/// How long the end of a recovery waits for the leases of the lost controllers: enough for the default lease and margin.
+pub(super) const LEASE_WAIT_MAX: Duration = Duration::from_secs(6);
 
 pub(super) fn backup(api: &Shared, _asked: &GetBackupRequest) -> Result<Backup, ApiError> {
     // On a copy, so that encoding blocks nobody.
@@ -38,6 +41,25 @@ pub(super) async fn restore(call: Call, mut piece: RestoreClusterRequest) -> Res
 }
 
 pub(super) async fn end_recovery(call: Call, mut asked: EndRecoveryRequest) -> Result<Cluster, ApiError> {
+    call.linearize().await?;
+    let lost_leases = &call.api.memory.lost_leases;
+    let remaining = |state: &State| {
+        state
+            .recovery()
+            .map(|_| lost_leases.remaining(state, Instant::now()))
+    };
+    // Without a recovery nothing is proposed: a restore could come before it in the log.
+    let Some(remaining) = call.api.consensus.read(remaining) else {
+        return Ok(cluster(&call.api, false));
+    };
+    if remaining > LEASE_WAIT_MAX {
+        let message = format!(
+            "guests can run for another {} s with leases from the lost controllers: try again after that",
+            remaining.as_millis().div_ceil(1_000)
+        );
+        return Err(ApiError::new(Code::Recovering, message));
+    }
+    tokio::time::sleep(remaining).await;
     let request_id = std::mem::take(&mut asked.request_id);
     call.propose(&request_id, Kind::EndRecovery(asked)).await?;
     Ok(cluster(&call.api, false))

@@ -103,7 +103,7 @@ impl Controller for Api {
 
     async fn end_recovery(&self, request: Request<EndRecoveryRequest>) -> Answer<Cluster> {
         let path = "/drover.v1.Controller/EndRecovery";
-        self.change_by(path, request, Duration::ZERO, backup::end_recovery)
+        self.change_by(path, request, backup::LEASE_WAIT_MAX, backup::end_recovery)
             .await
     }
 

@@ -4,6 +4,7 @@ use super::attempts::Attempts;
 use super::forecasts::Forecasts;
 use super::freezes::Freezes;
 use super::leases::Leases;
+use super::lost_leases::LostLeases;
 use super::progress::ProgressTable;
 use super::snapshot_progress::SnapshotTable;
 use crate::metrics::finished::MigrationCounters;
@@ -13,6 +14,8 @@ use crate::metrics::finished::MigrationCounters;
 pub struct LeaderMemory {
     /// Time of each host's last heartbeat.
     pub leases: Leases,
+    /// The leases from before a restore.
+    pub lost_leases: LostLeases,
     /// VMs that are frozen because their lease has expired.
     pub freezes: Freezes,
     /// Progress of migrations.

@@ -61,6 +61,7 @@ pub mod leader_memory;
 pub mod leases;
 mod lineage;
 mod log_in;
+pub mod lost_leases;
 mod migrations;
 mod on_leader;
 mod passwords;

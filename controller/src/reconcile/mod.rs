@@ -85,7 +85,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     tasks.spawn(run(consensus.clone(), failover::Failover::new(memory.clone())));
     tasks.spawn(run(consensus.clone(), placement::Placement::new(memory.clone())));
     tasks.spawn(run(consensus.clone(), quarantine::Quarantine));
-    tasks.spawn(run(consensus.clone(), recovery::Recovery::default()));
+    tasks.spawn(run(consensus.clone(), recovery::Recovery::new(memory.clone())));
     tasks.spawn(run(consensus.clone(), restarts::Restarts));
     tasks.spawn(run(consensus.clone(), shutdowns::Shutdowns::default()));
     tasks.spawn(run(

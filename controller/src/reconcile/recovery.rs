@@ -1,5 +1,7 @@
-//! Ends the recovery of a restored cluster after all hosts have reported their VMs.
+//! Ends the recovery of a restored cluster after all hosts have reported their VMs, and the leases from before the restore
+//! have expired.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::EndRecoveryRequest;
@@ -7,13 +9,22 @@ use drover_proto::v1::command::Kind;
 use drover_state::State;
 
 use super::{Clock, Reconciler};
+use crate::api::leader_memory::LeaderMemory;
 
 /// How long to wait for hosts that joined after the backup, and are therefore unknown. They retry often in that time.
 const UNKNOWN_HOSTS_WAIT: Duration = Duration::from_secs(15);
 
-/// When this leader first saw the recovery: no host can report while there is no leader.
-#[derive(Default)]
-pub(super) struct Recovery(Option<Instant>);
+pub(super) struct Recovery {
+    memory: Arc<LeaderMemory>,
+    /// When this leader first saw the recovery: no host can report while there is no leader.
+    since: Option<Instant>,
+}
+
+impl Recovery {
+    pub(super) fn new(memory: Arc<LeaderMemory>) -> Self {
+        Self { memory, since: None }
+    }
+}
 
 impl Reconciler for Recovery {
     const NAME: &'static str = "recovery";
@@ -21,21 +32,63 @@ impl Reconciler for Recovery {
     const IN_RECOVERY: bool = true;
 
     fn begin(&mut self, _term: u64) {
-        self.0 = None;
+        self.since = None;
     }
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let Some(recovery) = state.recovery() else {
-            self.0 = None;
+            self.since = None;
             return Vec::new();
         };
         let waited = now
             .instant
-            .saturating_duration_since(*self.0.get_or_insert(now.instant));
-        if recovery.hosts.is_empty() && waited >= UNKNOWN_HOSTS_WAIT {
+            .saturating_duration_since(*self.since.get_or_insert(now.instant));
+        let leases_last = self.memory.lost_leases.remaining(state, now.instant);
+        if recovery.hosts.is_empty() && waited >= UNKNOWN_HOSTS_WAIT && leases_last.is_zero() {
             vec![Kind::EndRecovery(EndRecoveryRequest::default())]
         } else {
             Vec::new()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{InitCluster, RestoreClusterRequest, Settings};
+
+    use super::*;
+    use crate::reconcile::tests_support::apply;
+
+    /// The first whole second after the restore at which a recovery without hosts ends.
+    fn seconds_to_end(lease_ms: u64) -> Option<u64> {
+        let mut state = State::default();
+        let settings = Some(Settings {
+            lease_ms,
+            drift_margin_ms: lease_ms / 10,
+            ..Settings::default()
+        });
+        let cluster_id = "test".to_owned();
+        apply(
+            &mut state,
+            Kind::InitCluster(InitCluster { cluster_id, settings }),
+        );
+        let data = state.encode();
+        let backup = RestoreClusterRequest {
+            total: data.len() as u64,
+            data,
+            ..RestoreClusterRequest::default()
+        };
+        apply(&mut state, Kind::RestoreCluster(backup));
+        let (mut task, start) = (Recovery::new(Arc::default()), Instant::now());
+        (0..100).find(|seconds| {
+            let instant = start + Duration::from_secs(*seconds);
+            !task.plan(&state, Clock { instant, unix_ms: 0 }).is_empty()
+        })
+    }
+
+    #[test]
+    fn a_recovery_outlasts_the_wait_for_unknown_hosts_and_the_leases_of_the_lost_controllers() {
+        assert_eq!(seconds_to_end(5_000), Some(UNKNOWN_HOSTS_WAIT.as_secs()));
+        assert_eq!(seconds_to_end(60_000), Some(66));
     }
 }

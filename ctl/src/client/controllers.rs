@@ -10,6 +10,8 @@ use crate::failure::Result;
 
 /// A backup of a large cluster takes a while.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The leader waits up to 6 s for the leases of the lost controllers.
+const END_RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl Client {
     /// Lets a controller in; `replaces`: in place of this one, or empty.
@@ -88,8 +90,8 @@ impl Client {
         let request = v1::EndRecoveryRequest {
             request_id: request_id()?,
         };
-        self.plain(async |mut grpc| grpc.end_recovery(request.clone()).await)
-            .await
+        let ask = async |mut grpc: super::Grpc| grpc.end_recovery(request.clone()).await;
+        self.call(RetryPolicy::default(), END_RECOVERY_TIMEOUT, ask).await
     }
 
     /// Has another controller lead.

@@ -20,6 +20,10 @@ fn place(vmm: &Observed) -> String {
 impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();
+        if self.is_recovering {
+            // No run begins in a recovery. So a late order of the lost controllers has made this VMM, and its report wins.
+            self.at_rest.retain(|vm| running.iter().all(|vmm| vmm.vm != *vm));
+        }
         // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/failover.md).
         let excused = running.extract_if(.., |vmm| vmm.without_lease && was_copied(vmm.machine));
         self.excused.extend(excused.flat_map(|vmm| vmm.writes));

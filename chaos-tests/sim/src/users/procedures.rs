@@ -294,9 +294,7 @@ async fn end_recovery() -> bool {
     sleep(random::millis(1_000, 4_000)).await;
     let hosts = missing().flatten().unwrap_or_default();
     let servers: Vec<_> = hosts.iter().filter_map(|host| cluster().server(host)).collect();
-    // A copy may have reported in the place of its original, whose leases still last.
-    let has_copies = cluster().servers.iter().any(|server| server.was_copied());
-    if !has_copies && servers.iter().all(|server| !server.is_on()) && random::chance(60) {
+    if servers.iter().all(|server| !server.is_on()) && random::chance(60) {
         let request = Request::new(v1::EndRecoveryRequest {
             request_id: new_request_id(),
         });
