@@ -8,6 +8,7 @@
 //!                                        all on the kernel: processes, clocks, random numbers, network
 //! ```
 
+mod allocator;
 mod bmc;
 mod checks;
 mod child;
