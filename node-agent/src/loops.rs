@@ -250,12 +250,19 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         lineage: Some(known.lineage()),
         has_runs: lineage::has_runs(context),
         runs: None,
+        known_boot_id: Some(String::new()),
     };
-    let mut answer = ask_to_register(context, &request).await?;
-    if answer.get_ref().tell_runs {
-        request.runs = Some(lineage::report(context, &spec.pools).await);
-        answer = ask_to_register(context, &request).await?;
-    }
+    let answer = loop {
+        let answer = ask_to_register(context, &request).await?;
+        let known_boot_id = &answer.get_ref().known_boot_id;
+        if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
+            request.known_boot_id = Some(known_boot_id.clone());
+        } else if answer.get_ref().tell_runs && request.runs.is_none() {
+            request.runs = Some(lineage::report(context, &spec.pools).await);
+        } else {
+            break answer;
+        }
+    };
     let has_formation = answer.metadata().contains_key(FORMATION_KEY);
     let (answer, ours) = (answer.into_inner(), &context.config.cluster_id);
     if answer.cluster_id != *ours {

@@ -8,16 +8,18 @@ use drover_state::{State, check_host_ids};
 use super::caller::Caller;
 use super::on_leader::Call;
 
-/// Whether the ids match the known host. A new boot id is accepted if the host is declared down, because it has
-/// rebooted.
+/// Whether the ids match the known host. If that is declared down, another boot of it is told to register.
 pub(super) fn is_known_as(
     state: &State,
     host: &str,
     boot_id: &str,
     installation: &str,
 ) -> Result<(), ApiError> {
-    let is_up = state.host_is_up(host);
-    check_host_ids(state, host, if is_up { boot_id } else { "" }, installation)
+    if state.host_is_up(host) {
+        return check_host_ids(state, host, boot_id, installation);
+    }
+    check_host_ids(state, host, "", installation)?;
+    check_host_ids(state, host, boot_id, "").map_err(|_| not_registered(host))
 }
 
 /// Refuses a certificate that was issued before its host was removed. A host that returns needs a new one.
@@ -45,9 +47,13 @@ pub(super) fn known_host(call: &Call, host: &str) -> Result<(), ApiError> {
     if call.api.consensus.read(is_known) {
         return Ok(());
     }
+    Err(not_registered(host))
+}
+
+fn not_registered(host: &str) -> ApiError {
     let shown: String = host.chars().take(80).collect();
     let message = format!("host {shown:?} is not registered; register it first");
-    Err(ApiError::new(Code::HostNotFound, message).field("host"))
+    ApiError::new(Code::HostNotFound, message).field("host")
 }
 
 /// Whether the host registered before the controllers stored installation ids.
@@ -98,10 +104,11 @@ mod tests {
         for (boot_id, installation) in others {
             assert_eq!(check_takeover(&state, "host1", boot_id, installation), Ok(()));
         }
+        assert_eq!(is_known_as(&state, "host1", "boot-1", "a"), Ok(()));
         assert_eq!(
             is_known_as(&state, "host1", "boot-2", "a"),
-            Ok(()),
-            "it was restarted"
+            Err(not_registered("host1")),
+            "the heartbeat may be older than the boot that is known"
         );
         assert!(
             is_known_as(&state, "host1", "boot-1", "b").is_err(),

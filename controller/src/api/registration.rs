@@ -6,16 +6,19 @@
 //!   same cluster, restored since ── reports its VMs ─────> adopted, then registered
 //!   another cluster with the same id, and VMs are running ──> refused: they keep running and wait for the backup
 //! ```
+//!
+//! Boot ids have no order, and a request can arrive after its sender has rebooted. So an agent replaces another boot only
+//! by repeating that boot's id, which proves that it was alive after that boot had registered.
 
 use std::time::Instant;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, VmRef, VmRun,
+    AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, UpdateHost, VmRef, VmRun,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::{INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
+use drover_state::levels::{HOST_UPDATES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
 use prost::Message;
 
 use super::identity::refuse_removed;
@@ -37,7 +40,7 @@ pub(super) async fn register_host(
         return Err(ApiError::new(Code::InvalidArgument, message).field("spec"));
     };
     call.caller.check_speaks_for(&spec.name)?;
-    let awaits_runs = call.api.consensus.read(|state| {
+    let (awaits_runs, known_boot_id, level) = call.api.consensus.read(|state| {
         if state.feature_level() < INSTALLATIONS {
             spec.installation.clear();
             spec.certificate_until_s = 0;
@@ -58,15 +61,30 @@ pub(super) async fn register_host(
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
         check_registration(state.lineage(), request.lineage, request.has_runs)?;
         check_has_vms(state, &spec.name, request.has_runs)?;
-        Ok::<_, ApiError>(state.awaits_report_of(&spec.name))
+        let known = state.host(&spec.name).and_then(|host| host.spec.as_ref());
+        let known_boot_id = known.map(|known| known.boot_id.clone());
+        Ok::<_, ApiError>((
+            state.awaits_report_of(&spec.name),
+            known_boot_id,
+            state.feature_level(),
+        ))
     })?;
     let host = spec.name.clone();
-    if call.api.consensus.read(|state| state.host(&host).is_none()) {
+    match (&known_boot_id, &request.known_boot_id) {
         // A host of this name may have been removed just now; its expired lease must not count.
-        call.api.memory.leases.note(call.term, &host, Instant::now());
+        (None, _) => call.api.memory.leases.note(call.term, &host, Instant::now()),
+        (Some(known), Some(repeated)) if !known.is_empty() && ![repeated, &spec.boot_id].contains(&known) => {
+            return Ok(RegisterHostResponse {
+                known_boot_id: known.clone(),
+                ..RegisterHostResponse::default()
+            });
+        }
+        _ => {}
     }
+    // Below this level `apply` compares no boots.
+    let known_boot_id = (level >= HOST_UPDATES).then(|| known_boot_id.unwrap_or_default());
     match request.runs {
-        _ if !awaits_runs => drop(call.propose("", Kind::RegisterHost(spec)).await?),
+        _ if !awaits_runs => drop(call.propose("", registration(spec, known_boot_id)).await?),
         None if request.lineage.is_none() => {
             let message = format!(
                 "the cluster is being restored, but the agent on {} is too old to report its VMs: upgrade it; the VMs keep running",
@@ -80,7 +98,7 @@ pub(super) async fn register_host(
                 ..RegisterHostResponse::default()
             });
         }
-        Some(runs) => adopt(&call, spec, runs).await?,
+        Some(runs) => adopt(&call, spec, known_boot_id, runs).await?,
     }
     let leases = &call.api.memory.leases;
     leases.note_registration(call.term, &host, Instant::now());
@@ -92,8 +110,18 @@ pub(super) async fn register_host(
         settings: Some(settings),
         cluster_id: call.api.cluster.clone(),
         lineage: Some(lineage),
-        tell_runs: false,
+        ..RegisterHostResponse::default()
     })
+}
+
+fn registration(spec: HostSpec, known_boot_id: Option<String>) -> Kind {
+    match known_boot_id {
+        None => Kind::RegisterHost(spec),
+        Some(known_boot_id) => Kind::UpdateHost(UpdateHost {
+            spec: Some(spec),
+            known_boot_id,
+        }),
+    }
 }
 
 /// Refuses an unknown host with VMs while this cluster has none: the VMs must belong to another cluster.
@@ -106,7 +134,12 @@ fn check_has_vms(state: &State, host: &str, has_runs: bool) -> Result<(), ApiErr
     Err(ApiError::new(Code::Denied, why).field("has_runs"))
 }
 
-async fn adopt(call: &Call, spec: HostSpec, mut runs: HostRuns) -> Result<(), ApiError> {
+async fn adopt(
+    call: &Call,
+    spec: HostSpec,
+    mut known_boot_id: Option<String>,
+    mut runs: HostRuns,
+) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
         state.keep_pool_news(&mut runs);
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
@@ -142,9 +175,11 @@ async fn adopt(call: &Call, spec: HostSpec, mut runs: HostRuns) -> Result<(), Ap
         let piece = AdoptHost {
             spec: Some(spec.clone()),
             runs: Some(runs),
+            known_boot_id: known_boot_id.clone(),
             ..AdoptHost::default()
         };
         call.propose("", Kind::AdoptHost(piece)).await?;
+        known_boot_id = known_boot_id.map(|_| spec.boot_id.clone());
     }
     // The host is up from here on.
     call.api.memory.leases.note(call.term, &spec.name, Instant::now());
@@ -153,6 +188,7 @@ async fn adopt(call: &Call, spec: HostSpec, mut runs: HostRuns) -> Result<(), Ap
         runs: None,
         last: true,
         all,
+        known_boot_id,
     };
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
 }

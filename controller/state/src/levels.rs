@@ -62,6 +62,9 @@ pub const GRACE_PERIODS: u32 = 2;
 /// `apply` refuses another boot or installation under the name of a host that is up.
 pub const TAKEOVER_CHECKS: u32 = 2;
 
+/// `apply` refuses a registration that the removal of its host, or the registration of another boot, has overtaken.
+pub const HOST_UPDATES: u32 = 2;
+
 /// The state records that a host must be switched on again.
 pub const SWITCH_ONS: u32 = 2;
 
@@ -115,6 +118,8 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::EndSwitchOn(_) => SWITCH_ONS,
         Kind::BeginGracePeriod(_) | Kind::EndGracePeriod(_) => GRACE_PERIODS,
         Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
+        Kind::UpdateHost(_) => HOST_UPDATES,
+        Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,
         Kind::SetNetwork(_) | Kind::NoteControllers(_) => NETWORKS,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,
         Kind::AdoptHost(report)

@@ -34,6 +34,10 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::ForgetController(of) => ("ForgetController", controller(&of.id.to_string())),
 
         Kind::RegisterHost(of) => ("RegisterHost", host(&of.name)),
+        Kind::UpdateHost(of) => (
+            "RegisterHost",
+            host(of.spec.as_ref().map_or("", |spec| spec.name.as_str())),
+        ),
         Kind::AdoptHost(of) => (
             "AdoptHost",
             host(of.spec.as_ref().map_or("", |spec| spec.name.as_str())),

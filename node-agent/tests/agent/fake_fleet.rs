@@ -217,6 +217,7 @@ impl Fleet for FakeFleet {
             settings: Some(settings),
             cluster_id: "test".into(),
             tell_runs,
+            ..RegisterHostResponse::default()
         }))
     }
 

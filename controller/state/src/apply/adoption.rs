@@ -25,6 +25,9 @@ impl Tx<'_> {
             return Err(invalid("spec", "spec is missing".to_owned()));
         };
         let host = spec.name.clone();
+        if let Some(known_boot_id) = &report.known_boot_id {
+            self.check_not_overtaken(spec, known_boot_id)?;
+        }
         if !self.state.awaits_report_of(&host) {
             // The host has already reported and may run other VMs by now.
             return self.register_host(spec);

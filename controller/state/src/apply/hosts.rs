@@ -4,7 +4,9 @@
 //! (`leases`). They become UNKNOWN; a VM that was stopping is stopped. A reboot ends all VMMs of a host. A boot id
 //! never returns, so a message that names an earlier one was sent before the reboot and is refused.
 
-use drover_proto::v1::{CommandResponse, Host, HostDown, HostSpec, HostState, HostUp, InitCluster, VmState};
+use drover_proto::v1::{
+    CommandResponse, Host, HostDown, HostSpec, HostState, HostUp, InitCluster, UpdateHost, VmState,
+};
 use drover_proto::{ApiError, Code};
 
 use super::grace_period::host_down_message;
@@ -67,6 +69,32 @@ impl Tx<'_> {
     /// The leader has checked the ids of the agent, but another agent's entry may have been committed since.
     fn checks_takeovers(&self) -> bool {
         self.state.feature_level >= TAKEOVER_CHECKS && !drover_failpoints::seeded_bug("no-takeover-check")
+    }
+
+    pub(super) fn update_host(&mut self, update: &UpdateHost) -> Applied {
+        let Some(spec) = &update.spec else {
+            return Err(fields::invalid("spec", "spec is missing".to_owned()));
+        };
+        self.check_not_overtaken(spec, &update.known_boot_id)?;
+        self.register_host(spec)
+    }
+
+    /// The leader knew the host with `known_boot_id` when it proposed the registration; if that is empty, perhaps not at all.
+    pub(super) fn check_not_overtaken(
+        &mut self,
+        spec: &HostSpec,
+        known_boot_id: &str,
+    ) -> Result<(), ApiError> {
+        if known_boot_id.is_empty() && self.state.host(&spec.name).is_none() {
+            return Ok(());
+        }
+        let host = self.known_host("spec.name", &spec.name)?;
+        let now = host.spec.as_ref().map_or("", |spec| spec.boot_id.as_str());
+        if now == known_boot_id || now == spec.boot_id {
+            return Ok(());
+        }
+        let message = format!("another boot of {} has registered in the meantime", spec.name);
+        Err(ApiError::new(Code::HostNameTaken, message).field("spec.boot_id"))
     }
 
     pub(super) fn register_host(&mut self, spec: &HostSpec) -> Applied {

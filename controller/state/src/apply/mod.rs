@@ -226,6 +226,7 @@ impl Tx<'_> {
         match kind {
             Some(Kind::InitCluster(init)) => self.init_cluster(init),
             Some(Kind::RegisterHost(spec)) => self.register_host(spec),
+            Some(Kind::UpdateHost(update)) => self.update_host(update),
             Some(Kind::SetClock(set)) => self.set_clock(set),
             Some(Kind::HostDown(down)) => self.host_down(down),
             Some(Kind::HostUp(up)) => self.host_up(up),

@@ -67,6 +67,7 @@ impl Tx<'_> {
             kind,
             Some(
                 Kind::RegisterHost(_)
+                    | Kind::UpdateHost(_)
                     | Kind::HostDown(_)
                     | Kind::HostUp(_)
                     | Kind::RemoveHost(_)

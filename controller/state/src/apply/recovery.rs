@@ -126,6 +126,7 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
         Kind::InitCluster(_)
             | Kind::SetClock(_)
             | Kind::RegisterHost(_)
+            | Kind::UpdateHost(_)
             | Kind::HostDown(_)
             | Kind::HostUp(_)
             | Kind::BeginGracePeriod(_)
@@ -164,7 +165,7 @@ impl Tx<'_> {
         }
         let message = match recovery.hosts.join(", ") {
             none if none.is_empty() => {
-                "the cluster is being restored and waits some seconds for hosts that its backup does not know"
+                "the cluster is being restored and waits for hosts that its backup does not know, and until earlier leases have expired"
                     .to_owned()
             }
             hosts => format!(

@@ -2,9 +2,10 @@
 
 use crate::common::*;
 use drover_proto::Code;
-use drover_proto::v1::VmState;
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::{AdoptHost, HostSpec, RaiseFeatureLevel, RemoveHostRequest, UpdateHost, VmState};
 use drover_state::State;
+use drover_state::levels::HOST_UPDATES;
 use drover_state::limits::EARLIER_BOOTS_MAX;
 
 fn registered(boot_id: &str) -> Kind {
@@ -103,4 +104,56 @@ fn an_agent_that_was_installed_anew_ends_what_ran_on_its_host() {
         c.granted("host1").is_empty(),
         "what an agent that is gone had started never runs again"
     );
+}
+
+/// A registration of `boot_id` and a report after a restore, proposed while the host was known with `boot-1`.
+fn replacing_first_boot(boot_id: &str) -> [Kind; 2] {
+    let spec = Some(HostSpec {
+        boot_id: boot_id.into(),
+        ..host_spec("host1")
+    });
+    let report = AdoptHost {
+        spec: spec.clone(),
+        known_boot_id: Some("boot-1".into()),
+        ..AdoptHost::default()
+    };
+    let known_boot_id = "boot-1".into();
+    [
+        Kind::UpdateHost(UpdateHost { spec, known_boot_id }),
+        Kind::AdoptHost(report),
+    ]
+}
+
+fn with_first_boot_down() -> Cluster {
+    let mut c = Cluster::new();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: HOST_UPDATES }));
+    c.ok(host_down("host1"));
+    c
+}
+
+#[test]
+fn a_registration_that_another_boot_has_overtaken_is_refused() {
+    for (first, late) in replacing_first_boot("boot-3")
+        .into_iter()
+        .zip(replacing_first_boot("boot-2"))
+    {
+        let mut c = with_first_boot_down();
+        c.ok(first.clone());
+        assert_eq!(c.refused(late), Code::HostNameTaken);
+        c.ok(first);
+        c.ok(host_up("host1", "boot-3"));
+    }
+}
+
+#[test]
+fn a_registration_that_a_removal_has_overtaken_is_refused() {
+    for late in replacing_first_boot("boot-1") {
+        let mut c = with_first_boot_down();
+        c.ok(Kind::RemoveHost(RemoveHostRequest {
+            name: "host1".into(),
+            ..RemoveHostRequest::default()
+        }));
+        assert_eq!(c.refused(late), Code::HostNotFound);
+        assert_eq!(c.state.host("host1"), None);
+    }
 }

@@ -124,6 +124,7 @@ pub fn says(host: &str, runs: Vec<VmRun>, highest: &[(&str, u64)]) -> Kind {
             ..HostRuns::default()
         }),
         last: true,
+        known_boot_id: None,
     })
 }
 
