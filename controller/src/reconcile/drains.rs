@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Drain, DrainPhase, DrainedVm, EndDrain, HostState, Migration, MigrationPhase, NoteDrain, OnStuck,
-    PlanMigration, Reason, RestoreHostRequest, Vm, VmState,
+    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, HostState, Migration, MigrationPhase, NoteDrain,
+    OnStuck, PlanMigration, Reason, RestoreHostRequest, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::drain::{leave_order, migrations_at_once};
 use drover_state::limits::SHUTDOWN_MS;
 use drover_state::preflight::preflight;
-use drover_state::{State, drain_phase, host_of, id_changed};
+use drover_state::{State, drain_phase, epoch_of, host_of, id_changed};
 
 use super::{Clock, Reconciler};
 
@@ -93,6 +93,13 @@ impl HostDrain<'_> {
         if vms.is_empty() && under_way.is_none() {
             return self.end(None);
         }
+        if let Some(vm) = vms.iter().find(|vm| self.has_ignored_users_shutdown(vm)) {
+            return Some(Kind::ForceOffVm(ForceOffVm {
+                vm: name_of(vm).to_owned(),
+                epoch: epoch_of(vm),
+                shutdown: vm.shutdown,
+            }));
+        }
         if self.now_ms >= self.drain.deadline_ms {
             if let Some(vm) = self.late_vm(&vms) {
                 return self.note(vm, None, true);
@@ -160,6 +167,17 @@ impl HostDrain<'_> {
         vms.iter()
             .copied()
             .find(|vm| vm.desired_running && !was_stopped(vm))
+    }
+
+    /// A user's shutdown takes the place of the drain's, but gives the guest no more time than that would have.
+    fn has_ignored_users_shutdown(&self, vm: &Vm) -> bool {
+        let stuck = self.entry(name_of(vm)).filter(|entry| entry.reason.is_some());
+        let stuck_ms = stuck.map_or(u64::MAX, |entry| entry.since_ms.saturating_add(STUCK_AFTER_MS));
+        self.drain.on_stuck() == OnStuck::Stop
+            && vm.shutdown != 0
+            && vm.force_after_ms != SHUTDOWN_MS
+            && vm.state() != VmState::Stopping
+            && self.now_ms >= stuck_ms.min(self.drain.deadline_ms).saturating_add(SHUTDOWN_MS)
     }
 
     /// Whether guests still have time to shut down. The end of the drain would start them again and cancel the force-off.
@@ -327,7 +345,7 @@ fn name_of(vm: &Vm) -> &str {
 mod tests {
     use drover_proto::v1::{
         AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest, FinishMigration, HostDown,
-        PlaceVm, RaiseFeatureLevel, ReportVmRequest,
+        PlaceVm, RaiseFeatureLevel, ReportVmRequest, ShutdownVm,
     };
     use drover_state::levels::DRAINS;
 
@@ -478,6 +496,28 @@ mod tests {
         let drain = state.host("host1").unwrap().drain.clone().unwrap();
         assert_eq!(drain.phase(), DrainPhase::Failed);
         assert_eq!(drain.reason.unwrap().code, Code::HostDown.as_str());
+    }
+
+    #[test]
+    fn a_guest_that_ignores_its_users_shutdown_is_forced_off_like_any_other() {
+        for is_stuck in [true, false] {
+            let mut state = draining(&[("deaf", 400)], OnStuck::Stop);
+            for host in ["host2", "host3"] {
+                apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
+            }
+            let (name, force_after_ms) = ("deaf".to_owned(), 0);
+            apply(&mut state, Kind::ShutdownVm(ShutdownVm { name, force_after_ms }));
+            let mut since_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
+            if is_stuck {
+                let noted = Drains.plan(&state, at(0)).remove(0);
+                apply(&mut state, noted);
+                since_ms = STUCK_AFTER_MS;
+            }
+            assert_eq!(Drains.plan(&state, at(since_ms + SHUTDOWN_MS - 1)), []);
+            let force = Drains.plan(&state, at(since_ms + SHUTDOWN_MS)).remove(0);
+            apply(&mut state, force);
+            assert_eq!(state.vm("deaf").unwrap().state(), VmState::Stopping);
+        }
     }
 
     #[test]
