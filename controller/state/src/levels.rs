@@ -65,6 +65,9 @@ pub const TAKEOVER_CHECKS: u32 = 2;
 /// `apply` refuses a registration that the removal of its host, or the registration of another boot, has overtaken.
 pub const HOST_UPDATES: u32 = 2;
 
+/// An agent that returns with its data folder, after another installation had the host, keeps its runs without a lease.
+pub const RETURNING_AGENTS: u32 = 2;
+
 /// The state records that a host must be switched on again.
 pub const SWITCH_ONS: u32 = 2;
 

@@ -14,7 +14,7 @@ use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
 use crate::hosts::{check_not_switching_off, id_changed};
 use crate::identity::{check_host_ids, check_takeover};
-use crate::levels::{GRACE_PERIODS, NETWORKS, RECOVERY, TAKEOVER_CHECKS};
+use crate::levels::{GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
 use crate::state::{epoch_of, host_of};
 use crate::{fields, validate};
@@ -144,7 +144,9 @@ impl Tx<'_> {
         } else if is_anew {
             let message = format!("the agent on {name} was reinstalled and does not know its VMs any more");
             self.host_event("host.reinstalled", &name, message);
-            self.fail_runs_on(&name, "has a reinstalled agent that does not know the VM");
+            let mut vms = self.vms_on(&name);
+            vms.retain(|vm| !self.has_agent_back(vm));
+            self.fail_runs(vms, &name, "has a reinstalled agent that does not know the VM");
         }
         Ok(self.host_response(&name))
     }
@@ -262,13 +264,20 @@ impl Tx<'_> {
             host,
             format!("{host} was rebooted: its VMs have ended"),
         );
-        self.fail_runs_on(host, "was rebooted");
+        self.fail_runs(self.vms_on(host), host, "was rebooted");
     }
 
-    /// Ends the runs on the host; `became` is the reason. Runs without a lease that belong to another installation are
+    /// Whether the VM runs without a lease, and was started by the installation that has just taken the host over.
+    fn has_agent_back(&self, name: &str) -> bool {
+        let placement = self.state.vm(name).and_then(|vm| vm.placement.as_ref());
+        self.state.feature_level >= RETURNING_AGENTS
+            && placement.is_some_and(|run| run.installation == self.state.installation_of(&run.host))
+    }
+
+    /// Ends the runs of `vms` on the host; `became` is the reason. Runs without a lease that belong to another installation are
     /// only marked as lost.
-    fn fail_runs_on(&mut self, host: &str, became: &str) {
-        for name in self.vms_on(host) {
+    fn fail_runs(&mut self, vms: Vec<String>, host: &str, became: &str) {
+        for name in vms {
             if !self
                 .state
                 .vm(&name)

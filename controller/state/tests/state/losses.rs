@@ -270,3 +270,18 @@ fn a_host_must_be_switched_on_again_until_it_is_up_or_its_bmc_has_answered() {
     switch_off(&mut c);
     assert_eq!(power_changes(&c), [], "old logs keep their result");
 }
+
+#[test]
+fn an_agent_that_gets_its_data_folder_back_keeps_its_vms_without_a_lease() {
+    let mut c = running(FEATURE_LEVEL);
+    c.ok(create("alone"));
+    c.ok(start("alone"));
+    c.run("alone", "host1");
+    for (installation, state) in [("second", VmState::Unknown), ("first", VmState::Running)] {
+        c.ok(host_down("host1"));
+        c.ok(agent("boot-1", installation));
+        c.ok(heartbeat("boot-1", installation));
+        assert_eq!(c.vm("alone").state(), state, "{installation}");
+    }
+    assert_eq!(c.granted("host1"), ["alone@1"]);
+}
