@@ -243,11 +243,9 @@ fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
 }
 
 async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, ApiError> {
-    let data_dir = &context.config.data_dir;
-    let known = context.controllers.registration();
     let mut request = RegisterHostRequest {
         spec: Some(spec.clone()),
-        lineage: Some(known.lineage()),
+        lineage: Some(context.controllers.registration().lineage()),
         has_runs: lineage::has_runs(context),
         runs: None,
         known_boot_id: Some(String::new()),
@@ -258,15 +256,26 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
             request.known_boot_id = Some(known_boot_id.clone());
         } else if answer.get_ref().tell_runs && request.runs.is_none() {
+            // The cluster relies on the report, so from now on the lost controllers must not be obeyed.
+            if answer.get_ref().lineage.is_some() {
+                join_cluster(context, &answer)?;
+            }
             request.runs = Some(lineage::report(context, &spec.pools).await);
         } else {
             break answer;
         }
     };
+    join_cluster(context, &answer)?;
+    Ok(answer.into_inner().settings.unwrap_or_default())
+}
+
+/// Stores which cluster has answered, and accepts only its controllers from then on.
+fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<(), ApiError> {
+    let (data_dir, known) = (&context.config.data_dir, context.controllers.registration());
     let has_formation = answer.metadata().contains_key(FORMATION_KEY);
-    let (answer, ours) = (answer.into_inner(), &context.config.cluster_id);
+    let (answer, ours) = (answer.get_ref(), &context.config.cluster_id);
     if answer.cluster_id != *ours {
-        let theirs = answer.cluster_id;
+        let theirs = &answer.cluster_id;
         let message =
             format!("the controllers belong to cluster {theirs:?}, but this host belongs to {ours:?}");
         return Err(ApiError::new(Code::Denied, message).field("cluster_id"));
@@ -281,7 +290,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         ));
     }
     context.controllers.set_registration(registration);
-    Ok(answer.settings.unwrap_or_default())
+    Ok(())
 }
 
 async fn ask_to_register(

@@ -95,6 +95,8 @@ pub(super) async fn register_host(
         None => {
             return Ok(RegisterHostResponse {
                 tell_runs: true,
+                cluster_id: call.api.cluster.clone(),
+                lineage: Some(call.api.consensus.read(State::lineage)),
                 ..RegisterHostResponse::default()
             });
         }

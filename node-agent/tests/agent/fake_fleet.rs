@@ -199,7 +199,14 @@ impl Fleet for FakeFleet {
         request: Request<RegisterHostRequest>,
     ) -> Result<Response<RegisterHostResponse>, Status> {
         self.script.send_modify(|script| script.unknown_host = false);
+        let (named, own) = (
+            Lineage::from_metadata(request.metadata()),
+            self.script.borrow().lineage,
+        );
         let request = request.into_inner();
+        if request.runs.is_some() && own.is_some() && named != own {
+            return Err(ApiError::new(Code::Denied, "the host still obeys the lost controllers").into());
+        }
         self.note(Call::Register(request.spec.unwrap()))?;
         let tell_runs = self.script.borrow().restored && request.runs.is_none();
         if let Some(runs) = request.runs {

@@ -116,6 +116,22 @@ pub async fn a_host_names_its_lineage_and_changes_over_to_a_new_cluster() {
     }
 }
 
+pub async fn a_host_leaves_the_lost_controllers_before_it_reports_to_the_restored_cluster() {
+    let world = World::new().await;
+    world.fleet.say(|script| {
+        script.restored = true;
+        script.lineage = Some(Lineage {
+            formed_ms: 1,
+            restores: 5,
+        })
+    });
+    let _agent = world.agent().await;
+    let is_report = |call: &Call| matches!(call, Call::Runs(_)).then_some(());
+    world.fleet.until("the report", is_report).await;
+    let stored = drover_node_agent::lineage::load(&world.config.data_dir);
+    assert_eq!(stored.lineage().restores, 5);
+}
+
 pub async fn a_controller_of_an_older_version_is_not_obeyed_after_a_restore() {
     let mut world = World::new().await;
     world.fleet.say(|script| {
