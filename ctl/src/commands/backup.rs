@@ -14,6 +14,7 @@ use drover_views::ClusterView;
 use prost::Message;
 
 use super::Session;
+use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::instant;
 
@@ -63,8 +64,12 @@ pub async fn restore(session: &Session, file: &Path) -> Result<()> {
 
 /// `ctl cluster restore --end`
 pub async fn end_recovery(session: &Session) -> Result<()> {
+    let before = session.client.cluster(false, RetryPolicy::default()).await?;
     let cluster = session.client.end_recovery().await?;
-    let sentence = "recovery ended; hosts that have not reported their VMs count as lost";
+    let sentence = match before.recovery {
+        Some(_) => "recovery ended; hosts that have not reported their VMs count as lost",
+        None => "no recovery is in progress",
+    };
     session.out.done(&ClusterView::from(cluster), sentence)
 }
 

@@ -61,5 +61,7 @@ fn a_backup_is_written_once_for_its_owner_and_comes_back_in_pieces() {
         damaged.code == Some(2) && damaged.stderr.contains("damaged backup"),
         "{damaged:?}"
     );
-    assert_eq!(fake.run("cluster restore --end").code, Some(0));
+    let ended = fake.run("cluster restore --end");
+    assert_eq!(ended.code, Some(0));
+    assert!(ended.stdout.contains("no recovery is in progress"), "{ended:?}");
 }
