@@ -9,6 +9,7 @@
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tracing::warn;
 
 use crate::context::Context;
 use crate::host::store::replace_private;
+use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
 /// Epochs below this are not reported: a restored cluster starts every VM with a higher one (`drover_state::limits::RESTORE_GAP`).
@@ -48,6 +50,11 @@ impl Registration {
             restores,
             has_formation,
         }
+    }
+
+    /// Whether `new` is neither this cluster nor a restored one.
+    pub(crate) fn is_left_for(self, new: Self) -> bool {
+        self.formed_ms != 0 && new.formed_ms != self.formed_ms && new.restores == 0
     }
 
     /// The cluster's lineage.
@@ -113,6 +120,19 @@ fn running(context: &Context) -> Vec<VmmId> {
 /// Whether any VM runs here.
 pub fn has_runs(context: &Context) -> bool {
     !running(context).is_empty()
+}
+
+/// Whether any VM runs here, or a VMM is being started.
+pub fn has_or_starts_runs(context: &Context) -> bool {
+    let is_starting =
+        |vmm: &Arc<VmmHandle>| !vmm.exited.load(Ordering::SeqCst) && vmm.newest_info().is_none();
+    let starts = context
+        .vmms
+        .lock()
+        .expect("the lock is never poisoned")
+        .values()
+        .any(is_starting);
+    starts || has_runs(context)
 }
 
 /// What a restored cluster must learn from this host: the VMs that run here, and what these pools hold.

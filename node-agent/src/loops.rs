@@ -281,6 +281,12 @@ fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse
         return Err(ApiError::new(Code::Denied, message).field("cluster_id"));
     }
     let registration = Registration::new(answer.lineage.unwrap_or(known.lineage()), has_formation);
+    // The controllers check this, too, but a VM may have started since the request was made.
+    if known.is_left_for(registration) && lineage::has_or_starts_runs(context) {
+        let message =
+            "the controllers belong to another cluster with this id, and VMs have just started here";
+        return Err(ApiError::new(Code::Denied, message).field(LINEAGE_FIELD));
+    }
     if registration != known
         && let Err(error) = lineage::save(data_dir, registration)
     {

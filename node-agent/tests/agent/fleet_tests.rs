@@ -116,6 +116,26 @@ pub async fn a_host_names_its_lineage_and_changes_over_to_a_new_cluster() {
     }
 }
 
+pub async fn a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accepts_it() {
+    let world = World::new().await;
+    let lineage = |formed_ms| Lineage {
+        formed_ms,
+        restores: 0,
+    };
+    world.fleet.say(|script| {
+        script.lineage = Some(lineage(1));
+        (script.desired, script.grants) = (run(1, None), vec![("vm1".into(), 1)]);
+    });
+    let _agent = world.agent().await;
+    world.fleet.until_vm(VmState::Running, 1).await;
+    world.fleet.say(|script| script.lineage = Some(lineage(2)));
+    world.fleet.forget_calls();
+    let tries_again = |calls: &[Call]| calls.iter().filter_map(registered).count() >= 2;
+    world.fleet.until_calls("two registrations", tries_again).await;
+    let stored = drover_node_agent::lineage::load(&world.config.data_dir);
+    assert_eq!(stored.lineage(), lineage(1));
+}
+
 pub async fn a_host_leaves_the_lost_controllers_before_it_reports_to_the_restored_cluster() {
     let world = World::new().await;
     world.fleet.say(|script| {

@@ -52,6 +52,7 @@ tests! {
     fleet_tests::calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer,
     fleet_tests::dead_silent_and_leaderless_controllers_are_passed_over,
     fleet_tests::a_host_names_its_lineage_and_changes_over_to_a_new_cluster,
+    fleet_tests::a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accepts_it,
     fleet_tests::a_host_leaves_the_lost_controllers_before_it_reports_to_the_restored_cluster,
     fleet_tests::a_controller_of_an_older_version_is_not_obeyed_after_a_restore,
     fleet_tests::consoles_are_for_controllers_only,
