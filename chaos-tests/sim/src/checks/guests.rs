@@ -23,6 +23,17 @@ impl Memory {
         if self.is_recovering {
             // No run begins in a recovery. So a late order of the lost controllers has made this VMM, and its report wins.
             self.at_rest.retain(|vm| running.iter().all(|vmm| vmm.vm != *vm));
+            let can_be_reported = |vm: &str, epoch| {
+                running
+                    .iter()
+                    .any(|vmm| vmm.vm == vm && vmm.epoch == epoch && !was_copied(vmm.machine))
+            };
+            let runs = self
+                .newest_runs
+                .iter()
+                .map(|(vm, (_, epoch))| (vm.clone(), *epoch));
+            self.unreported
+                .extend(runs.filter(|(vm, epoch)| !can_be_reported(vm, *epoch)));
         }
         // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/failover.md).
         let excused = running.extract_if(.., |vmm| vmm.without_lease && was_copied(vmm.machine));
@@ -49,7 +60,7 @@ impl Memory {
 
     fn check_run(&mut self, vmm: &Observed) {
         let (_, newest) = self.newest_runs.get(&vmm.vm).copied().unwrap_or_default();
-        if vmm.epoch < newest {
+        if vmm.epoch < newest && !self.unreported.contains(&(vmm.vm.clone(), newest)) {
             violation(
                 "one-runner",
                 format!("{} runs after epoch {newest} has", place(vmm)),

@@ -55,6 +55,8 @@ struct Memory {
     at_rest: BTreeSet<String>,
     /// The newest guest and epoch that have run, by VM.
     newest_runs: BTreeMap<String, (u64, u64)>,
+    /// Those of them that no host could report after a loss of all controllers, by VM and epoch.
+    unreported: BTreeSet<(String, u64)>,
     /// Volumes that VMs without a lease have written to on a copied host.
     excused: BTreeSet<String>,
     /// Hosts that the cluster has given up, and how.
