@@ -505,14 +505,14 @@ mod tests {
             for host in ["host2", "host3"] {
                 apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
             }
-            let (name, force_after_ms) = ("deaf".to_owned(), 0);
-            apply(&mut state, Kind::ShutdownVm(ShutdownVm { name, force_after_ms }));
             let mut since_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
             if is_stuck {
                 let noted = Drains.plan(&state, at(0)).remove(0);
                 apply(&mut state, noted);
                 since_ms = STUCK_AFTER_MS;
             }
+            let (name, force_after_ms) = ("deaf".to_owned(), 0);
+            apply(&mut state, Kind::ShutdownVm(ShutdownVm { name, force_after_ms }));
             assert_eq!(Drains.plan(&state, at(since_ms + SHUTDOWN_MS - 1)), []);
             let force = Drains.plan(&state, at(since_ms + SHUTDOWN_MS)).remove(0);
             apply(&mut state, force);

@@ -12,7 +12,10 @@ const SEEDS: &str = "2000";
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
 pub const FOUND_BY: [(&str, &[&str]); 8] = [
-    ("no-grace-after-mass-loss", &["no-needless-restart"]),
+    (
+        "no-grace-after-mass-loss",
+        &["no-needless-restart", "wanted-vms-run"],
+    ),
     ("delays-by-wall-clock", &["wanted-vms-run", "operation-ends"]),
     ("restore-revives-vms", &["stopped-vms-stay-stopped", "one-writer"]),
     ("older-lease-terms-win", &["lease-holds", "one-runner"]),
