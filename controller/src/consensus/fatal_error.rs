@@ -5,6 +5,14 @@ use std::sync::Arc;
 use drover_proto::ApiError;
 use tokio::sync::watch;
 
+/// Whether a member that has stopped with `fault` can simply start again.
+///
+/// In openraft 0.9 a leader's replication task ends when it sees a higher vote. If the leader orders it to send a snapshot
+/// before it has read of that vote, it reports a storage error, although its storage is intact.
+pub fn is_transient(fault: &ApiError) -> bool {
+    fault.message.ends_with("replication channel closed")
+}
+
 /// The error that ends this member. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FatalError(Arc<watch::Sender<Option<ApiError>>>);

@@ -50,6 +50,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+pub use self::fatal_error::is_transient;
 pub(crate) use self::formation::{Formation, name_formation};
 pub use self::peer::Peer;
 pub use self::service::RaftService;
@@ -402,7 +403,9 @@ impl Consensus {
     /// Waits for this member's first log entry; false if the member stops before.
     pub async fn has_entries(&self) -> bool {
         let mut metrics = self.inner.raft.metrics();
-        let has_entries = metrics.wait_for(|metrics| metrics.last_log_index.is_some());
+        // When Raft stops, it also reports the entries that it could not write.
+        let has_entries =
+            metrics.wait_for(|metrics| metrics.running_state.is_ok() && metrics.last_log_index.is_some());
         has_entries.await.is_ok()
     }
 
