@@ -333,11 +333,18 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
             && vm.state() == request.state()
             && drover_state::occupies(vm)
             && vm.seen_epoch == epoch
-            && (request.vmm.is_none() || vm.vmm == request.vmm)
-            && (request.devices.is_none() || vm.devices == request.devices);
+            && (request.vmm.is_none() || vm.vmm == request.vmm);
         same.then_some(true)
     });
-    if let Some(current) = known {
+    // Devices can return to an earlier value, which a replaced leader would take for no news.
+    let devices_differ = |state: &State| {
+        state
+            .vm(&request.vm)
+            .is_some_and(|vm| vm.devices != request.devices)
+    };
+    let has_news =
+        known == Some(true) && request.devices.is_some() && call.needs_report(devices_differ).await?;
+    if let Some(current) = known.filter(|_| !has_news) {
         return Ok(ReportVmResponse { current });
     }
     let response = call.propose("", Kind::ReportVm(request)).await?;

@@ -21,6 +21,7 @@ use drover_proto::codes::CODE_KEY;
 use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::v1::{Command, CommandResponse, command::Kind};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
+use drover_state::State;
 use drover_state::levels::ACCESS;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
@@ -100,6 +101,16 @@ impl Call {
     /// Ensures that later reads see everything that was committed before.
     pub(crate) async fn linearize(&self) -> Result<(), ApiError> {
         self.api.consensus.linearize().await
+    }
+
+    /// Whether an agent's report has to be written to the log, as `is_needed` says. An agent sends it only until it gets
+    /// an answer, so a leader that may have been replaced must not drop it.
+    pub(crate) async fn needs_report(&self, is_needed: impl Fn(&State) -> bool) -> Result<bool, ApiError> {
+        if self.api.consensus.read(&is_needed) {
+            return Ok(true);
+        }
+        self.linearize().await?;
+        Ok(self.api.consensus.read(is_needed))
     }
 
     /// Fails if this controller has lost the leadership since the call began. Long polls check this repeatedly.

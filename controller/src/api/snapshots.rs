@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ReportVolumeResponse, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmState, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{is_importing, snapshot_without_secrets};
+use drover_state::{State, is_importing, snapshot_without_secrets};
 
 use super::access::Reader;
 use super::on_leader::Call;
@@ -63,19 +63,22 @@ pub(super) async fn report(
     request: ReportSnapshotRequest,
 ) -> Result<ReportSnapshotResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
-    let snapshot = call
-        .api
-        .consensus
-        .read(|state| state.snapshot(&request.snapshot).cloned());
-    let taken = snapshot.as_ref().is_some_and(|snapshot| {
-        let of_run = (&snapshot.host, snapshot.epoch) == (&request.host, request.epoch);
-        of_run && snapshot.phase() == SnapshotPhase::Creating
-    });
+    let is_taken = |state: &State| {
+        state.snapshot(&request.snapshot).is_some_and(|snapshot| {
+            let of_run = (&snapshot.host, snapshot.epoch) == (&request.host, request.epoch);
+            of_run && snapshot.phase() == SnapshotPhase::Creating
+        })
+    };
+    // Only the host that was asked to remove it may report this.
+    let is_to_remove = |state: &State| {
+        let removals = drover_state::desired(state, &request.host).removals;
+        removals.contains(&request.removal.clone().unwrap_or_default())
+    };
     match request.news() {
         SnapshotUpdate::Progress => {
             let progress = request.progress.unwrap_or_default();
             let (current, id) = match request.restore {
-                0 => (taken, request.snapshot),
+                0 => (call.api.consensus.read(is_taken), request.snapshot),
                 restore => (is_restored_by(&call, &request.host, restore), String::new()),
             };
             if current {
@@ -84,13 +87,14 @@ pub(super) async fn report(
             }
             Ok(ReportSnapshotResponse { current })
         }
-        SnapshotUpdate::Done | SnapshotUpdate::Failed if !taken => {
-            let is_ready = |snapshot: &Snapshot| snapshot.phase() == SnapshotPhase::Ready;
-            let current = snapshot.as_ref().is_some_and(is_ready);
+        SnapshotUpdate::Done | SnapshotUpdate::Failed if !call.needs_report(is_taken).await? => {
+            let current = call.api.consensus.read(|state| {
+                let snapshot = state.snapshot(&request.snapshot);
+                snapshot.is_some_and(|snapshot| snapshot.phase() == SnapshotPhase::Ready)
+            });
             Ok(ReportSnapshotResponse { current })
         }
-        // Only the host that was asked to remove it may report this.
-        SnapshotUpdate::Removed if !is_to_remove(&call, &request) => {
+        SnapshotUpdate::Removed if !call.needs_report(is_to_remove).await? => {
             Ok(ReportSnapshotResponse { current: false })
         }
         SnapshotUpdate::Unspecified => {
@@ -116,44 +120,34 @@ fn is_restored_by(call: &Call, host: &str, restore: u64) -> bool {
     })
 }
 
-fn is_to_remove(call: &Call, request: &ReportSnapshotRequest) -> bool {
-    let removal = request.removal.clone().unwrap_or_default();
-    let consensus = &call.api.consensus;
-    consensus.read(|state| {
-        drover_state::desired(state, &request.host)
-            .removals
-            .contains(&removal)
-    })
-}
-
 /// An agent's report about an image import, handled like that of a snapshot.
 pub(super) async fn report_volume(
     call: Call,
     request: ReportVolumeRequest,
 ) -> Result<ReportVolumeResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
-    let current = call.api.consensus.read(|state| {
+    let is_current = |state: &State| {
         let volume = state.volume(&request.volume);
         volume.is_some_and(|volume| volume.content_id == request.content_id && is_importing(volume))
-    });
+    };
     match request.news() {
         VolumeUpdate::Unspecified => {
             let message = "news is unspecified, expected PROGRESS, FILLED or FAILED";
             Err(ApiError::new(Code::InvalidArgument, message).field("news"))
         }
-        VolumeUpdate::Progress if current => {
+        VolumeUpdate::Progress if call.api.consensus.read(is_current) => {
             let progress = request.progress.unwrap_or_default();
             let entry = (String::new(), request.content_id);
             call.api.memory.snapshots.note(entry, progress);
-            Ok(ReportVolumeResponse { current })
+            Ok(ReportVolumeResponse { current: true })
         }
-        VolumeUpdate::Filled | VolumeUpdate::Failed if current => {
+        VolumeUpdate::Filled | VolumeUpdate::Failed if call.needs_report(is_current).await? => {
             let response = call.propose("", Kind::ReportVolume(request)).await?;
             Ok(ReportVolumeResponse {
                 current: response.current,
             })
         }
-        _ => Ok(ReportVolumeResponse { current }),
+        _ => Ok(ReportVolumeResponse { current: false }),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::callers::agent;
 use crate::support::{Cluster, Files, name, patient, register, small_log, soon, until};
 use drover_controller::server::Controller;
 use drover_proto::v1::{self, command::Kind, log_entry::Payload};
@@ -45,6 +46,38 @@ async fn a_leader_without_a_quorum_resigns_and_leads_again_when_one_returns() {
     cluster.start_again((leader + 1) % 3).await;
     cluster.propose(register("host1")).await;
     cluster.knows(leader, "host1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_may_have_been_replaced_drops_no_final_report() {
+    let mut cluster = Cluster::start(3, &patient()).await;
+    let leader = cluster.leader().await;
+    let client = agent(&cluster, leader, "host1");
+    let snapshot = |news: v1::SnapshotUpdate| v1::ReportSnapshotRequest {
+        host: "host1".into(),
+        snapshot: "s1".into(),
+        news: news.into(),
+        ..Default::default()
+    };
+    let volume = v1::ReportVolumeRequest {
+        host: "host1".into(),
+        volume: "data".into(),
+        news: v1::VolumeUpdate::Filled.into(),
+        ..Default::default()
+    };
+    let report_all = async || {
+        let (mut first, mut second, mut third) = (client.clone(), client.clone(), client.clone());
+        let (done, removed, filled) = tokio::join!(
+            first.report_snapshot(snapshot(v1::SnapshotUpdate::Done)),
+            second.report_snapshot(snapshot(v1::SnapshotUpdate::Removed)),
+            third.report_volume(volume.clone()),
+        );
+        [done.is_ok(), removed.is_ok(), filled.is_ok()]
+    };
+    assert_eq!(report_all().await, [true; 3]);
+    cluster.stop((leader + 1) % 3).await;
+    cluster.stop((leader + 2) % 3).await;
+    assert_eq!(report_all().await, [false; 3]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
