@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use drover_controller::config::Config;
-use drover_controller::consensus::is_transient;
 use drover_controller::server::Controller;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -48,9 +47,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
             let ended = tokio::select! {
                 _ = terminate.recv() => Some(Ok(())),
                 _ = interrupt.recv() => Some(Ok(())),
-                failure = controller.failed() => (!is_transient(&failure)).then(|| Err(failure.into())),
-                // It restarts as a new member.
-                admitted = controller.admitted() => admitted.err().map(Err),
+                restart = controller.interrupted() => restart.err().map(Err),
             };
             controller.stop().await;
             if let Some(ended) = ended {

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use drover_pki::{Credentials, Identity, IdentityKind, Incoming};
-use drover_proto::ApiError;
 use drover_storage::{RocksStore, StorageError};
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -122,18 +121,12 @@ impl Controller {
         self.api_port.as_ref().map(Port::addr)
     }
 
-    /// Returns when the controller must stop.
-    pub async fn failed(&self) -> ApiError {
-        self.services.failed().await
-    }
-
-    /// Returns when the cluster has admitted this controller with its new data folder: stop it and start it again as
-    /// the new member.
+    /// See [`Services::interrupted`].
     ///
     /// # Errors
-    /// The folder cannot be written.
-    pub async fn admitted(&self) -> anyhow::Result<()> {
-        self.services.admitted().await
+    /// Why it cannot continue.
+    pub async fn interrupted(&self) -> anyhow::Result<()> {
+        self.services.interrupted().await
     }
 
     /// Hands over the leadership, stops serving and closes the store, which can then be opened again.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::middleware::{from_fn_with_state, map_response_with_state};
 use drover_pki::Credentials;
-use drover_proto::ApiError;
 use drover_storage::{LogStore, StorageError};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -16,7 +15,7 @@ use crate::api::Api;
 use crate::api::leader_memory::LeaderMemory;
 use crate::bmc::Bmcs;
 use crate::config::Config;
-use crate::consensus::{Consensus, Member, Peer, name_formation};
+use crate::consensus::{Consensus, Member, Peer, is_transient, name_formation};
 use crate::data_folder::DataFolder;
 use crate::metrics::HttpMetrics;
 use crate::request_limits::{self, RequestLimits};
@@ -131,22 +130,25 @@ impl Services {
         &self.consensus
     }
 
-    /// Returns when the controller must stop.
-    pub async fn failed(&self) -> ApiError {
-        self.consensus.failed().await
-    }
-
-    /// Returns when the cluster has admitted this controller with its new data folder: stop it and start it again as
-    /// the new member.
+    /// Returns when the controller must stop, and with `Ok` be started again: as the new member that the cluster has
+    /// admitted, or after a transient failure.
     ///
     /// # Errors
-    /// The folder cannot be written.
-    pub async fn admitted(&self) -> anyhow::Result<()> {
-        let number = self.consensus.admitted().await;
-        self.folder
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .admit(number)
+    /// Why it cannot continue.
+    pub async fn interrupted(&self) -> anyhow::Result<()> {
+        tokio::select! {
+            biased;
+            failure = self.consensus.failed() => {
+                if !is_transient(&failure) {
+                    return Err(failure.into());
+                }
+                tracing::warn!("starting again: {failure}");
+                Ok(())
+            }
+            number = self.consensus.admitted() => {
+                self.folder.lock().unwrap_or_else(PoisonError::into_inner).admit(number)
+            }
+        }
     }
 
     /// The first step of a stop: hands over the leadership and ends the background tasks. Open calls can still finish.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use drover_controller::config::Config;
-use drover_controller::consensus::{Consensus, is_transient};
+use drover_controller::consensus::Consensus;
 use drover_controller::data_folder::DataFolder;
 use drover_controller::services::{Resources, Services};
 use drover_pki::Credentials;
@@ -182,8 +182,7 @@ impl Controller {
             lock(&self.life).consensus = Some(services.consensus().clone());
             let ended = tokio::select! {
                 () = terminate.notified() => Some(Ok(())),
-                failure = services.failed() => (!is_transient(&failure)).then(|| Err(failure.into())),
-                admitted = services.admitted() => admitted.err().map(Err),
+                restart = services.interrupted() => restart.err().map(Err),
             };
             services.retire().await;
             lock(&self.life).consensus = None;

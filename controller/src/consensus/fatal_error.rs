@@ -9,7 +9,7 @@ use tokio::sync::watch;
 ///
 /// In openraft 0.9 a leader's replication task ends when it sees a higher vote. If the leader orders it to send a snapshot
 /// before it has read of that vote, it reports a storage error, although its storage is intact.
-pub fn is_transient(fault: &ApiError) -> bool {
+pub(crate) fn is_transient(fault: &ApiError) -> bool {
     fault.message.ends_with("replication channel closed")
 }
 

@@ -50,7 +50,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub use self::fatal_error::is_transient;
+pub(crate) use self::fatal_error::is_transient;
 pub(crate) use self::formation::{Formation, name_formation};
 pub use self::peer::Peer;
 pub use self::service::RaftService;

@@ -210,7 +210,7 @@ impl Cluster {
     /// Waits until the cluster has let in a controller that has nothing of it, which begins again then, as its process does.
     pub async fn join(&mut self, at: usize) {
         let node = self.nodes[at].as_ref().expect("it runs");
-        soon("it is let in", node.admitted()).await.unwrap();
+        soon("it is let in", node.interrupted()).await.unwrap();
         self.stop(at).await;
         self.start_again(at).await;
     }
