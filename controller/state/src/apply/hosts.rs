@@ -76,6 +76,14 @@ impl Tx<'_> {
             return Err(fields::invalid("spec", "spec is missing".to_owned()));
         };
         self.check_not_overtaken(spec, &update.known_boot_id)?;
+        // The leader has checked the host against the state from before the restore.
+        if self.state.awaits_report_of(&spec.name) {
+            let message = format!(
+                "a backup was restored in the meantime: {} must report its VMs",
+                spec.name
+            );
+            return Err(ApiError::new(Code::HostNotFound, message).field("spec.name"));
+        }
         self.register_host(spec)
     }
 

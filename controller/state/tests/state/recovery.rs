@@ -5,8 +5,8 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdoptHost, ConfirmHostOffRequest, EndRecoveryRequest, HostRuns, HostState, InitCluster, Migration,
-    MigrationPhase, RaiseFeatureLevel, RestoreClusterRequest, VmDesired, VmRef, VmRun, VmSpec, VmState,
-    Volume,
+    MigrationPhase, RaiseFeatureLevel, RestoreClusterRequest, UpdateHost, VmDesired, VmRef, VmRun, VmSpec,
+    VmState, Volume,
 };
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::limits::RESTORE_GAP;
@@ -149,6 +149,21 @@ fn an_adopted_run_gets_a_lease_revision_above_those_of_an_earlier_restore() {
         c.vm("vm1").lease_revision
     };
     assert!(revision_after_restore(20_000) > revision_after_restore(10_000) + RESTORE_GAP);
+}
+
+#[test]
+fn a_registration_that_a_restore_has_overtaken_is_refused() {
+    let mut c = restored();
+    for host in ["host1", "host4"] {
+        let registration = Kind::UpdateHost(UpdateHost {
+            spec: Some(host_spec(host)),
+            known_boot_id: String::new(),
+        });
+        assert_eq!(c.refused(registration.clone()), Code::HostNotFound);
+        assert!(c.state.awaits_report_of(host));
+        c.ok(says(host, Vec::new(), &[]));
+        c.ok(registration);
+    }
 }
 
 #[test]
