@@ -220,7 +220,8 @@ impl Tx<'_> {
             host.set_state(HostState::Up);
             host.changed_ms = now_ms;
             if let Some(bmc) = &mut host.bmc {
-                (bmc.switching_off_ms, bmc.switching_on) = (0, false);
+                // An order to switch it on stays: it may have sent this heartbeat before it was switched off.
+                bmc.switching_off_ms = 0;
             }
             if host.quarantined_ms != 0 {
                 host.quarantined_ms = now_ms;

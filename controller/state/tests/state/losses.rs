@@ -251,13 +251,16 @@ fn no_host_is_switched_off_in_a_grace_period_even_if_few_are_declared_down() {
 }
 
 #[test]
-fn a_host_must_be_switched_on_again_until_it_is_up_or_its_bmc_has_answered() {
+fn a_host_must_be_switched_on_again_until_its_bmc_has_answered() {
     let mut c = running(FEATURE_LEVEL);
     switch_off(&mut c);
     assert_eq!(power_changes(&c), [PowerChange::On]);
-    let mut returned = c.clone();
-    returned.ok(host_up("host1", "boot-2"));
-    assert_eq!(power_changes(&returned), []);
+    c.ok(host_up("host1", "boot-1"));
+    assert_eq!(
+        power_changes(&c),
+        [PowerChange::On],
+        "a late heartbeat proves nothing"
+    );
     c.ok(Kind::EndSwitchOn(EndSwitchOn {
         host: "host1".into(),
         reason: Some(drover_proto::ApiError::new(Code::BmcFailed, "no route").into()),
