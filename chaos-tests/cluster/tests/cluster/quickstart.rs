@@ -384,3 +384,14 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
 fn the_page_stays_short() {
     assert!((1..=COMMANDS_MAX).contains(&commands(&page()).count()));
 }
+
+/// systemd never resets a delay that has grown, so a later crash would outlast the lease.
+#[test]
+fn the_daemons_restart_after_a_constant_second() {
+    for daemon in ["agent", "controller"] {
+        let unit = repository().join(format!("deploy/systemd/drover-{daemon}.service"));
+        let unit = fs::read_to_string(unit).expect("the unit");
+        let settings: Vec<_> = unit.lines().filter(|line| line.starts_with("Restart")).collect();
+        assert_eq!(settings, ["Restart=always", "RestartSec=1"]);
+    }
+}
