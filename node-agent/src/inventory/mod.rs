@@ -11,8 +11,11 @@ use std::io;
 use drover_proto::v1::HostCapacity;
 use kvm_ioctls::Kvm;
 
-/// Memory reserved for the host, MiB: kernel, agent, and the VMMs' own memory.
+/// Memory reserved for every host, MiB: kernel, agent and controller.
 const HOST_RESERVE_MIB: u64 = 512;
+/// This fraction of the memory is reserved too, for what grows with the guests: with small pages, the page tables of the VMMs
+/// and of KVM take 1/256 of their memory; the rest is for the VMMs themselves and for their disks' dirty pages.
+const HOST_RESERVE_DIVISOR: u64 = 32;
 
 /// KVM capabilities that VMMs use or report, named as in the kernel's header without the prefix.
 const KVM_CAPS: [(&str, u32); 34] = {
@@ -91,7 +94,10 @@ fn guest_memory_mib(meminfo: &str, configured: Option<u64>) -> io::Result<u64> {
             Ok(total_mib)
         }
         Some(configured) => Ok(configured),
-        None => Ok(total_mib.saturating_sub(HOST_RESERVE_MIB).max(1)),
+        None => {
+            let reserve_mib = HOST_RESERVE_MIB + total_mib / HOST_RESERVE_DIVISOR;
+            Ok(total_mib.saturating_sub(reserve_mib).max(1))
+        }
     }
 }
 
@@ -161,8 +167,10 @@ mod tests {
         let guests = |configured| guest_memory_mib(meminfo, configured).unwrap();
         assert_eq!(
             [guests(None), guests(Some(8192)), guests(Some(999_999))],
-            [8192 - 512, 8192, 8192]
+            [8192 - 768, 8192, 8192]
         );
+        let large = guest_memory_mib("MemTotal: 536870912 kB\n", None).unwrap();
+        assert_eq!((512 << 10) - large, 16_896, "page tables alone take 2048 MiB");
         assert_eq!(guest_memory_mib("MemTotal: 1024 kB\n", None).unwrap(), 1);
         assert!(guest_memory_mib("MemFree: 1 kB\n", None).is_err());
     }
