@@ -23,6 +23,8 @@ use crate::inventory::images::is_image_name;
 const SYNC_BYTES: u64 = 64 << 20;
 /// Free space that an import leaves on the images' file system, which may also hold the agent's own folder.
 const RESERVE_BYTES: u64 = 512 << 20;
+/// How often an existing file is read again because it changed meanwhile.
+const READINGS_MAX: usize = 16;
 
 /// A file while it arrives; removed when dropped.
 struct Incoming {
@@ -184,7 +186,23 @@ fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
 }
 
 /// The digest of the file at `path`, if there is one. It is empty if the file has not `bytes`, and thus other content.
+///
+/// Hosts that share the folder get an image at the same time, so another one may replace the file while it is read.
 fn existing_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
+    for _ in 0..READINGS_MAX {
+        match current_digest(path, name, digests, bytes) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Interrupted | ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+                ) => {}
+            result => return result,
+        }
+    }
+    Err(io::Error::other("another program keeps changing this file"))
+}
+
+fn current_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
     let stamp = match fs::metadata(path) {
         Ok(metadata) => Stamp::of(&metadata),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -283,6 +301,26 @@ mod tests {
             (remove(dir, "a.raw"), remove(dir, "a.raw")),
             (Ok(true), Ok(false))
         );
+    }
+
+    #[test]
+    fn a_file_that_another_host_replaces_while_it_is_read_is_read_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("a"), dir.path().join(".a.host2.import"));
+        // Opening a pipe waits for its other end, so the replacement comes after the file's times were read.
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+        fs::write(&other, "").unwrap();
+        let digests = Digests::load(dir.path());
+        let digest = std::thread::scope(|threads| {
+            let reader = threads.spawn(|| existing_digest(&path, "a", &digests, 0));
+            let mut pipe = OpenOptions::new().write(true).open(&path).unwrap();
+            fs::rename(&other, &path).unwrap();
+            // Fails if the reader has already noticed the replacement.
+            let _ = pipe.write_all(b"x");
+            drop(pipe);
+            reader.join().unwrap()
+        });
+        assert_eq!(digest.unwrap(), Some(blake3::hash(b"").to_hex().to_string()));
     }
 
     #[test]
