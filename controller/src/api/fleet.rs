@@ -342,10 +342,12 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
             .vm(&request.vm)
             .is_some_and(|vm| vm.devices != request.devices)
     };
-    let has_news =
-        known == Some(true) && request.devices.is_some() && call.needs_report(devices_differ).await?;
-    if let Some(current) = known.filter(|_| !has_news) {
-        return Ok(ReportVmResponse { current });
+    if let Some(current) = known {
+        let has_new_devices =
+            current && request.devices.is_some() && call.needs_report(devices_differ).await?;
+        if !has_new_devices {
+            return Ok(ReportVmResponse { current });
+        }
     }
     let response = call.propose("", Kind::ReportVm(request)).await?;
     Ok(ReportVmResponse {

@@ -151,10 +151,6 @@ fn what_the_page_says_makes_a_cluster_whose_vms_outlive_restarts_of_daemons_and_
     assert_eq!(spared.trim(), "0", "a VMM is not spared as its agent is");
 
     // An agent that fails again and again is started again for as long as it takes, under its VM.
-    // Here each second, also where systemd would wait ever longer.
-    let steps =
-        "printf '[Service]\nRestartSteps=0\n' > /etc/systemd/system/drover-agent.service.d/steps.conf";
-    lab.on("host1", &format!("{steps}; systemctl daemon-reload"));
     lab.on(
         "host1",
         "mv /etc/drover/host1.key /root/; systemctl restart drover-agent || true",

@@ -220,7 +220,7 @@ impl Tx<'_> {
             host.set_state(HostState::Up);
             host.changed_ms = now_ms;
             if let Some(bmc) = &mut host.bmc {
-                // An order to switch it on stays: it may have sent this heartbeat before it was switched off.
+                // An order to switch the host on stays: the heartbeat may be from before the host was switched off.
                 bmc.switching_off_ms = 0;
             }
             if host.quarantined_ms != 0 {
