@@ -6,7 +6,8 @@
 //! ```
 //!
 //! They keep a guest, or a VMM that a guest has taken over, from using more memory than the VM's own plus a fixed overhead,
-//! and from starting too many threads. The VMM joins its group before exec. The group is removed when the VMM exits; the next
+//! and from starting too many threads. The groups get no swap, so the page cache of a VM's disks cannot push its memory out.
+//! The VMM joins its group before exec. The group is removed when the VMM exits; the next
 //! agent removes empty groups that were left behind. The kernel refuses to remove a group in use.
 //!
 //! In version 2, a group that enables controllers for its children cannot contain processes. So the agent must be alone in a
@@ -24,7 +25,8 @@ const MOUNT: &str = "/sys/fs/cgroup";
 const GROUP: &str = "drover";
 /// The agent's subgroup below the delegated group.
 const OWN: &str = "agent";
-/// Fixed overhead of a VMM, MiB: the process, a migration (docs/migration.md), page cache of its disks.
+/// Fixed overhead of a VMM, MiB: the process, a migration (docs/migration.md), page cache of its disks, of which the VMM
+/// keeps at most 64 MiB dirty.
 const REST_MIB: u64 = 256;
 /// Guest memory per additional MiB of overhead, for page tables of the process and KVM.
 const MIB_A_MIB: u64 = 16;
@@ -41,6 +43,8 @@ struct Hierarchy {
     /// The files that set the limits, if this hierarchy has them.
     memory: Option<&'static str>,
     threads: Option<&'static str>,
+    /// The file that forbids swapping when it is 0.
+    swap: Option<&'static str>,
     /// Controllers must be enabled for child groups first: version 2.
     passes_on: bool,
 }
@@ -86,16 +90,18 @@ fn plan(mount: &Path, unified: bool, own: &str) -> Result<Vec<Hierarchy>, String
             parent: base.join(GROUP),
             memory: Some("memory.max"),
             threads: Some("pids.max"),
+            swap: Some("memory.swap.max"),
             passes_on: true,
         }]);
     }
-    let one = |controller: &str, memory, threads| {
+    let one = |controller: &str, memory: Option<&'static str>, threads| {
         let group = own_group(own, controller);
         let group = group.ok_or_else(|| format!("no control groups for {controller} on this host"))?;
         Ok::<_, String>(Hierarchy {
             parent: below(&mount.join(controller), group).join(GROUP),
             memory,
             threads,
+            swap: memory.and(Some("memory.swappiness")),
             passes_on: false,
         })
     };
@@ -154,6 +160,14 @@ impl Hierarchy {
                 fs::write(folder.join(file), value.to_string())?;
             }
         }
+        // A kernel that does not account for swap lacks the file.
+        if let Some(swap) = self
+            .swap
+            .map(|file| folder.join(file))
+            .filter(|path| path.exists())
+        {
+            fs::write(swap, "0")?;
+        }
         OpenOptions::new().write(true).open(folder.join("cgroup.procs"))
     }
 }
@@ -203,6 +217,7 @@ impl Cgroups {
                 parent: "/proc/no-group".into(),
                 memory: None,
                 threads: None,
+                swap: None,
                 passes_on: false,
             }],
         }

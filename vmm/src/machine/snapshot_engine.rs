@@ -9,6 +9,7 @@ use tracing::{info, warn};
 
 use super::Machine;
 use crate::devices::virtio::blk::disk::ChangeObserver;
+use crate::flusher::Flusher;
 use crate::sandbox::{self, Thread};
 use crate::save::{self, Saved};
 use crate::snapshot::copy_before_write::CopyBeforeWrite;
@@ -24,6 +25,8 @@ use crate::vm::Vm;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which the engine checks whether the lease is valid again.
 const SEAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the engine waits up to a second for a flush of the disks, before it pauses the VM anyway.
+const FLUSH_ATTEMPTS_MAX: u32 = 30;
 /// The file of memory; those of disks follow.
 const MEMORY_FILE_INDEX: usize = 0;
 
@@ -189,6 +192,15 @@ fn capture<'a>(
 ) -> Result<(Saved, ObservedDisks<'a>), ApiError> {
     let vm = machine.built();
     copier.await_protected(queue)?;
+    // The pause waits for requests in progress, and a write may first sync all that its disk has not flushed.
+    let flusher = Flusher::begin(vm.io_gate());
+    for _ in 0..FLUSH_ATTEMPTS_MAX {
+        queue.check()?;
+        if flusher.flush_until_short().is_some() {
+            break;
+        }
+    }
+    flusher.end();
     let began = Instant::now();
     machine.hold_for_snapshot()?;
     // A closure, so that the VM is resumed after every error.

@@ -278,6 +278,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     const REST: &[libc::c_long] = &[libc::SYS_nanosleep];
     const READ_AT: &[libc::c_long] = &[libc::SYS_pread64];
     const WRITE_AT: &[libc::c_long] = &[libc::SYS_pwrite64];
+    const SYNC: &[libc::c_long] = &[libc::SYS_fdatasync];
     const RESIZE: &[libc::c_long] = &[libc::SYS_ftruncate];
     let (ioctls, calls): (_, &[&[libc::c_long]]) = match thread {
         // The process's list equals that of migrations, since the target of an upgrade is built by one, and starts
@@ -291,7 +292,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
             &[&LOCKS, READ_AT, WRITE_AT, RESIZE],
         ),
         Some(Thread::SnapshotMemory) => (vec![uffd.clone()], &[READ_AT]),
-        Some(Thread::SnapshotWriter) => (Vec::new(), &[WRITE_AT]),
+        Some(Thread::SnapshotWriter) => (Vec::new(), &[WRITE_AT, SYNC]),
         Some(Thread::Export) => (socket, &[&SOCKETS]),
     };
     let mut rules = any(&ioctls)?;

@@ -35,6 +35,8 @@ pub struct SnapshotFile {
     path: PathBuf,
     file: File,
     bytes: u64,
+    /// Bytes written since the last sync.
+    dirty_bytes: u64,
     /// Digests of the complete chunks, from the first on.
     digests: Vec<String>,
     /// Digests of the nonzero blocks in other chunks.
@@ -56,6 +58,7 @@ impl SnapshotFile {
             path,
             file,
             bytes,
+            dirty_bytes: 0,
             digests: Vec::new(),
             pending_digests: BTreeMap::new(),
         })
@@ -77,7 +80,21 @@ impl SnapshotFile {
         self.file
             .write_all_at(data, at)
             .map_err(|error| write_error(&self.path, &error))?;
+        self.dirty_bytes += data.len() as u64;
         Ok(data.len() as u64)
+    }
+
+    /// Bytes that may be only in the page cache.
+    pub fn dirty_bytes(&self) -> u64 {
+        self.dirty_bytes
+    }
+
+    /// Writes them to the storage.
+    pub fn sync(&mut self) -> Result<(), ApiError> {
+        self.dirty_bytes = 0;
+        self.file
+            .sync_data()
+            .map_err(|error| write_error(&self.path, &error))
     }
 
     /// All blocks below `index` were written.

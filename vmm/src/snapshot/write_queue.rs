@@ -36,6 +36,9 @@ const PENDING_DIGESTS_MAX: usize = 1 << 20;
 /// Longest time that the guest waits for a buffer. A file system that does not accept 64 KiB in this time hangs, or
 /// is far too slow for this guest.
 const BUFFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Most bytes of the files that are only in the page cache, which counts against the VMM's control group. A sync of so many must
+/// take less than [`BUFFER_TIMEOUT`].
+const DIRTY_BYTES_MAX: u64 = 8 << 20;
 
 /// An item for the writer.
 enum Item {
@@ -304,6 +307,12 @@ impl WriteQueue {
                 self.fail(ApiError::new(Code::SnapshotFailed, message));
             }
             self.return_buffer(data);
+            if files.iter().map(SnapshotFile::dirty_bytes).sum::<u64>() >= DIRTY_BYTES_MAX
+                && let Some(file) = files.iter_mut().max_by_key(|file| file.dirty_bytes())
+                && let Err(fault) = file.sync()
+            {
+                self.fail(fault);
+            }
         }
     }
 }
@@ -352,6 +361,24 @@ mod tests {
         drop(all);
         assert_eq!(queue.check().unwrap_err(), fault, "for all");
         assert_eq!(queue.await_spare_buffer().unwrap_err(), fault);
+    }
+
+    #[test]
+    fn the_writer_leaves_little_in_the_page_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let count = BUFFERS as u64 / 2 - 1;
+        let mut files = ["memory", "disk"]
+            .map(|name| SnapshotFile::create(dir.path(), name, count * BLOCK_BYTES).unwrap());
+        let queue = WriteQueue::new().unwrap();
+        for (index, file_index) in (0..count).flat_map(|index| [(index, 0), (index, 1)]) {
+            let mut data = queue.buffer().unwrap();
+            data.resize(BLOCK, 1);
+            queue.push(file_index, index, data);
+        }
+        queue.close();
+        queue.write(&mut files);
+        assert!(queue.progress().stored > DIRTY_BYTES_MAX);
+        assert!(files.iter().map(SnapshotFile::dirty_bytes).sum::<u64>() < DIRTY_BYTES_MAX);
     }
 
     #[test]

@@ -27,6 +27,10 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     fn file(&self, _for_writing: bool) -> io::Result<Option<&File>> {
         Ok(None)
     }
+    /// Called before each write; waits while too much of the earlier ones is only in the host's memory.
+    fn before_write(&self, _at: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
     /// Reads exactly `out.len()` bytes.
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
     /// Writes all of `data`.

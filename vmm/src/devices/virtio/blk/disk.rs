@@ -254,6 +254,7 @@ impl Disk {
     /// Writes all of `data` at byte `at`.
     pub fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
         self.check_writable()?;
+        self.backend.before_write(at, data.len() as u64)?;
         self.before_change(at, data.len() as u64);
         self.backend.write_at(data, at)
     }
@@ -268,6 +269,7 @@ impl Disk {
         self.check_writable()?;
         let file = self.backend.file(true)?;
         if file.is_some() {
+            self.backend.before_write(at, len)?;
             self.before_change(at, len);
         }
         Ok(file)

@@ -21,6 +21,7 @@ use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock, fstatf
 use vmm_sys_util::eventfd::EventFd;
 
 use super::backend::{Backend, ConnectionStatus, unusable};
+use super::dirty_limit::DirtyLimit;
 use super::fence::Fence;
 use super::file_lock::{lock, lock_within};
 use super::file_sync::FileSync;
@@ -49,6 +50,8 @@ pub struct FileDisk {
     read_only: bool,
     fence: Option<Fence>,
     file_sync: FileSync,
+    /// `None` if it is read-only.
+    dirty_limit: Option<DirtyLimit>,
 }
 
 impl FileDisk {
@@ -72,6 +75,7 @@ impl FileDisk {
             read_only,
             fence,
             file_sync: FileSync::default(),
+            dirty_limit: (!read_only).then(DirtyLimit::new),
         })
     }
 
@@ -140,8 +144,14 @@ impl Backend for FileDisk {
         self.file.write_all_at(data, at)
     }
 
+    fn before_write(&self, at: u64, len: u64) -> io::Result<()> {
+        let sync = || self.file_sync.sync(&self.file);
+        (self.dirty_limit.as_ref()).map_or(Ok(()), |limit| limit.before_write(at, len, sync))
+    }
+
     fn flush(&self) -> io::Result<()> {
-        self.file_sync.sync(&self.file)
+        let sync = || self.file_sync.sync(&self.file);
+        (self.dirty_limit.as_ref()).map_or_else(sync, |limit| limit.sync_by(sync))
     }
 
     fn check_synced(&self) -> io::Result<()> {
@@ -188,6 +198,7 @@ impl Backend for FileDisk {
         let mut done = 0;
         while done < len {
             let now = usize::try_from(len - done).map_or(ZEROES.len(), |left| left.min(ZEROES.len()));
+            self.before_write(at + done, now as u64)?;
             self.file.write_all_at(&ZEROES[..now], at + done)?;
             done += now as u64;
         }

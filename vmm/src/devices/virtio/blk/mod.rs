@@ -12,6 +12,7 @@
 //! | `file.rs` | a file: reads, writes, flushes, holes, the lock |
 //! | `file_lock.rs` | the wait for a lock |
 //! | `file_sync.rs` | syncs of a file, and their failures |
+//! | `dirty_limit.rs` | bounds a file's dirty pages |
 //! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
 //! | `nbd/` | an export of an NBD server |
 //! | `fence.rs` | the fencing token |
@@ -22,6 +23,7 @@
 
 pub mod backend;
 mod direct;
+mod dirty_limit;
 pub mod disk;
 pub mod fence;
 pub mod file;
