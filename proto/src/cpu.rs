@@ -1,4 +1,8 @@
-//! Who makes CPUs, as far as it matters to a guest: by the names that CPUID gives in leaf 0.
+//! What controllers and hosts must agree on about CPUs. Vendors have the names that CPUID gives in leaf 0.
+
+/// The CPU profile that shows all features that the cluster's hosts have in common. A VMM gets it as `baseline` with their
+/// names.
+pub const CLUSTER_PROFILE: &str = "cluster";
 
 /// All vendors of x86-64 processors that Linux's KVM knows.
 pub const VENDORS: [&str; 5] = [

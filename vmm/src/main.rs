@@ -15,6 +15,7 @@ use drover_vmm::DEVICE_MODEL;
 use drover_vmm::caps;
 use drover_vmm::config::{self, Config, SandboxConfig};
 use drover_vmm::control;
+use drover_vmm::cpu::features;
 use drover_vmm::cpu::host::HostCpu;
 use drover_vmm::devices::virtio::blk::nbd;
 use drover_vmm::machine::Machine;
@@ -34,7 +35,7 @@ static ALLOCATOR: Wiping = Wiping;
 #[command(version = drover_vmm::version::text(), about = "Runs one Drover virtual machine; started by drover-agent")]
 struct Args {
     /// The VM's configuration, JSON
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features"])]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features", "cpu_extensions"])]
     config: Option<PathBuf>,
     /// Say whether a VM can come here by post-copy, "ok" or why not, and end
     #[arg(long, conflicts_with = "config")]
@@ -51,6 +52,9 @@ struct Args {
     /// Say "ok" and the names of the CPU features that a guest can see here beyond its profile, and end
     #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export", "device_model"])]
     cpu_features: bool,
+    /// Say "ok" and the names of the instructions beyond x86-64-v2 that a guest of the profile cluster can see here, and end
+    #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export", "device_model", "cpu_features"])]
+    cpu_extensions: bool,
 }
 
 /// Locks the folder for the process's lifetime: the agent detects by this lock whether its VMM is alive. If it is
@@ -148,10 +152,14 @@ fn main() -> ExitCode {
         println!("{DEVICE_MODEL}");
         return ExitCode::SUCCESS;
     }
-    if args.cpu_features {
+    if args.cpu_features || args.cpu_extensions {
         return match caps::kvm().and_then(|kvm| HostCpu::query(&kvm)) {
             Ok(host) => {
-                println!("ok {}", host.optional_features().join(" "));
+                let names = match args.cpu_features {
+                    true => host.optional_features(),
+                    false => features::extensions(&host.cpuid),
+                };
+                println!("ok {}", names.join(" "));
                 ExitCode::SUCCESS
             }
             Err(fault) => {

@@ -31,7 +31,7 @@ use crate::caps::{self, Caps};
 use crate::config::CpuProfile;
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
-use crate::cpu::{msrs, profile, state};
+use crate::cpu::{features, msrs, state, topology};
 use crate::devices::Devices;
 use crate::devices::acpi::{Acpi, Line, SCI_IRQ};
 use crate::devices::console::Console;
@@ -237,7 +237,7 @@ impl Vm {
         let guest = self.host_cpu.for_guest(self.profile, optional_features, count)?;
         for cell in &self.cells {
             let fd = cell.fd();
-            let cpuid = profile::for_vcpu(&guest.cpuid, cell.id);
+            let cpuid = topology::for_vcpu(&guest.cpuid, cell.id);
             state::init(&fd, &cpuid, guest.arch_capabilities)?;
             *cell.cpuid() = cpuid;
             if cell.id == 0 {
@@ -427,9 +427,9 @@ impl Vm {
 
     /// The vendor of the guest's CPU.
     pub fn cpu_vendor(&self) -> String {
-        let guests = self.cells.first().map(|cell| profile::vendor(&cell.cpuid()));
+        let guests = self.cells.first().map(|cell| features::vendor(&cell.cpuid()));
         let guests = guests.filter(|vendor| !vendor.is_empty());
-        guests.unwrap_or_else(|| profile::vendor(&self.host_cpu.cpuid))
+        guests.unwrap_or_else(|| features::vendor(&self.host_cpu.cpuid))
     }
 
     /// The state of a paused and drained VM.

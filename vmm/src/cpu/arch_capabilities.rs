@@ -6,7 +6,7 @@
 //! names ([`offered`]), and the guest gets the bits that all hosts have ([`for_guest`]).
 //!
 //! A guest sees the register only if all hosts have enhanced IBRS: older CPUs withstand so little that it would gain
-//! nothing.
+//! nothing. Whether the guest is told of enhanced IBRS itself is decided in [`super::host`].
 //!
 //! Bits: Intel, "CPUID Enumeration and Architectural MSRs"; names: `ARCH_CAP_…` in Linux's `msr-index.h`.
 
@@ -16,10 +16,12 @@ pub const ARCH_CAPABILITIES: u32 = 0x10a;
 pub const TSX_CTRL_MSR: u64 = 1 << 7;
 
 /// The bit of enhanced IBRS, and its name.
-const IBRS_ALL: (u64, &str) = (1 << 1, "ibrs_all");
-/// Return addresses may be predicted from other branches: RSBA and RRSBA. A guest that assumes this is right on every
-/// host, and with enhanced IBRS it costs nothing.
-const MAY_PREDICT_RETURNS: u64 = 1 << 2 | 1 << 19;
+pub(super) const IBRS_ALL: (u64, &str) = (1 << 1, "ibrs_all");
+/// Return addresses may be predicted from other branches. A guest that assumes this is right on every host, and with
+/// enhanced IBRS it costs nothing. Without, Linux would answer RSBA by the slow first IBRS, and no CPU with enhanced IBRS
+/// has more than RRSBA.
+const RSBA: u64 = 1 << 2;
+const RRSBA: u64 = 1 << 19;
 
 /// The other bits of which a level shows those that all hosts have.
 struct Bit {
@@ -78,21 +80,22 @@ pub fn offered(register: u64) -> Vec<&'static str> {
         .collect()
 }
 
-/// The register of a guest that is shown `names`, as far as this host has them. `None`: the guest does not see it.
-pub fn for_guest(names: &[String], here: u64) -> Option<u64> {
+/// The register of a guest that is shown `names`, as far as this host has them, and enhanced IBRS if `with_ibrs`. `None`:
+/// the guest does not see it.
+pub fn for_guest(names: &[String], here: u64, with_ibrs: bool) -> Option<u64> {
     let offered = offered(here);
     let is_shown = |name: &str| offered.contains(&name) && names.iter().any(|shown| shown == name);
-    is_shown(IBRS_ALL.1).then(|| {
-        let shown = BITS.iter().filter(|bit| is_shown(bit.name));
-        shown.fold(IBRS_ALL.0 | MAY_PREDICT_RETURNS, |register, bit| {
-            register | bit.mask
-        })
-    })
+    let ibrs = (with_ibrs && here & IBRS_ALL.0 != 0).then_some(IBRS_ALL.0 | RSBA);
+    let shown = BITS.iter().filter(|bit| is_shown(bit.name)).map(|bit| bit.mask);
+    let register = shown.chain(ibrs).reduce(|register, mask| register | mask);
+    register.map(|register| register | RRSBA)
 }
 
-/// The names of what the guest was told by its register `seen`, and this host's CPU lacks.
-pub fn missing(seen: u64, here: u64) -> Vec<&'static str> {
-    let ibrs = (seen & !here & IBRS_ALL.0 != 0).then_some(IBRS_ALL.1);
+/// The names of what the guest was told by its register `seen`, and this host's CPU lacks. `may_use_ibrs`: enhanced IBRS
+/// protects this guest here.
+pub fn missing(seen: u64, here: u64, may_use_ibrs: bool) -> Vec<&'static str> {
+    let has_ibrs = may_use_ibrs && here & IBRS_ALL.0 != 0;
+    let ibrs = (seen & IBRS_ALL.0 != 0 && !has_ibrs).then_some(IBRS_ALL.1);
     let told = BITS.iter().filter(|bit| seen & bit.mask != 0 && !bit.holds(here));
     ibrs.into_iter().chain(told.map(|bit| bit.name)).collect()
 }
@@ -102,20 +105,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn owned(names: &[&str]) -> Vec<String> {
-        names.iter().map(|name| (*name).to_owned()).collect()
-    }
+    use crate::cpu::profile::tests::owned;
 
     #[test]
     fn a_guest_sees_the_register_only_where_all_hosts_have_enhanced_ibrs() {
         let (old, new) = (0b1, 0b11);
         assert!(offered(old).is_empty());
         assert_eq!(offered(new), ["ibrs_all", "rdcl_no"]);
-        assert_eq!(for_guest(&owned(&["rdcl_no"]), new), None);
-        assert_eq!(for_guest(&owned(&["ibrs_all", "rdcl_no"]), old), None);
-        let all = for_guest(&owned(&["ibrs_all", "rdcl_no", "mds_no", "unknown"]), new);
-        assert_eq!(all, Some(new | MAY_PREDICT_RETURNS));
+        assert_eq!(for_guest(&[], new, false), None);
+        assert_eq!(for_guest(&owned(&["ibrs_all", "rdcl_no"]), old, true), None);
+        let all = for_guest(&owned(&["ibrs_all", "rdcl_no", "mds_no", "unknown"]), new, true);
+        assert_eq!(all, Some(new | RSBA | RRSBA));
     }
 
     #[test]
@@ -124,11 +124,11 @@ mod tests {
         let common = owned(&["ibrs_all", "rfds_clear"]);
         for here in [clears, is_immune] {
             assert!(offered(here).contains(&"rfds_clear"));
-            let told = for_guest(&common, here).unwrap();
+            let told = for_guest(&common, here, true).unwrap();
             assert_eq!(told & (1 << 27 | 1 << 28), 1 << 28, "it clears them everywhere");
         }
-        assert_eq!(missing(is_immune, clears), ["rfds_no"]);
-        assert_eq!(missing(IBRS_ALL.0, 0), ["ibrs_all"]);
+        assert_eq!(missing(is_immune, clears, true), ["rfds_no"]);
+        assert_eq!(missing(IBRS_ALL.0, 0, true), ["ibrs_all"]);
     }
 
     proptest! {
@@ -138,10 +138,10 @@ mod tests {
             common.retain(|name| hosts.iter().all(|host| offered(*host).contains(name)));
             let common = owned(&common);
             for boots_on in &hosts {
-                let told = for_guest(&common, *boots_on);
+                let told = for_guest(&common, *boots_on, !common.is_empty());
                 prop_assert_eq!(told.is_some(), hosts.iter().all(|host| host & IBRS_ALL.0 != 0));
                 for host in &hosts {
-                    prop_assert_eq!(missing(told.unwrap_or_default(), *host), Vec::<&str>::new());
+                    prop_assert_eq!(missing(told.unwrap_or_default(), *host, true), Vec::<&str>::new());
                 }
             }
         }

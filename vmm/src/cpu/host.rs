@@ -5,9 +5,11 @@ use drover_vmm_config::CpuProfile;
 use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, Msrs, kvm_cpuid_entry2};
 use kvm_ioctls::{Cap, Kvm};
 
-use super::arch_capabilities::{self, ARCH_CAPABILITIES};
-use super::{msrs, profile};
+use super::arch_capabilities::{self, ARCH_CAPABILITIES, IBRS_ALL};
+use super::{features, msrs, profile};
 use crate::save::msr_entry;
+
+const BHI_CTRL: &str = "bhi_ctrl";
 
 /// What KVM offers here.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +25,7 @@ pub struct HostCpu {
 /// What a new guest sees.
 #[derive(Debug)]
 pub struct GuestCpu {
-    /// Its CPUID, see [`profile::for_vcpu`].
+    /// Its CPUID, see [`super::topology::for_vcpu`].
     pub cpuid: Vec<kvm_cpuid_entry2>,
     /// Its `IA32_ARCH_CAPABILITIES`; `None`: as KVM sets it.
     pub arch_capabilities: Option<u64>,
@@ -49,23 +51,20 @@ impl HostCpu {
         })
     }
 
-    /// `IA32_ARCH_CAPABILITIES` as far as guests of this profile may rely on it.
+    /// Whether a guest with this CPUID may rely on enhanced IBRS here.
     ///
-    /// Levels hide `BHI_CTRL`. A Linux guest that sees enhanced IBRS without it clears the branch history by a loop, which
-    /// does not work on CPUs that have that control. So it does not see enhanced IBRS there, and uses retpolines.
-    pub fn arch_capabilities_for(&self, profile: CpuProfile) -> u64 {
-        if profile != CpuProfile::Host && self.needs_bhi_ctrl {
-            return 0;
-        }
-        self.arch_capabilities
+    /// A Linux guest that sees enhanced IBRS without `BHI_CTRL` clears the branch history by a loop, which does not work on
+    /// CPUs that have that control. Without enhanced IBRS it uses retpolines.
+    pub fn has_safe_enhanced_ibrs(&self, guest: &[kvm_cpuid_entry2]) -> bool {
+        !self.needs_bhi_ctrl || features::has(guest, BHI_CTRL)
     }
 
-    /// The names of the [optional features](profile) that this host has.
+    /// The names of the [optional features](features) that this host has. One that needs `BHI_CTRL` offers enhanced IBRS
+    /// under that name, so guests of a cluster with both kinds of CPUs see neither.
     pub fn optional_features(&self) -> Vec<&'static str> {
-        let mut names = profile::optional_features(&self.cpuid);
-        names.extend(arch_capabilities::offered(
-            self.arch_capabilities_for(CpuProfile::Baseline),
-        ));
+        let mut names = features::optional(&self.cpuid);
+        names.extend(arch_capabilities::offered(self.arch_capabilities));
+        names.retain(|name| !(self.needs_bhi_ctrl && *name == IBRS_ALL.1));
         names
     }
 
@@ -84,8 +83,10 @@ impl HostCpu {
             });
         }
         // With enhanced IBRS a guest writes SPEC_CTRL, which faults if its CPUID does not show that.
-        let arch_capabilities = arch_capabilities::for_guest(optional, self.arch_capabilities_for(profile))
-            .filter(|_| profile::shows_spec_ctrl(&cpuid));
+        let with_ibrs = features::has(&cpuid, "spec_ctrl")
+            && self.has_safe_enhanced_ibrs(&cpuid)
+            && (self.needs_bhi_ctrl || optional.iter().any(|name| name == IBRS_ALL.1));
+        let arch_capabilities = arch_capabilities::for_guest(optional, self.arch_capabilities, with_ibrs);
         if arch_capabilities.is_some() {
             profile::show_arch_capabilities(&mut cpuid);
         }
@@ -104,10 +105,10 @@ impl HostCpu {
     reason = "the oldest supported compiler takes the instruction for unsafe, newer ones do not"
 )]
 fn needs_bhi_ctrl() -> bool {
-    const BHI_CTRL: u32 = 1 << 4;
+    const BIT: u32 = 1 << 4;
     // SAFETY: every x86-64 CPU has the instruction, and it changes nothing.
     let leaf = unsafe { std::arch::x86_64::__cpuid_count(7, 2) };
-    leaf.edx & BHI_CTRL != 0
+    leaf.edx & BIT != 0
 }
 
 /// The value of an MSR-based feature.
@@ -120,69 +121,73 @@ fn feature_msr(kvm: &Kvm, index: u32) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cpu::profile::tests::{everything_of, owned, remove};
 
+    /// Bits of the register (Intel, "CPUID Enumeration and Architectural MSRs").
+    const RDCL_NO: u64 = 1;
     const ENHANCED_IBRS: u64 = 1 << 1;
+    const RSBA: u64 = 1 << 2;
+    const MDS_NO: u64 = 1 << 5;
+    const IMMUNE: u64 = RDCL_NO | MDS_NO;
 
-    fn intel() -> HostCpu {
-        let leaf = |function| kvm_cpuid_entry2 {
-            function,
-            eax: u32::MAX,
-            ebx: u32::MAX,
-            ecx: u32::MAX,
-            edx: u32::MAX,
-            ..Default::default()
-        };
+    fn sapphire_rapids() -> HostCpu {
         HostCpu {
-            cpuid: [1, 7, 0x8000_0001].map(leaf).into(),
-            arch_capabilities: ENHANCED_IBRS,
+            cpuid: everything_of("GenuineIntel"),
+            arch_capabilities: IMMUNE | ENHANCED_IBRS,
+            needs_bhi_ctrl: true,
+        }
+    }
+
+    /// Under a kernel before 6.8, whose KVM does not list the control.
+    fn on_old_kernel() -> HostCpu {
+        HostCpu {
+            cpuid: remove(everything_of("GenuineIntel"), BHI_CTRL),
+            ..sapphire_rapids()
+        }
+    }
+
+    fn ice_lake() -> HostCpu {
+        HostCpu {
             needs_bhi_ctrl: false,
+            ..on_old_kernel()
+        }
+    }
+
+    fn told(host: &HostCpu, names: &[&str]) -> Option<u64> {
+        let guest = host.for_guest(CpuProfile::Baseline, &owned(names), 1).unwrap();
+        assert_eq!(
+            profile::shows_arch_capabilities(&guest.cpuid),
+            guest.arch_capabilities.is_some()
+        );
+        let known = IMMUNE | ENHANCED_IBRS | RSBA;
+        guest.arch_capabilities.map(|register| register & known)
+    }
+
+    #[test]
+    fn guests_see_their_immunities_in_every_cluster_and_enhanced_ibrs_where_it_protects_them() {
+        let with_ibrs = IMMUNE | ENHANCED_IBRS | RSBA;
+        for (hosts, register) in [
+            (vec![ice_lake()], with_ibrs),
+            (vec![sapphire_rapids()], with_ibrs),
+            (vec![on_old_kernel()], IMMUNE),
+            (vec![ice_lake(), sapphire_rapids()], IMMUNE),
+            (vec![on_old_kernel(), sapphire_rapids()], IMMUNE),
+        ] {
+            let mut common = hosts[0].optional_features();
+            common.retain(|name| hosts.iter().all(|host| host.optional_features().contains(name)));
+            for host in &hosts {
+                assert_eq!(told(host, &common), Some(register), "{common:?}");
+            }
         }
     }
 
     #[test]
-    fn a_guest_sees_the_register_of_immunities_only_with_its_value() {
-        let host = intel();
-        let all: Vec<String> = host.optional_features().into_iter().map(str::to_owned).collect();
-        assert!(all.iter().any(|name| name == "ibrs_all"));
-        for (profile, optional, is_shown) in [
-            (CpuProfile::Baseline, &all[..], true),
-            (CpuProfile::V3, &all[..], true),
-            (CpuProfile::Baseline, &[][..], false),
-        ] {
-            let guest = host.for_guest(profile, optional, 1).unwrap();
-            assert_eq!(guest.arch_capabilities.is_some(), is_shown, "{profile:?}");
-            assert_eq!(
-                profile::shows_arch_capabilities(&guest.cpuid),
-                is_shown,
-                "{profile:?}"
-            );
-        }
+    fn a_guest_is_told_only_what_is_named_and_what_it_can_use() {
+        let host = ice_lake();
+        assert_eq!(told(&host, &[]), None);
+        // With enhanced IBRS it would write SPEC_CTRL.
+        assert_eq!(told(&host, &["ibrs_all", "mds_no"]), Some(MDS_NO));
         let guest = host.for_guest(CpuProfile::Host, &[], 1).unwrap();
         assert!(guest.arch_capabilities.is_none(), "it has KVM's value");
-    }
-
-    #[test]
-    fn a_level_shows_enhanced_ibrs_only_with_all_that_a_guest_needs_for_it() {
-        let host = intel();
-        let all: Vec<String> = host.optional_features().into_iter().map(str::to_owned).collect();
-        let without =
-            |name: &str| -> Vec<String> { all.iter().filter(|other| *other != name).cloned().collect() };
-        let register = |host: &HostCpu, optional: &[String]| {
-            let guest = host.for_guest(CpuProfile::Baseline, optional, 1).unwrap();
-            assert_eq!(
-                profile::shows_arch_capabilities(&guest.cpuid),
-                guest.arch_capabilities.is_some()
-            );
-            guest.arch_capabilities
-        };
-        assert!(register(&host, &without("stibp")).is_some());
-        assert_eq!(register(&host, &without("spec_ctrl")), None);
-        let newer = HostCpu {
-            needs_bhi_ctrl: true,
-            ..host
-        };
-        assert!(!newer.optional_features().contains(&"ibrs_all"));
-        assert_eq!(register(&newer, &all), None);
-        assert_eq!(newer.arch_capabilities_for(CpuProfile::Host), ENHANCED_IBRS);
     }
 }

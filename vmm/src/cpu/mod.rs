@@ -2,11 +2,13 @@
 
 pub mod arch_capabilities;
 pub mod clock;
+pub mod features;
 pub mod host;
 mod lapic;
 pub mod msrs;
 pub mod profile;
 pub mod state;
+pub mod topology;
 
 use drover_proto::{ApiError, Code};
 

@@ -12,25 +12,22 @@ use kvm_ioctls::{Kvm, VcpuFd};
 use tracing::debug;
 
 use super::arch_capabilities::{ARCH_CAPABILITIES, TSX_CTRL_MSR};
-use super::kvm_fault;
-use super::profile::{self, Register};
+use super::features::{EXT_ECX, LEAF_1_ECX, LEAF_7_EDX, Place, has_bit};
+use super::{kvm_fault, profile};
 use crate::save::{bad, msr_entry};
 
-/// A bit of CPUID: leaf, register, bit.
-type CpuidBit = (u32, Register, u32);
+/// A bit of CPUID.
+type CpuidBit = (Place, u32);
 
 /// MSRs with a value in guests that do not see their feature, and the bit that shows it; `None`: no guest sees it.
 const FEATURE_MSRS: &[(RangeInclusive<u32>, Option<CpuidBit>)] = &[
-    (
-        ARCH_CAPABILITIES..=ARCH_CAPABILITIES,
-        Some((7, Register::Edx, 29)),
-    ),
+    (ARCH_CAPABILITIES..=ARCH_CAPABILITIES, Some((LEAF_7_EDX, 29))),
     // PERF_CAPABILITIES
-    (0x345..=0x345, Some((1, Register::Ecx, 15))),
+    (0x345..=0x345, Some((LEAF_1_ECX, 15))),
     // VMX's capabilities
-    (0x480..=0x493, Some((1, Register::Ecx, 5))),
+    (0x480..=0x493, Some((LEAF_1_ECX, 5))),
     // AMD's TSC_RATIO, for nested guests
-    (0xc000_0104..=0xc000_0104, Some((0x8000_0001, Register::Ecx, 2))),
+    (0xc000_0104..=0xc000_0104, Some((EXT_ECX, 2))),
     // Hyper-V's interface
     (0x4000_0000..=0x4000_01ff, None),
 ];
@@ -108,9 +105,7 @@ fn is_hidden(index: u32, msrs: &[kvm_msr_entry], cpuid: &[kvm_cpuid_entry2]) -> 
     FEATURE_MSRS
         .iter()
         .filter(|(indices, _)| indices.contains(&index))
-        .any(|(_, shown_by)| {
-            shown_by.is_none_or(|(leaf, register, bit)| !profile::has_bit(cpuid, leaf, register, bit))
-        })
+        .any(|(_, shown_by)| shown_by.is_none_or(|(place, bit)| !has_bit(cpuid, place, bit)))
 }
 
 /// Restores the MSRs of a guest with this CPUID. One that the vCPU refuses is accepted if it has the value already,

@@ -29,7 +29,7 @@ use super::arch_capabilities::{self, ARCH_CAPABILITIES};
 use super::clock::{self, Away, Elapsed, Instant, TscReading};
 use super::host::HostCpu;
 use super::msrs::{self, MsrAccess};
-use super::{kvm_fault, lapic, profile};
+use super::{features, kvm_fault, lapic, profile};
 use crate::caps::Caps;
 use crate::save::{SavedClock, SavedVcpu, bad, msr_entry};
 use crate::time::realtime_ns;
@@ -344,9 +344,9 @@ fn restore_tsc(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) ->
 
 /// Refuses a guest that uses features that this host lacks; the error lists them.
 pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> Result<(), ApiError> {
-    let here = profile::vendor(&host.cpuid);
+    let here = features::vendor(&host.cpuid);
     for vcpu in saved {
-        let there = profile::vendor(&vcpu.cpuid);
+        let there = features::vendor(&vcpu.cpuid);
         if !there.is_empty() && !can_go_on(&there, &here) {
             return Err(bad(format!(
                 "the guest was started on a CPU of {there:?}, this host's is of {here:?}, which has other instructions and registers"
@@ -362,13 +362,16 @@ pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> R
                     .to_owned(),
             ));
         }
-        let mut missing = profile::missing(&vcpu.cpuid, &host.cpuid);
+        let mut missing = features::missing(&vcpu.cpuid, &host.cpuid);
         if profile::shows_arch_capabilities(&vcpu.cpuid) {
             let seen = vcpu.msrs.iter().find(|msr| msr.index == ARCH_CAPABILITIES);
             let seen = seen.map_or(0, |msr| msr.data);
+            // A guest of the profile `host` chooses its protection by KVM's values.
+            let may_use_ibrs = guests == CpuProfile::Host || host.has_safe_enhanced_ibrs(&vcpu.cpuid);
             missing.extend(arch_capabilities::missing(
                 seen,
-                host.arch_capabilities_for(guests),
+                host.arch_capabilities,
+                may_use_ibrs,
             ));
         }
         if !missing.is_empty() {
@@ -495,6 +498,7 @@ mod tests {
         let newer = host(IBRS_ALL | MDS_NO, true);
         check_cpuid(&guest, &newer, CpuProfile::Baseline).unwrap_err();
         check_cpuid(&guest, &newer, CpuProfile::Host).unwrap();
+        check_cpuid(&[told(MDS_NO)], &newer, CpuProfile::Baseline).unwrap();
     }
 
     #[test]

@@ -11,8 +11,8 @@ use drover_vmm::boot::start::Entry;
 use drover_vmm::caps;
 use drover_vmm::cpu::arch_capabilities::ARCH_CAPABILITIES;
 use drover_vmm::cpu::clock::Away;
+use drover_vmm::cpu::features;
 use drover_vmm::cpu::host::HostCpu;
-use drover_vmm::cpu::profile;
 use drover_vmm::save;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
 use drover_vmm::vm::Vm;
@@ -331,13 +331,18 @@ fn a_guest_that_moved_on_can_be_saved_again_from_there() {
 fn a_guest_that_sees_all_optional_features_of_its_host_runs_and_takes_them_along() {
     needs_kvm!();
     let host = HostCpu::query(&caps::kvm().unwrap()).unwrap();
-    let features: Vec<String> = host.optional_features().into_iter().map(str::to_owned).collect();
-    let answer = Command::new(env!("CARGO_BIN_EXE_drover-vmm"))
-        .arg("--cpu-features")
-        .output()
-        .unwrap();
-    let answer = String::from_utf8(answer.stdout).unwrap();
-    assert_eq!(answer.trim_end(), format!("ok {}", features.join(" ")).trim_end());
+    let mut features = Vec::new();
+    for (option, names) in [
+        ("--cpu-features", host.optional_features()),
+        ("--cpu-extensions", features::extensions(&host.cpuid)),
+    ] {
+        let answer = Command::new(env!("CARGO_BIN_EXE_drover-vmm"))
+            .arg(option)
+            .output();
+        let answer = String::from_utf8(answer.unwrap().stdout).unwrap();
+        assert_eq!(answer.trim_end(), format!("ok {}", names.join(" ")).trim_end());
+        features.extend(names.into_iter().map(str::to_owned));
+    }
     let source = empty_vm(1);
     let kernel = std::fs::read(common::probe()).unwrap();
     let entry = boot::load_bytes(source.memory(), &kernel, None, "own=16M", 1).unwrap();
@@ -346,8 +351,9 @@ fn a_guest_that_sees_all_optional_features_of_its_host_runs_and_takes_them_along
     await_console(source.console(), "first line", has_seconds(1));
     source.pause();
     let saved = source.save().unwrap();
-    let seen = profile::optional_features(&saved.vcpus[0].cpuid);
-    assert_eq!(seen, profile::optional_features(&host.cpuid));
+    for names in [features::optional, features::extensions] {
+        assert_eq!(names(&saved.vcpus[0].cpuid), names(&host.cpuid));
+    }
     let target = empty_vm(1);
     copy_memory(&source, &target);
     target.restore(&saved, Away::Stored).unwrap();
