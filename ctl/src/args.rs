@@ -290,7 +290,7 @@ mod tests {
             (args.memory, args.vcpus, args.restart),
             (1024, 1, Restart::OnFailure)
         );
-        assert_eq!(args.cpu_profile, "baseline");
+        assert_eq!(args.cpu_profile, None);
         assert_eq!(args.timeout, Duration::from_secs(60));
         assert!(args.start && args.wait);
     }

@@ -1,6 +1,7 @@
 //! The state that the agent's tasks share. Nothing in it knows these tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 
 use drover_pki::Credentials;
@@ -51,6 +52,8 @@ pub struct Context {
     pub heartbeat_now: Notify,
     /// Requests a new registration.
     pub register_again: Notify,
+    /// The cluster's feature level at the last registration. A lower level stores less of the host.
+    pub registered_level: AtomicU32,
     /// The kernel's boot id.
     pub boot_id: String,
     /// The id of this agent's data folder.
@@ -82,6 +85,7 @@ impl Context {
             grants: watch::Sender::default(),
             heartbeat_now: Notify::new(),
             register_again: Notify::new(),
+            registered_level: AtomicU32::new(u32::MAX),
             boot_id: machine.hardware.boot_id,
             installation,
             config,

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
@@ -98,7 +99,8 @@ pub async fn heartbeat(context: Arc<Context>) {
             Ok((sent_ns, answer)) => {
                 context.controllers.learn(&answer.controllers);
                 context.controllers.prefer(&answer.leader);
-                if answer.register {
+                let registered_level = context.registered_level.load(Ordering::Relaxed);
+                if answer.register || answer.feature_level > registered_level {
                     context.register_again.notify_one();
                 }
                 context.grants.send_replace(Grants::new(sent_ns, answer));
@@ -266,6 +268,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         }
     };
     join_cluster(context, &answer)?;
+    (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);
     Ok(answer.into_inner().settings.unwrap_or_default())
 }
 

@@ -28,6 +28,9 @@ pub const LOCAL_PREFIX: &str = "local:";
 /// So long a guest may take to take a connection to one of its ports on; whoever passes one on waits for that and for its own next.
 pub const PORT_TAKEN_IN: std::time::Duration = std::time::Duration::from_secs(5);
 
+/// The UDP port of tunnels, unless a network names another (RFC 7348, 5).
+pub const VXLAN_PORT: u16 = 4789;
+
 /// Largest state in a backup that is made or restored, bytes.
 pub const BACKUP_BYTES_MAX: usize = 256 << 20;
 /// Largest message or file that holds a backup, bytes.

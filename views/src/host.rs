@@ -67,6 +67,8 @@ pub struct HostView {
     pub cpu_features: Vec<String>,
     /// What it has of the CPU features that guests see only if all hosts have them.
     pub optional_cpu_features: Vec<String>,
+    /// The same for the instructions that only guests of the CPU profile `cluster` see.
+    pub cpu_extensions: Vec<String>,
     /// What switches it off when it is lost; null: nothing does.
     pub bmc: Option<String>,
     /// Why it could not be switched off when it was lost last; null: it could.
@@ -143,6 +145,7 @@ impl From<v1::Host> for HostView {
             kvm_caps: spec.kvm_caps,
             cpu_features: spec.cpu_features,
             optional_cpu_features: spec.optional_cpu_features,
+            cpu_extensions: spec.cpu_extensions,
             bmc: host.bmc.as_ref().map(|bmc| bmc.url.clone()),
             bmc_problem: ReasonView::from_proto(host.bmc.and_then(|bmc| bmc.problem)),
             quarantined_ms: some(host.quarantined_ms),

@@ -249,6 +249,7 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
             leader: call.api.consensus.me().addr.clone(),
             register: !request.installation.is_empty() && lacks_installation(state, host),
             authority: state.authority_id().to_vec(),
+            feature_level: state.feature_level(),
         })
     })
 }

@@ -18,7 +18,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::{HOST_UPDATES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
+use drover_state::levels::{CLUSTER_CPUS, HOST_UPDATES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
 use prost::Message;
 
 use super::identity::refuse_removed;
@@ -56,6 +56,9 @@ pub(super) async fn register_host(
         }
         if state.feature_level() < OPTIONAL_CPU_FEATURES {
             spec.optional_cpu_features.clear();
+        }
+        if state.feature_level() < CLUSTER_CPUS {
+            spec.cpu_extensions.clear();
         }
         refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
@@ -112,6 +115,7 @@ pub(super) async fn register_host(
         settings: Some(settings),
         cluster_id: call.api.cluster.clone(),
         lineage: Some(lineage),
+        feature_level: level,
         ..RegisterHostResponse::default()
     })
 }

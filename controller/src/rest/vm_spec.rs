@@ -3,6 +3,7 @@
 use drover_proto::v1::{
     Balloon, CloudInit, PlacementRule, PlacementRuleKind, RestartPolicy, VmDisk, VmNic, VmPriority, VmSpec,
 };
+use drover_proto::{ApiError, Code};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -30,7 +31,7 @@ pub(super) struct NewVm {
     initrd: Option<String>,
     /// The kernel's command line, or an addition to that of the disk.
     cmdline: Option<String>,
-    /// `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
+    /// `cluster` (the default: what all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
     cpu_profile: Option<String>,
     restart: Option<Restart>,
     priority: Option<Priority>,
@@ -54,7 +55,11 @@ pub(super) struct NewVm {
     /// Its guest's vsock ports can be connected to.
     #[serde(default)]
     vsock: bool,
+    /// Absent: a VM that boots from its disk gets its name and addresses.
     cloud_init: Option<NewCloudInit>,
+    /// No seed disk for cloud-init, for a disk whose system is configured already.
+    #[serde(default)]
+    no_cloud_init: bool,
     /// Start it.
     #[serde(default)]
     pub(super) start: bool,
@@ -197,6 +202,14 @@ impl TryFrom<NewVm> for VmSpec {
             Some(true) => Balloon::On,
             Some(false) => Balloon::Off,
         };
+        if new.no_cloud_init && new.cloud_init.is_some() {
+            let message = "no_cloud_init is true, but cloud_init is given; leave one of them out";
+            return Err(ApiError::new(Code::InvalidArgument, message)
+                .field("no_cloud_init")
+                .into());
+        }
+        let boots_disk = new.kernel.as_ref().is_none_or(String::is_empty);
+        let default_seed = (boots_disk && !new.no_cloud_init).then(CloudInit::default);
         Ok(Self {
             name: new.name,
             vcpus: new.vcpus,
@@ -215,7 +228,7 @@ impl TryFrom<NewVm> for VmSpec {
             balloon: balloon.into(),
             virtio_console: new.virtio_console,
             vsock: new.vsock,
-            cloud_init: new.cloud_init.map(CloudInit::from),
+            cloud_init: new.cloud_init.map(CloudInit::from).or(default_seed),
             ..Self::default()
         })
     }

@@ -107,6 +107,8 @@ struct VmChange {
     vcpus: Option<u32>,
     /// Of a stopped VM.
     memory_mib: Option<u64>,
+    /// Of a stopped VM.
+    cpu_profile: Option<String>,
     /// What the guest may use of its memory; it needs a balloon.
     memory_target_mib: Option<u64>,
     restart: Option<Restart>,
@@ -134,6 +136,7 @@ async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<Vm
         vm: name.clone(),
         vcpus: change.vcpus.unwrap_or_default(),
         memory_mib: change.memory_mib.unwrap_or_default(),
+        cpu_profile: change.cpu_profile.unwrap_or_default(),
         host: change.host.map(Option::unwrap_or_default),
         clear_rules: change.rules.is_some(),
         rules: rules(change.rules.as_deref().unwrap_or_default())?,

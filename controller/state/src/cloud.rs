@@ -11,7 +11,7 @@ use drover_proto::v1::{CloudInit, CloudSeed, Snapshot, Vm, VmSpec};
 
 use crate::addresses;
 use crate::fields::{invalid, quoted};
-use crate::levels::NETWORKS;
+use crate::levels::{NAT_DEFAULTS, NETWORKS};
 use crate::limits::{
     CLOUD_CLUSTER_BYTES_MAX, HOSTNAME_BYTES_MAX, NAME_BYTES_MAX, NETWORK_CONFIG_BYTES_MAX,
     SSH_KEYS_BYTES_MAX, USER_DATA_BYTES_MAX,
@@ -216,6 +216,11 @@ fn network_config(state: &State, spec: &VmSpec) -> String {
             network.mtu
         );
         match addresses::prefix(network) {
+            // Alpine ignores the name servers of a static configuration. DHCP would give each NIC a default route.
+            Some(_) if network.nat && !routed && state.feature_level() >= NAT_DEFAULTS => {
+                routed = true;
+                text.push_str("    dhcp4: true\n");
+            }
             Some(prefix) => {
                 let _ = writeln!(
                     text,

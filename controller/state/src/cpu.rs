@@ -4,15 +4,18 @@
 //! | --- | --- | --- |
 //! | of its CPU profile | a fixed level; `baseline`: as far as its host has it; `host`: everything | `HostSpec.cpu_features`, Linux's names |
 //! | optional: PCID, controls of speculative execution, immunities | those that **all** hosts have at that moment; `host`: everything | `HostSpec.optional_cpu_features`, the VMM's names |
+//! | extensions: instructions beyond x86-64-v2 | the same, but only for the profile `cluster` | `HostSpec.cpu_extensions`, the VMM's names |
 //!
-//! A guest may use what it has seen until it boots again. So both are recorded with the run (`Vm.cpu_features` and
+//! A guest may use what it has seen until it boots again. So all are recorded with the run (`Vm.cpu_features`, and the last two in
 //! `Vm.optional_cpu_features`), stay through all hand-overs, and go into snapshots. A host that lacks one of them cannot
 //! take the guest over, also if it joined later; the next start chooses anew.
 //!
 //! A host that is down counts with its last report, because it may come back. One whose agent or VMM is too old to report
-//! optional features has none.
+//! optional features or extensions has none.
 
-use drover_proto::cpu::{VENDORS, can_go_on};
+use std::collections::BTreeSet;
+
+use drover_proto::cpu::{CLUSTER_PROFILE, VENDORS, can_go_on};
 use drover_proto::v1::{Host, HostSpec, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
@@ -65,6 +68,30 @@ fn optional_of(host: &Host) -> &[String] {
     spec_of_host(Some(host)).map_or(&[], |spec| &spec.optional_cpu_features)
 }
 
+/// The extensions of the host, sorted.
+fn extensions_of(host: &Host) -> &[String] {
+    spec_of_host(Some(host)).map_or(&[], |spec| &spec.cpu_extensions)
+}
+
+/// Whether the host has this optional feature or extension.
+fn offers(host: &Host, name: &String) -> bool {
+    optional_of(host).binary_search(name).is_ok() || extensions_of(host).binary_search(name).is_ok()
+}
+
+/// The name under which the agent of `host` knows a profile. One that reports no extensions may be too old for `cluster`,
+/// which is the same as `baseline` there.
+pub(crate) fn profile_for_agent<'a>(state: &State, host: &str, profile: &'a str) -> &'a str {
+    let knows_it = || {
+        state
+            .host(host)
+            .is_some_and(|host| !extensions_of(host).is_empty())
+    };
+    match profile == CLUSTER_PROFILE && !knows_it() {
+        true => "baseline",
+        false => profile,
+    }
+}
+
 /// Whether the host has the feature under any of its names.
 fn has_feature(features: &[String], names: &[&str]) -> bool {
     names
@@ -86,25 +113,39 @@ fn visible_features(state: &State, profile: &str, features: &[String]) -> Vec<St
     let names_vendor = state.feature_level() >= CPU_VENDORS;
     let seen = |name: &str| match profile {
         "host" => true,
-        "baseline" if of_level(name) => true,
+        "baseline" | CLUSTER_PROFILE if of_level(name) => true,
         _ => names_vendor && VENDORS.contains(&name),
     };
     features.iter().filter(|name| seen(name)).cloned().collect()
 }
 
-/// The optional features that all hosts have on which a guest that boots on `host` could ever run: those with a CPU of
-/// the same kind.
-fn common_features(state: &State, host: &Host) -> Vec<String> {
+/// The hosts on which a guest that boots on `host` could ever run: those with a CPU of the same kind.
+fn akin<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = &'a Host> {
     let here = vendor(features_of(Some(host)));
-    let is_akin = |other: &&Host| match (here, vendor(features_of(Some(other)))) {
-        (Some(here), Some(there)) => can_go_on(here, there),
-        // An older agent does not say.
-        _ => true,
-    };
-    let has = |other: &Host, name: &String| optional_of(other).binary_search(name).is_ok();
-    let mut common = optional_of(host).to_vec();
-    common.retain(|name| state.hosts().filter(is_akin).all(|other| has(other, name)));
-    common
+    state
+        .hosts()
+        .filter(move |other| match (here, vendor(features_of(Some(other)))) {
+            (Some(here), Some(there)) => can_go_on(here, there),
+            // An older agent does not say.
+            _ => true,
+        })
+}
+
+/// Those of `names` that all hosts akin to `host` have, sorted.
+fn common_features(state: &State, host: &Host, mut names: Vec<String>) -> Vec<String> {
+    for other in akin(state, host) {
+        names.retain(|name| offers(other, name));
+    }
+    names.sort_unstable();
+    names
+}
+
+/// The optional features and extensions that other hosts of its kind have, and that guests do not see because `host` lacks
+/// them; sorted.
+pub fn cpu_features_lacking<'a>(state: &'a State, host: &'a Host) -> Vec<&'a str> {
+    let of_others = akin(state, host).flat_map(|other| optional_of(other).iter().chain(extensions_of(other)));
+    let lacking: BTreeSet<&String> = of_others.filter(|name| !offers(host, name)).collect();
+    lacking.into_iter().map(String::as_str).collect()
 }
 
 /// What the guest sees in a run that begins on `host` now.
@@ -127,7 +168,10 @@ pub(crate) fn for_new_run(state: &State, vm: &Vm, host: &str) -> GuestCpu {
         optional: match profile.as_str() {
             // It sees everything.
             "host" => optional_of(host).to_vec(),
-            _ => common_features(state, host),
+            CLUSTER_PROFILE => {
+                common_features(state, host, [optional_of(host), extensions_of(host)].concat())
+            }
+            _ => common_features(state, host, optional_of(host).to_vec()),
         },
     }
 }
@@ -189,8 +233,18 @@ pub(crate) fn check_cpu(
         return Err(ApiError::new(Code::NoHostFits, message));
     }
     check_profile(state, &spec.cpu_profile, seen, has)?;
-    let mut missing = optional.iter().map(String::as_str).collect::<Vec<_>>();
-    missing.retain(|name| !has_feature(optional_of(host), &[*name]));
+    // An older VMM has fewer names for what it shows with this profile, too. It checks the guest's features itself.
+    if let Purpose::Migrate { from } = purpose
+        && spec.cpu_profile == "host"
+        && extensions_of(host).is_empty()
+        && state
+            .host(from)
+            .is_some_and(|from| !extensions_of(from).is_empty())
+    {
+        return Ok(());
+    }
+    let missing = optional.iter().filter(|name| !offers(host, name));
+    let missing: Vec<&str> = missing.map(String::as_str).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -217,7 +271,7 @@ fn check_profile(state: &State, profile: &str, seen: &[String], has: &[String]) 
             let level = LEVEL_V2.iter().chain(LEVEL_V3_ADDED).copied();
             missing.extend(level.filter(lacks).map(|names| names[0]));
         }
-        "baseline" => {
+        "baseline" | CLUSTER_PROFILE => {
             let seen = LEVEL_V2.iter().copied().filter(|names| has_feature(seen, names));
             missing.extend(seen.filter(lacks).map(|names| names[0]));
         }

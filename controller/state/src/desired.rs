@@ -26,7 +26,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
             vms.push(VmDesired {
                 vm: name.clone(),
                 epoch: epoch_of(vm),
-                spec: Some(spec_without_cloud(vm)),
+                spec: Some(spec_for_agent(state, vm, host)),
                 seed: seed_of(vm),
                 role: VmRole::Run.into(),
                 migration: migration_of_run(state, vm).cloned(),
@@ -44,7 +44,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
             vms.push(VmDesired {
                 vm: name.clone(),
                 epoch: migration.epoch,
-                spec: Some(spec_without_cloud(vm)),
+                spec: Some(spec_for_agent(state, vm, host)),
                 seed: seed_of(vm),
                 role: VmRole::Incoming.into(),
                 migration: Some(migration.clone()),
@@ -60,7 +60,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
             vms.push(VmDesired {
                 vm: name.clone(),
                 epoch: migration.epoch.saturating_sub(1),
-                spec: Some(spec_without_cloud(vm)),
+                spec: Some(spec_for_agent(state, vm, host)),
                 seed: seed_of(vm),
                 role: VmRole::PostCopySource.into(),
                 migration: Some(migration.clone()),
@@ -131,8 +131,9 @@ fn is_active(vm: &Vm) -> bool {
 }
 
 /// The specification without the cloud-init options; the host gets the generated seed files instead.
-fn spec_without_cloud(vm: &Vm) -> VmSpec {
+fn spec_for_agent(state: &State, vm: &Vm, host: &str) -> VmSpec {
     VmSpec {
+        cpu_profile: crate::cpu::profile_for_agent(state, host, &spec_of(vm).cpu_profile).to_owned(),
         cloud_init: None,
         ..spec_of(vm).clone()
     }

@@ -7,6 +7,7 @@
 //! An older controller would read an unknown entry as an empty one, and its state would diverge. So such entries are
 //! written only after all controllers support them, and a member that finds one anyway stops.
 
+use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::v1::Network;
 use drover_proto::v1::command::Kind;
 
@@ -92,6 +93,12 @@ pub const LARGE_BACKUPS: u32 = 2;
 /// a stop and a start had come just before.
 pub const LOST_SHUTDOWNS: u32 = 2;
 
+/// The CPU profile `cluster`, which is the default, and changing a VM's profile.
+pub const CLUSTER_CPUS: u32 = 2;
+
+/// Guests in networks with NAT are configured by DHCP, and a host without tunnels is refused with the remedy.
+pub const NAT_DEFAULTS: u32 = 2;
+
 /// The level that a controller needs to apply the command.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
@@ -101,6 +108,13 @@ pub fn level_of(kind: &Kind) -> u32 {
         }
         Kind::Batch(_) => BATCHES,
         Kind::SetClock(_) => CLUSTER_TIME,
+        Kind::ChangeVm(change) if !change.cpu_profile.is_empty() => CLUSTER_CPUS,
+        Kind::CreateVm(create)
+            if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
+        {
+            CLUSTER_CPUS
+        }
+        Kind::RegisterHost(spec) if !spec.cpu_extensions.is_empty() => CLUSTER_CPUS,
         Kind::CordonHost(_)
         | Kind::UncordonHost(_)
         | Kind::DrainHost(_)

@@ -55,6 +55,7 @@ pub use apply::{
     known_answer, may_restart, needs_failover, power_orders, refusal,
 };
 pub use cloud::{snapshot_without_secrets, without_secrets};
+pub use cpu::cpu_features_lacking;
 pub use desired::{desired, grants};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use identity::{check_host_ids, check_takeover};

@@ -77,6 +77,8 @@ pub const IMAGE_NAME_BYTES_MAX: usize = 128;
 pub const HOST_LIST_MAX: usize = 4_096;
 /// CPU features that a host can show beyond a profile.
 pub const OPTIONAL_CPU_FEATURES_MAX: usize = 64;
+/// Further CPU features that a host can show to guests of the profile `cluster`.
+pub const CPU_EXTENSIONS_MAX: usize = 128;
 /// Earlier boots of a host that are remembered, to recognize delayed messages.
 pub const EARLIER_BOOTS_MAX: usize = 8;
 /// Bytes of any other text that a host reports.
@@ -126,7 +128,7 @@ pub const VNI_MAX: u32 = (1 << 24) - 1;
 /// Addresses that are kept for each NIC of a guest.
 pub const NIC_ADDRESSES_MAX: usize = 8;
 /// The UDP port of VXLAN (RFC 7348, 8).
-pub const VXLAN_PORT: u32 = 4_789;
+pub const VXLAN_PORT: u32 = drover_proto::VXLAN_PORT as u32;
 /// The largest VLAN id (IEEE 802.1Q, 9.6).
 pub const VLAN_MAX: u32 = 4_094;
 /// Excluded ranges of a network.

@@ -11,7 +11,7 @@ use crate::addresses::{Range, Subnet};
 use crate::fields::{invalid, name, quoted};
 use crate::gateways;
 use crate::hosts::offers;
-use crate::levels::NETWORKS;
+use crate::levels::{NAT_DEFAULTS, NETWORKS};
 use crate::limits::{
     DNS_MAX, EXCLUDED_MAX, HOST_NETWORKS_MAX, MTU_MAX, MTU_MIN, MTU_VXLAN_OVERHEAD, POST_COPY_CHARS_MAX,
     SUBNET_PREFIXES, VLAN_MAX, VNI_MAX, VXLAN_PORT,
@@ -347,10 +347,11 @@ pub(crate) fn check_networks(state: &State, spec: &VmSpec, host: &Host) -> Resul
             continue;
         }
         let status = host.spec.as_ref().map_or("", |spec| spec.networking.as_str());
-        let why = if matches!(status, "" | "ok") {
-            String::new()
-        } else {
-            format!(": {status}")
+        let lacks_tunnels = network.kind() == NetworkKind::Vxlan && state.feature_level() >= NAT_DEFAULTS;
+        let why = match status {
+            "" | "ok" if lacks_tunnels => ": run `ctl host enable-tunnels` on the host".to_owned(),
+            "" | "ok" => String::new(),
+            _ => format!(": {status}"),
         };
         let what = match network.kind() {
             NetworkKind::Vxlan => format!("no VXLAN, which network {} needs", network.name),

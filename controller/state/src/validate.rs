@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
     Balloon, Compression, HostSpec, Image, MigrationOptions, RestartPolicy, Settings, VmSpec, VmmBuild,
@@ -10,20 +11,34 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{image_name, invalid, memory_mib, name, priority, quoted, vcpus, volume_bytes};
+use crate::levels::CLUSTER_CPUS;
 use crate::limits::{
-    BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, DEADLINE_MS_MAX, DISKS_MAX, HOST_LIST_MAX,
-    HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, MAX_DOWNTIME_MS_MAX, NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX,
-    POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES, SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX,
-    THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
+    BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, CPU_EXTENSIONS_MAX, DEADLINE_MS_MAX, DISKS_MAX,
+    HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, MAX_DOWNTIME_MS_MAX, NAME_BYTES_MAX,
+    OPTIONAL_CPU_FEATURES_MAX, POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES, SERIAL_BYTES_MAX,
+    STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
 };
 use crate::state::default_settings;
 use crate::{addresses, affinity, cloud, fields, labels, networks};
 
-/// CPU profiles by name; the first is the default.
-pub(crate) const CPU_PROFILES: [&str; 4] = ["baseline", "x86-64-v2", "x86-64-v3", "host"];
+/// CPU profiles by name; the first that a cluster knows is its default.
+const CPU_PROFILES: [&str; 5] = [CLUSTER_PROFILE, "baseline", "x86-64-v2", "x86-64-v3", "host"];
+
+/// The CPU profile of this name at a feature level; the default if `name` is empty.
+pub(crate) fn cpu_profile(level: u32, field: &str, name: &str) -> Result<String, ApiError> {
+    let known = &CPU_PROFILES[usize::from(level < CLUSTER_CPUS)..];
+    let found = known.iter().find(|known| name.is_empty() || **known == name);
+    found.map(|name| (*name).to_owned()).ok_or_else(|| {
+        let known = known.join(", ");
+        invalid(
+            field,
+            format!("unknown {field} {}, expected one of {known}", quoted(name)),
+        )
+    })
+}
 
 /// Validates a VM's spec and fills in its defaults.
-pub(crate) fn vm_spec(spec: Option<&VmSpec>) -> Result<VmSpec, ApiError> {
+pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiError> {
     let Some(spec) = spec else {
         return Err(invalid("spec", "spec is missing".to_owned()));
     };
@@ -41,19 +56,7 @@ pub(crate) fn vm_spec(spec: Option<&VmSpec>) -> Result<VmSpec, ApiError> {
             ),
         ));
     }
-    if spec.cpu_profile.is_empty() {
-        CPU_PROFILES[0].clone_into(&mut spec.cpu_profile);
-    }
-    if !CPU_PROFILES.contains(&spec.cpu_profile.as_str()) {
-        return Err(invalid(
-            "spec.cpu_profile",
-            format!(
-                "unknown spec.cpu_profile {}, expected one of {}",
-                quoted(&spec.cpu_profile),
-                CPU_PROFILES.join(", ")
-            ),
-        ));
-    }
+    spec.cpu_profile = cpu_profile(level, "spec.cpu_profile", &spec.cpu_profile)?;
     match RestartPolicy::try_from(spec.restart) {
         Ok(RestartPolicy::Unspecified) => spec.set_restart(RestartPolicy::Never),
         Ok(_) => {}
@@ -272,8 +275,12 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     spec.exports = spec.exports.chars().take(POST_COPY_CHARS_MAX).collect();
     spec.cpu_features.sort_unstable();
     spec.cpu_features.dedup();
-    spec.optional_cpu_features =
-        optional_cpu_features("spec.optional_cpu_features", &spec.optional_cpu_features)?;
+    spec.optional_cpu_features = cpu_features(
+        "spec.optional_cpu_features",
+        &spec.optional_cpu_features,
+        OPTIONAL_CPU_FEATURES_MAX,
+    )?;
+    spec.cpu_extensions = cpu_features("spec.cpu_extensions", &spec.cpu_extensions, CPU_EXTENSIONS_MAX)?;
     spec.kvm_caps.sort_unstable();
     spec.kvm_caps.dedup();
     spec.pools.sort_unstable();
@@ -284,10 +291,10 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
 }
 
 /// Names of optional CPU features, sorted. They are few, and each VM may have them: see [`crate::cpu`].
-pub(crate) fn optional_cpu_features(field: &str, names: &[String]) -> Result<Vec<String>, ApiError> {
-    if names.len() > OPTIONAL_CPU_FEATURES_MAX || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+pub(crate) fn cpu_features(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
+    if names.len() > most || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let message = format!(
-            "{field} has {} names, at most {OPTIONAL_CPU_FEATURES_MAX} of {NAME_BYTES_MAX} bytes are allowed",
+            "{field} has {} names, at most {most} of {NAME_BYTES_MAX} bytes are allowed",
             names.len()
         );
         return Err(invalid(field, message));
@@ -519,7 +526,7 @@ mod tests {
 
     #[test]
     fn a_good_spec_gets_its_defaults() {
-        let full = vm_spec(Some(&spec())).unwrap();
+        let full = vm_spec(0, Some(&spec())).unwrap();
         assert_eq!(full.cpu_profile, "baseline");
         assert_eq!(full.restart(), RestartPolicy::Never);
     }
@@ -559,7 +566,7 @@ mod tests {
         for (field, change, shown) in cases {
             let mut spec = spec();
             change(&mut spec);
-            let fault = vm_spec(Some(&spec)).unwrap_err();
+            let fault = vm_spec(0, Some(&spec)).unwrap_err();
             assert_eq!((fault.code, fault.field.as_str()), (Code::InvalidArgument, field));
             assert!(
                 fault.message.contains(shown),

@@ -12,6 +12,8 @@ use super::placement::PLACEMENT;
 use super::{MigrateArgs, RuleArgs, SnapshotCommand, WAIT_DEFAULT, WaitArgs};
 use crate::units::{parse_duration, parse_mib};
 
+const CPU_PROFILES: [&str; 5] = ["cluster", "baseline", "x86-64-v2", "x86-64-v3", "host"];
+
 /// What `ctl vm connect --help` ends with.
 const CONNECT_HELP: &str = "\
 To log in to a guest whose sshd listens on vsock port 22 (by default with systemd 256 and later):
@@ -79,7 +81,7 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change memory, vCPUs, restart policy or placement of a VM
+    /// Change memory, vCPUs, CPU profile, restart policy or placement of a VM
     Set(SetArgs),
     /// Attach a NIC and wait until the VM has it
     AttachNic {
@@ -153,10 +155,10 @@ pub struct CreateArgs {
     /// Number of vCPUs, 1 to 32
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), default_value_t = 1, value_name = "N")]
     pub vcpus: u32,
-    /// CPU features for the guest: baseline (x86-64-v2, without what the first host lacks), x86-64-v2, x86-64-v3 or host (all). The
-    /// VM runs only on hosts that have them
-    #[arg(long, value_parser = ["baseline", "x86-64-v2", "x86-64-v3", "host"], hide_possible_values = true, default_value = "baseline", value_name = "PROFILE")]
-    pub cpu_profile: String,
+    /// CPU features for the guest: cluster (what all hosts have; the default), baseline (x86-64-v2, without what the first host
+    /// lacks), x86-64-v2, x86-64-v3 or host (all). The VM runs only on hosts that have them
+    #[arg(long, value_parser = CPU_PROFILES, hide_possible_values = true, value_name = "PROFILE")]
+    pub cpu_profile: Option<String>,
     /// Start the VM
     #[arg(long)]
     pub start: bool,
@@ -216,6 +218,9 @@ pub struct CloudArgs {
     /// Network configuration [default: the NICs with their assigned addresses]
     #[arg(long, value_name = "FILE", help_heading = "cloud-init")]
     pub network_config: Option<PathBuf>,
+    /// No seed disk, for a disk whose system is configured already
+    #[arg(long, conflicts_with_all = ["user_data", "hostname", "ssh_keys", "network_config"], help_heading = "cloud-init")]
+    pub no_cloud_init: bool,
 }
 
 /// Whether a VM restarts after a failure.
@@ -253,7 +258,7 @@ pub enum BalloonMode {
 
 /// `ctl vm set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["memory", "vcpus", "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels"])))]
+#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["memory", "vcpus", "cpu_profile", "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels"])))]
 pub struct SetArgs {
     /// Name of the VM
     pub vm: String,
@@ -263,6 +268,9 @@ pub struct SetArgs {
     /// Number of vCPUs, 1 to 32; the VM must be stopped
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     pub vcpus: Option<u32>,
+    /// CPU features for the guest, as in `ctl vm create`; the VM must be stopped
+    #[arg(long, value_parser = CPU_PROFILES, hide_possible_values = true, value_name = "PROFILE")]
+    pub cpu_profile: Option<String>,
     /// How to wait
     #[command(flatten)]
     pub wait: WaitArgs,

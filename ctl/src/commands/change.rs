@@ -28,6 +28,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         vm: args.vm.clone(),
         vcpus: args.vcpus.unwrap_or_default(),
         memory_mib: of_vm.unwrap_or_default(),
+        cpu_profile: args.cpu_profile.clone().unwrap_or_default(),
         host,
         clear_rules: args.no_rules,
         rules: args.rules.rules(),
@@ -60,7 +61,11 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         }),
         None => {
             let view = VmView::from(vm);
-            session.out.done(&view, &view.shape())
+            let mut text = view.shape();
+            if args.cpu_profile.is_some() {
+                text += &format!(", CPU profile {}", view.spec.cpu_profile);
+            }
+            session.out.done(&view, &text)
         }
     }
 }

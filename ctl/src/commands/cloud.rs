@@ -13,16 +13,17 @@ use crate::failure::{CliError, Exit, Result};
 /// More of a file than any cluster takes is not read.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// What is asked for, if anything is.
-pub fn read(args: &CloudArgs) -> Result<Option<v1::CloudInit>> {
+/// What is asked for. A VM that `boots_disk` gets a seed disk by default: without one a cloud image has no network.
+pub fn read(args: &CloudArgs, boots_disk: bool) -> Result<Option<v1::CloudInit>> {
     let CloudArgs {
         user_data,
         hostname,
         ssh_keys,
         network_config,
+        no_cloud_init,
     } = args;
     if user_data.is_none() && hostname.is_none() && ssh_keys.is_empty() && network_config.is_none() {
-        return Ok(None);
+        return Ok((boots_disk && !no_cloud_init).then(v1::CloudInit::default));
     }
     let mut cloud = v1::CloudInit {
         hostname: hostname.clone().unwrap_or_default(),
@@ -133,7 +134,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         std::fs::write(&path, content).unwrap();
-        read(&args(&path)).map(Option::unwrap)
+        read(&args(&path), false).map(Option::unwrap)
     }
 
     fn user_data(path: &Path) -> CloudArgs {

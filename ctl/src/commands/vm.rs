@@ -111,7 +111,7 @@ async fn create(session: &Session, args: &CreateArgs) -> Result<()> {
         kernel: args.image.clone().unwrap_or_default(),
         initrd: args.initrd.clone().unwrap_or_default(),
         cmdline: args.cmdline.clone(),
-        cpu_profile: args.cpu_profile.clone(),
+        cpu_profile: args.cpu_profile.clone().unwrap_or_default(),
         restart: v1::RestartPolicy::from(args.restart).into(),
         priority: priority.into(),
         host: args.host.clone().unwrap_or_default(),
@@ -122,10 +122,18 @@ async fn create(session: &Session, args: &CreateArgs) -> Result<()> {
         vsock: args.vsock,
         rules: args.rules.rules(),
         labels: args.labels.clone(),
-        cloud_init: super::cloud::read(&args.cloud)?,
+        cloud_init: super::cloud::read(&args.cloud, args.image.is_none())?,
         ..v1::VmSpec::default()
     };
+    let lacks_login = (spec.cloud_init.as_ref())
+        .is_some_and(|cloud| cloud.ssh_keys.is_empty() && cloud.user_data.is_empty());
     let mut vm = session.client.create_vm(spec, args.start).await?;
+    if lacks_login {
+        session.out.note(&format!(
+            "Nobody can log in to a cloud image without --ssh-key or --user-data; to add one, delete {} and create it again",
+            args.name
+        ));
+    }
     if args.wait {
         vm = wait(session, &args.name, args.timeout, Goal::Running)
             .await?

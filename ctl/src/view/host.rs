@@ -105,6 +105,7 @@ impl Detailed for HostView {
             ("kvm", self.kvm_caps.join(" ")),
             ("cpu", self.cpu_features.join(" ")),
             ("cpu features", joined(&self.optional_cpu_features, " ")),
+            ("cpu extensions", joined(&self.cpu_extensions, " ")),
             ("registered", instant(self.registered_ms)),
             ("changed", instant(self.changed_ms)),
         ]);

@@ -6,6 +6,7 @@
 //! - `--version`: version and build
 //! - `--device-model`: the newest device model that it supports
 //! - `--cpu-features`: the CPU features that it can show to guests beyond their CPU profile
+//! - `--cpu-extensions`: the instructions that it can show to guests of the profile `cluster`
 //! - `--post-copy`: whether it can receive a VM by post-copy, which depends on the kernel and the agent's user
 //! - `--export`: whether it supports disks on NBD exports
 //! - `--sandbox`: which parts of its sandbox work on this host
@@ -44,7 +45,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Longest accepted version or build id, characters.
 const VERSION_CHARS_MAX: usize = 64;
 /// Longest part of an answer that is kept, characters.
-const ANSWER_CHARS_MAX: usize = 1_000;
+const ANSWER_CHARS_MAX: usize = 2_000;
 /// Without a value: whether NBD exports are supported. With a URI: size and mode of that export.
 const EXPORT: &str = "--export";
 /// The answer for a supported feature.
@@ -70,6 +71,20 @@ impl Answer {
     /// Whether the query is finished.
     pub fn is_known(&self) -> bool {
         *self != Self::Pending
+    }
+
+    /// The words after `ok`, sorted.
+    fn names(&self) -> Vec<String> {
+        let mut words = match self {
+            Self::Reported(text) => text.split(' '),
+            _ => return Vec::new(),
+        };
+        if words.next() != Some(OK) {
+            return Vec::new();
+        }
+        let mut names: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
+        names.sort_unstable();
+        names
     }
 
     /// `ok`, or why the feature is not supported.
@@ -102,6 +117,7 @@ pub struct VmmSupport {
     exports: Answer,
     device_model: Answer,
     cpu_features: Answer,
+    cpu_extensions: Answer,
     /// The state of its sandbox: `ok`, or the parts that do not work here.
     pub sandbox: Answer,
 }
@@ -115,6 +131,7 @@ impl VmmSupport {
             &self.exports,
             &self.device_model,
             &self.cpu_features,
+            &self.cpu_extensions,
             &self.sandbox,
         ];
         all.into_iter().all(Answer::is_known)
@@ -149,22 +166,18 @@ impl VmmSupport {
     /// The names of the CPU features that it can show to guests beyond their CPU profile, sorted; none until it has
     /// answered, or if it is too old.
     pub fn cpu_features(&self) -> Vec<String> {
-        let answer = match &self.cpu_features {
-            Answer::Reported(text) => text.as_str(),
-            _ => "",
-        };
-        let mut words = answer.split(' ');
-        if words.next() != Some(OK) {
-            return Vec::new();
-        }
-        let mut names: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
-        names.sort_unstable();
-        names
+        self.cpu_features.names()
+    }
+
+    /// The same for the instructions that guests of the profile `cluster` see.
+    pub fn cpu_extensions(&self) -> Vec<String> {
+        self.cpu_extensions.names()
     }
 
     /// Whether enough is known to start a VMM.
     pub fn is_sufficient(&self, sandboxed: bool) -> bool {
-        let known = self.device_model.is_known() && self.cpu_features.is_known();
+        let known =
+            self.device_model.is_known() && self.cpu_features.is_known() && self.cpu_extensions.is_known();
         known && (!sandboxed || self.sandbox.is_known())
     }
 }
@@ -231,6 +244,7 @@ impl InstalledVmm {
                     self.query_until_answered("--version", |support| &mut support.version),
                     self.query_until_answered("--device-model", |support| &mut support.device_model),
                     self.query_until_answered("--cpu-features", |support| &mut support.cpu_features),
+                    self.query_until_answered("--cpu-extensions", |support| &mut support.cpu_extensions),
                     self.query_until_answered("--post-copy", |support| &mut support.post_copy),
                     self.query_until_answered(EXPORT, |support| &mut support.exports),
                     self.query_until_answered(&self.sandbox_question, |support| &mut support.sandbox),
@@ -511,6 +525,11 @@ mod tests {
         let says = |text: &str| Answer::Reported(text.to_owned());
         let answers = async {
             installed.store_answer("--device-model", |support| &mut support.device_model, says("10"));
+            installed.store_answer(
+                "--cpu-extensions",
+                |support| &mut support.cpu_extensions,
+                says("ok"),
+            );
             tokio::task::yield_now().await;
             installed.store_answer(
                 "--cpu-features",

@@ -76,6 +76,7 @@ impl LinuxProcesses {
             vmm: support.build(),
             device_model: support.device_model(),
             optional_cpu_features: support.cpu_features(),
+            cpu_extensions: support.cpu_extensions(),
             sandbox: self.sandbox.status(&support.sandbox),
             post_copy: unless_off(self.config.post_copy, "post_copy", support.post_copy()),
             exports: unless_off(self.config.exports, "exports", support.exports()),
@@ -109,7 +110,7 @@ impl Processes for LinuxProcesses {
         let support = self.installed.wait_for(is_sufficient).await;
         Ok(Installed {
             device_model: support.device_model(),
-            cpu_features: support.cpu_features(),
+            cpu_features: [support.cpu_features(), support.cpu_extensions()].concat(),
             sandbox: self.sandbox.vmm_config(&support.sandbox)?,
         })
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::v1::{Balloon, VmDesired, VmDisk, VmRole, VmSpec, Volume};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
@@ -189,7 +190,7 @@ fn vmm_config(
         }
     };
     let cpu_profile = match spec.cpu_profile.as_str() {
-        "" => CpuProfile::default(),
+        "" | CLUSTER_PROFILE => CpuProfile::Baseline,
         name => name.to_owned().try_into()?,
     };
     let device = |exists: bool, slot: u32| {

@@ -533,6 +533,9 @@ pub fn live() {
         println!("{DEVICE_MODEL}");
         return;
     }
+    if asked == "--cpu-extensions" {
+        return println!("ok aes");
+    }
     if asked == "--cpu-features" {
         println!("ok {}", CPU_FEATURES.join(" "));
         return;

@@ -1466,6 +1466,8 @@ export interface components {
              */
             changed_ms: number;
             cordon: components["schemas"]["CordonView"] | null;
+            /** @description The same for the instructions that only guests of the CPU profile `cluster` see. */
+            cpu_extensions: string[];
             /** @description The CPU's features. */
             cpu_features: string[];
             /**
@@ -2083,7 +2085,7 @@ export interface components {
             cloud_init?: components["schemas"]["NewCloudInit"] | null;
             /** @description The kernel's command line, or an addition to that of the disk. */
             cmdline?: string | null;
-            /** @description `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. */
+            /** @description `cluster` (the default: what all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. */
             cpu_profile?: string | null;
             disks?: components["schemas"]["NewDisk"][];
             /** @description The only host it starts on. */
@@ -2102,6 +2104,8 @@ export interface components {
             /** @description Lower-case letters, digits and `-`. */
             name: string;
             nics?: components["schemas"]["NewNic"][];
+            /** @description No seed disk for cloud-init, for a disk whose system is configured already. */
+            no_cloud_init?: boolean;
             priority?: components["schemas"]["Priority"] | null;
             restart?: components["schemas"]["Restart"] | null;
             /** @description Where it may be: `together web`, `apart db (preferred)`, `on rack=a`. */
@@ -2296,6 +2300,8 @@ export interface components {
                  */
                 changed_ms: number;
                 cordon: components["schemas"]["CordonView"] | null;
+                /** @description The same for the instructions that only guests of the CPU profile `cluster` see. */
+                cpu_extensions: string[];
                 /** @description The CPU's features. */
                 cpu_features: string[];
                 /**
@@ -3286,6 +3292,8 @@ export interface components {
          *     }
          */
         VmChange: {
+            /** @description Of a stopped VM. */
+            cpu_profile?: string | null;
             /** @description The only host it starts on, from its next start on; null: any. */
             host?: string | null;
             /** @description Labels to set; null removes one. */

@@ -7,6 +7,7 @@ import { labelChange, listed } from "./labels";
 export interface VmForm {
   vcpus: string;
   memoryMib: string;
+  cpuProfile: string;
   /** What the guest may use of it. */
   targetMib: string;
   restart: NonNullable<VmChange["restart"]>;
@@ -22,6 +23,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
   return {
     vcpus: String(spec.vcpus),
     memoryMib: String(spec.memory_mib),
+    cpuProfile: spec.cpu_profile,
     targetMib: String(spec.memory_target_mib),
     restart: spec.restart === "never" ? "never" : "on-failure",
     priority: PRIORITIES.find((known) => known === spec.priority) ?? "normal",
@@ -37,6 +39,7 @@ export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   const change: VmChange = {};
   if (form.vcpus !== before.vcpus) change.vcpus = Number(form.vcpus);
   if (form.memoryMib !== before.memoryMib) change.memory_mib = Number(form.memoryMib);
+  if (form.cpuProfile !== before.cpuProfile) change.cpu_profile = form.cpuProfile;
   if (form.targetMib !== before.targetMib) change.memory_target_mib = Number(form.targetMib);
   if (form.restart !== before.restart) change.restart = form.restart;
   if (form.priority !== before.priority) change.priority = form.priority;

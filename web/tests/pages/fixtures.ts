@@ -56,6 +56,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     kvm_caps: [],
     cpu_features: [],
     optional_cpu_features: [],
+    cpu_extensions: [],
     certificate_until_s: now / 1000 + 300 * 86_400,
     pools: ["default", "fast"],
     pool_status: [

@@ -23,6 +23,9 @@ use crate::kernel::{MachineId, ProcessId};
 use crate::storage;
 use crate::vmm::Vmm;
 
+/// What all hosts show to guests of the default CPU profile.
+const CPU_EXTENSION: &str = "aes";
+
 /// The VMMs of one boot of a machine.
 pub struct Vmms {
     pub machine: MachineId,
@@ -75,6 +78,7 @@ impl Processes for Vmms {
     async fn describe(&self, spec: &mut HostSpec, _: Instant) {
         spec.vmm = Some(build(*self.build.borrow()));
         spec.device_model = DEVICE_MODEL;
+        spec.cpu_extensions = vec![CPU_EXTENSION.to_owned()];
         for feature in [&mut spec.sandbox, &mut spec.post_copy, &mut spec.exports] {
             "ok".clone_into(feature);
         }
@@ -92,7 +96,7 @@ impl Processes for Vmms {
     async fn installed(&self) -> Result<Installed, ApiError> {
         Ok(Installed {
             device_model: DEVICE_MODEL,
-            cpu_features: Vec::new(),
+            cpu_features: vec![CPU_EXTENSION.to_owned()],
             sandbox: None,
         })
     }

@@ -83,9 +83,10 @@ pub const COMMANDS: &[Command] = &[
     command!("SetVmAvailability", 12, |of| let spec = of.spec(|_| true)?;
         SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
-    command!("ChangeVm", 2, |of| ChangeVmRequest {
-        vm: of.vm(|vm| !vm.desired_running || chance(30))?, memory_mib: one_of([0, 0, 256]), host: chance(40).then(|| sometimes(50, host_name())),
+    command!("ChangeVm", 2, |of| let vm = of.vm(|vm| !vm.desired_running || chance(30))?; let memory_mib = one_of([0, 0, 256]); ChangeVmRequest {
+        vm: vm, memory_mib: memory_mib, host: chance(40).then(|| sometimes(50, host_name())),
         clear_rules: chance(50), rules: sometimes(20, vec![rule()]), set_labels: sometimes(30, vec!["team=a".to_owned()]),
+        cpu_profile: if memory_mib == 0 { String::new() } else { "baseline".to_owned() },
     }),
     command!("AttachDisk", 4, |of| AttachDiskToVmRequest { vm: of.vm(|_| true)?, disk: Some(of.new_disk()?) }),
     command!("DetachDisk", 4, |of| let disk = of.volume(|volume| !volume.vms.is_empty())?;

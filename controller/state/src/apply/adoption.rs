@@ -15,9 +15,13 @@ use super::conflicts::{is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::limits::{EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, RESTORE_GAP, VOLUMES_MAX};
+use crate::levels::CLUSTER_CPUS;
+use crate::limits::{
+    CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
+    VOLUMES_MAX,
+};
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
-use crate::validate;
+use crate::{cpu, validate};
 
 impl Tx<'_> {
     pub(super) fn adopt_host(&mut self, report: &AdoptHost) -> Applied {
@@ -158,7 +162,7 @@ impl Tx<'_> {
             self.insert_vm(spec, true);
         }
         if let Some(desired) = desired {
-            self.adopt_desired(&run.vm, desired, !continues);
+            self.adopt_desired(host, &run.vm, desired, !continues);
         }
         let vm = self.vm_mut(&run.vm);
         let was_unconfirmed = std::mem::take(&mut vm.adoptable_epoch) != 0;
@@ -179,7 +183,11 @@ impl Tx<'_> {
     fn place_reported(&mut self, host: &str, run: &VmRun, continues: bool, keeps_shutdown: bool) {
         let desired = run.desired.as_ref();
         let shown = desired.map_or(&[][..], |desired| &desired.optional_cpu_features);
-        let shown = validate::optional_cpu_features("runs", shown).unwrap_or_default();
+        let most = match self.state.feature_level() >= CLUSTER_CPUS {
+            true => OPTIONAL_CPU_FEATURES_MAX + CPU_EXTENSIONS_MAX,
+            false => OPTIONAL_CPU_FEATURES_MAX,
+        };
+        let shown = validate::cpu_features("runs", shown, most).unwrap_or_default();
         let backup = self.state.restored_backup;
         let is_late = self.state.recovery.is_none();
         let vm = self.vm_mut(&run.vm);
@@ -256,11 +264,17 @@ impl Tx<'_> {
     }
 
     /// Adopts what the agent knows about the VM; everything, if the run is newer than the backup.
-    fn adopt_desired(&mut self, name: &str, desired: &VmDesired, is_new: bool) {
+    fn adopt_desired(&mut self, host: &str, name: &str, desired: &VmDesired, is_new: bool) {
         let Some(spec) = desired.spec.as_ref() else {
             return;
         };
         let host_wins = self.state.restored_backup.is_some();
+        // The agent may know the VM's profile under another name.
+        let profile = spec_of(self.vm_mut(name)).cpu_profile.clone();
+        let cpu_profile = match cpu::profile_for_agent(self.state, host, &profile) == spec.cpu_profile {
+            true => profile,
+            false => spec.cpu_profile.clone(),
+        };
         let known = spec_of(self.vm_mut(name));
         let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision);
         let changed =
@@ -289,6 +303,7 @@ impl Tx<'_> {
             self.vm_mut(name).spec = Some(VmSpec {
                 name: name.to_owned(),
                 cloud_init,
+                cpu_profile,
                 ..spec.clone()
             });
         }

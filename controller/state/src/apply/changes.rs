@@ -9,7 +9,7 @@ use crate::fields::quoted;
 use crate::labels::changed_labels;
 use crate::snapshots::start_purpose;
 use crate::state::{occupies, spec_of};
-use crate::{fields, placement};
+use crate::{fields, placement, validate};
 
 impl Tx<'_> {
     pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
@@ -25,6 +25,10 @@ impl Tx<'_> {
         }
         if resizes && vm.restore.is_some() {
             return refused("is being restored from a snapshot and keeps its vCPUs and memory");
+        }
+        let changes_profile = !asked.cpu_profile.is_empty() && asked.cpu_profile != spec_of(vm).cpu_profile;
+        if changes_profile && (occupies(vm) || vm.restore.is_some()) {
+            return refused("must be stopped to change its CPU profile: use `ctl vm shutdown`");
         }
         let spec = self.changed(spec_of(vm), asked)?;
         if *spec_of(vm) == spec {
@@ -64,6 +68,10 @@ impl Tx<'_> {
                 spec.memory_target_mib = 0;
                 spec.memory_revision += 1;
             }
+        }
+        if !asked.cpu_profile.is_empty() {
+            let level = self.state.feature_level();
+            spec.cpu_profile = validate::cpu_profile(level, "cpu_profile", &asked.cpu_profile)?;
         }
         if let Some(host) = &asked.host {
             if !host.is_empty() && self.state.host(host).is_none() {

@@ -33,7 +33,7 @@ use crate::{addresses, cloud, cpu, fields, images, placement, serials, validate,
 
 impl Tx<'_> {
     pub(super) fn create_vm(&mut self, create: &CreateVm) -> Applied {
-        let mut spec = validate::vm_spec(create.spec.as_ref())?;
+        let mut spec = validate::vm_spec(self.state.feature_level(), create.spec.as_ref())?;
         let name = spec.name.clone();
         self.check_new_name("spec.name", &name)?;
         if !spec.host.is_empty() && self.state.host(&spec.host).is_none() {

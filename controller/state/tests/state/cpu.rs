@@ -4,11 +4,12 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate, VmState,
+    ChangeVmRequest, FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy,
+    SnapshotUpdate, VmState,
 };
 use drover_state::levels::{FEATURE_LEVEL, OPTIONAL_CPU_FEATURES, level_of};
 use drover_state::placement::explain;
-use drover_state::{State, desired};
+use drover_state::{State, cpu_features_lacking, desired};
 use proptest::prelude::*;
 
 const INTEL: &str = "GenuineIntel";
@@ -102,6 +103,92 @@ fn a_guest_sees_what_all_hosts_have_that_could_ever_run_it() {
     starts_again(&mut c, "vm1", "host1");
     assert!(sees(&c, "vm1").is_empty());
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+fn with_extensions(name: &str, extensions: &[&str]) -> Kind {
+    let Kind::RegisterHost(mut spec) = host(name, INTEL, &["pcid"]) else {
+        unreachable!()
+    };
+    spec.cpu_extensions = extensions.iter().map(|name| (*name).to_owned()).collect();
+    Kind::RegisterHost(spec)
+}
+
+fn set_profile(vm: &str, profile: &str) -> Kind {
+    Kind::ChangeVm(ChangeVmRequest {
+        vm: vm.into(),
+        cpu_profile: profile.into(),
+        ..ChangeVmRequest::default()
+    })
+}
+
+#[test]
+fn only_the_default_profile_shows_the_extensions_that_all_hosts_have() {
+    let mut c = cluster([&["pcid"]; 3]);
+    c.ok(with_extensions("host1", &["avx512f", "avx2", "aes"]));
+    c.ok(with_extensions("host2", &["avx2", "aes"]));
+    c.ok(with_extensions("host3", &["avx2", "aes"]));
+    for (vm, profile, seen) in [
+        ("vm1", "", &["aes", "avx2", "pcid"][..]),
+        ("vm2", "baseline", &["pcid"]),
+    ] {
+        c.ok(create_as(vm, profile));
+        c.run(vm, "host1");
+        assert_eq!(sees(&c, vm), seen);
+    }
+    let lacking = |c: &Cluster, host| cpu_features_lacking(&c.state, c.state.host(host).unwrap()).join(" ");
+    assert_eq!([lacking(&c, "host1"), lacking(&c, "host2")], ["", "avx512f"]);
+    moved(&mut c, "vm1", "host2");
+
+    // An agent of a released version knows neither extensions nor the profile.
+    c.ok(with_extensions("host3", &[]));
+    assert!(obstacle(&c, "vm1", "host3").contains("missing: aes, avx2; stop and start"));
+    starts_again(&mut c, "vm1", "host3");
+    assert_eq!(sees(&c, "vm1"), ["pcid"]);
+    let told = |c: &Cluster, host| desired(&c.state, host).vms[0].spec.clone().unwrap().cpu_profile;
+    assert_eq!(told(&c, "host3"), "baseline");
+    moved(&mut c, "vm1", "host2");
+    assert_eq!(told(&c, "host2"), "cluster");
+}
+
+#[test]
+fn a_guest_that_sees_everything_can_leave_an_upgraded_host_for_an_older_one() {
+    let mut c = cluster([&[]; 3]);
+    c.ok(with_extensions("host1", &["aes"]));
+    c.ok(create_as("vm1", "host"));
+    c.run("vm1", "host1");
+    assert_eq!(sees(&c, "vm1"), ["pcid"]);
+    moved(&mut c, "vm1", "host2");
+}
+
+#[test]
+fn the_profile_of_a_stopped_vm_can_be_changed() {
+    let mut c = cluster([&[]; 3]);
+    c.ok(create_as("vm1", "baseline"));
+    c.run("vm1", "host1");
+    assert_eq!(c.refused(set_profile("vm1", "cluster")), Code::VmState);
+    c.ok(set_profile("vm1", "baseline"));
+    c.ok(stop("vm1"));
+    c.ok(report("host1", "vm1", 1, VmState::Stopped));
+    assert_eq!(c.refused(set_profile("vm1", "pentium")), Code::InvalidArgument);
+    assert_eq!(c.refused(set_profile("vm1", "x86-64-v3")), Code::NoHostFits);
+    c.ok(set_profile("vm1", "cluster"));
+    assert_eq!(c.vm("vm1").spec.as_ref().unwrap().cpu_profile, "cluster");
+}
+
+#[test]
+fn released_controllers_get_nothing_of_the_profile_cluster() {
+    for kind in [
+        create_as("vm1", "cluster"),
+        set_profile("vm1", "host"),
+        with_extensions("host1", &["aes"]),
+    ] {
+        assert!(level_of(&kind) > 1, "{kind:?}");
+    }
+    let mut c = Cluster::new();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: 1 }));
+    c.ok(host("host1", INTEL, &[]));
+    c.ok(create_as("vm1", ""));
+    assert_eq!(c.vm("vm1").spec.as_ref().unwrap().cpu_profile, "baseline");
 }
 
 #[test]

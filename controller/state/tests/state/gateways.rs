@@ -120,3 +120,24 @@ fn nat_is_refused_in_a_vlan() {
     let ApiError { code, field, .. } = c.apply(vlan).unwrap_err();
     assert_eq!((code, field.as_str()), (Code::InvalidArgument, "network.nat"));
 }
+
+#[test]
+fn a_guest_asks_by_dhcp_in_the_nat_network_of_its_default_route() {
+    let mut c = cluster();
+    c.ok(nat("nat0", |_| {}));
+    c.ok(nat("nat1", |_| {}));
+    let told = |c: &mut Cluster, vm: &str| {
+        let Kind::CreateVm(mut create) = create_with_nics(vm, &["nat0", "nat1"]) else {
+            unreachable!()
+        };
+        create.spec.as_mut().unwrap().cloud_init = Some(Default::default());
+        c.ok(Kind::CreateVm(create));
+        c.run(vm, "host2");
+        let config = c.vm(vm).seed.clone().unwrap().network_config;
+        ["dhcp4: true", "routes:", "    addresses:"].map(|key| config.matches(key).count())
+    };
+    assert_eq!(told(&mut c, "vm1"), [0, 1, 2], "as released controllers have it");
+    let level = drover_state::levels::NAT_DEFAULTS;
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+    assert_eq!(told(&mut c, "vm2"), [1, 0, 1]);
+}

@@ -71,6 +71,22 @@ async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_vm_that_boots_from_its_disk_gets_a_seed_disk_unless_it_is_declined() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let admin = with_vms(&cluster, 0, &["direct"]).await;
+    let has_seed = |vm: Value| !vm["spec"]["cloud_init"].is_null();
+    assert!(!has_seed(admin.get("/vms/direct").await.done()));
+    for (name, declines) in [("cloud", false), ("configured", true)] {
+        let volume = json!({"name": name, "size_bytes": 1 << 20});
+        admin.post("/volumes", volume).await.done();
+        let new = json!({"name": name, "disks": [{"volume": name}], "no_cloud_init": declines});
+        assert_eq!(has_seed(admin.post("/vms", new).await.done()), !declines);
+    }
+    let both = json!({"name": "both", "cloud_init": {}, "no_cloud_init": true});
+    assert_eq!(admin.post("/vms", both).await.refusal(400).0, "invalid_argument");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn users_networks_and_the_policy_are_changed_only_as_they_were_read() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;

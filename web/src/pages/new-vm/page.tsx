@@ -97,7 +97,7 @@ export function NewVmPage() {
         <Folded title="First login and labels">
           <TextArea
             label="SSH keys"
-            hint="Public keys that may log in, one a line. The guest needs cloud-init"
+            hint="Public keys that may log in, one a line. A cloud image has no other log-in"
             value={form.sshKeys}
             onValue={set("sshKeys")}
           />

@@ -24,6 +24,14 @@ const PRIORITIES = [
   ["low", "low"],
 ] as const;
 
+const CPU_PROFILES = [
+  ["cluster", "cluster: what all hosts have"],
+  ["baseline", "baseline: x86-64-v2, as far as its host has it"],
+  ["x86-64-v2", "x86-64-v2"],
+  ["x86-64-v3", "x86-64-v3"],
+  ["host", "host: all that its host has"],
+] as const;
+
 export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
   const [isOpen, setOpen] = useState(false);
   const { spec } = vm;
@@ -88,7 +96,17 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
           />
         </div>
       )}
-      {!isOff && <p class="muted small">vCPUs and memory can be changed while it is stopped.</p>}
+      {isOff && (
+        <Choice
+          label="CPU profile"
+          value={form.cpuProfile}
+          onValue={set("cpuProfile")}
+          options={CPU_PROFILES}
+        />
+      )}
+      {!isOff && (
+        <p class="muted small">vCPUs, memory and the CPU profile can be changed while it is stopped.</p>
+      )}
       {!isOff && vm.spec.balloon && (
         <TextField
           label="Memory for the guest, MiB"
