@@ -32,8 +32,8 @@ use crate::args::{
     CaCommand, Cli, ClusterCommand, Command, Format, HostCommand, MaintenanceCommand, Shell, VmCommand,
 };
 use crate::commands::{
-    Session, audit, backup, ca, controller, drain, events, host, image, maintenance, migrate, network,
-    objects, placement, pool, token, user, vm, volume,
+    Session, audit, backup, ca, controller, drain, events, host, host_check, image, maintenance, migrate,
+    network, objects, placement, pool, token, user, vm, volume,
 };
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
@@ -101,6 +101,9 @@ async fn run(cli: &Cli) -> Result<()> {
             return ca::entrust(&Session::open(&cli.global).await?, dir).await;
         }
         Command::Ca(command) => return ca::run(command, out),
+        Command::Host(HostCommand::EnableTunnels { address }) => {
+            return setup::enable_tunnels(*address, out).await;
+        }
         Command::Pool(command) => return pool::run(command, out),
         Command::Completion { shell } => return completion(*shell),
         Command::Man { dir } => return manual(dir),
@@ -126,6 +129,9 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Balance { apply } => placement::balance(&session, *apply).await,
         Command::Host(HostCommand::Set(args)) => host::set(&session, args).await,
         Command::Host(HostCommand::Remove { host }) => host::remove(&session, host).await,
+        Command::Host(HostCommand::Check { host, all }) => {
+            host_check::run(&session, host.as_deref(), *all).await
+        }
         Command::Host(HostCommand::List) => objects::host_list(&session).await,
         Command::Host(HostCommand::Show { host }) => objects::host_show(&session, host).await,
         Command::Host(HostCommand::ConfirmOff { host, yes }) => host::confirm_off(&session, host, *yes).await,
@@ -160,6 +166,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Dev(_)
         | Command::Ca(_)
         | Command::Pool(_)
+        | Command::Host(HostCommand::EnableTunnels { .. })
         | Command::Completion { .. }
         | Command::Man { .. }
         | Command::Cluster(ClusterCommand::Init(_))

@@ -219,7 +219,7 @@ impl Agent {
         tasks.spawn(supervisor.run());
         // Start this after the supervisor has adopted the running VMMs, so that their devices are kept.
         tasks.spawn(async move {
-            context.networks.update_support().await;
+            context.networks.update_support(false).await;
             // Until the host is registered, another agent may use its name and thus the same device names: see `api/identity`
             // of the controllers.
             let mut settings = context.settings.subscribe();

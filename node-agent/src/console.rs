@@ -1,4 +1,4 @@
-//! The Agent service for controllers: consoles, connections to guests, migration forecasts, probes of NBD exports, and images.
+//! The Agent service for controllers: consoles, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,15 +10,17 @@ use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::agent_server::Agent;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
-    ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, ImportImageRequest,
-    LookAtExportRequest, LookAtExportResponse, ReadConsoleRequest, ReadConsoleResponse, RemoveImageRequest,
-    RemoveImageResponse, StoreImageResponse, WriteConsoleRequest, WriteConsoleResponse,
+    ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, HostChecks, ImportImageRequest,
+    InspectHostRequest, InspectHostResponse, LookAtExportRequest, LookAtExportResponse, ProbeHostRequest,
+    ReadConsoleRequest, ReadConsoleResponse, RemoveImageRequest, RemoveImageResponse, StoreImageResponse,
+    WriteConsoleRequest, WriteConsoleResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::checks;
 use crate::context::Context;
 use crate::image_transfer;
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle};
@@ -162,6 +164,23 @@ impl Agent for Console {
         let export = request.get_ref().export.parse().map_err(invalid)?;
         let found = self.context.processes.probe_export(&export).await?;
         Ok(Response::new(found))
+    }
+
+    async fn inspect_host(
+        &self,
+        request: Request<InspectHostRequest>,
+    ) -> Result<Response<InspectHostResponse>, Status> {
+        self.only_controllers(&request)?;
+        Ok(Response::new(checks::inspect(&self.context).await))
+    }
+
+    async fn probe_host(&self, request: Request<ProbeHostRequest>) -> Result<Response<HostChecks>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        Ok(Response::new(HostChecks {
+            checks: self.context.inspector.probe(&request).await?,
+            host: request.host,
+        }))
     }
 
     async fn store_image(

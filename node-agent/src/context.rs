@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::controllers::{ConnectError, Controllers};
 use crate::grants::Grants;
 use crate::host::store::Store;
-use crate::machine::{Machine, Processes, Storage};
+use crate::machine::{Inspector, Machine, Processes, Storage};
 use crate::network::Networks;
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
@@ -54,6 +54,8 @@ pub struct Context {
     pub register_again: Notify,
     /// The cluster's feature level at the last registration. A lower level stores less of the host.
     pub registered_level: AtomicU32,
+    /// The checks of this host.
+    pub inspector: Arc<dyn Inspector>,
     /// The kernel's boot id.
     pub boot_id: String,
     /// The id of this agent's data folder.
@@ -86,6 +88,7 @@ impl Context {
             heartbeat_now: Notify::new(),
             register_again: Notify::new(),
             registered_level: AtomicU32::new(u32::MAX),
+            inspector: machine.inspector,
             boot_id: machine.hardware.boot_id,
             installation,
             config,

@@ -20,6 +20,7 @@
 
 pub mod agent;
 mod certificate;
+mod checks;
 pub mod clock;
 pub mod config;
 pub mod console;

@@ -50,6 +50,32 @@ impl v1::Volume {
     }
 }
 
+impl v1::HostCheck {
+    /// A check that has passed.
+    pub fn ok(check: &str, message: impl Into<String>) -> Self {
+        Self::new(check, v1::CheckResult::Ok, message.into(), String::new())
+    }
+
+    /// VMs run, but slowly, with less protection, or without a feature.
+    pub fn warning(check: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::new(check, v1::CheckResult::Warning, message.into(), remedy.into())
+    }
+
+    /// Something that is configured does not work.
+    pub fn failed(check: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::new(check, v1::CheckResult::Failed, message.into(), remedy.into())
+    }
+
+    fn new(check: &str, result: v1::CheckResult, message: String, remedy: String) -> Self {
+        Self {
+            check: check.to_owned(),
+            result: result.into(),
+            message,
+            remedy,
+        }
+    }
+}
+
 impl std::fmt::Display for v1::VmmBuild {
     /// The version and, if there is one, the beginning of the build id, as long as it takes to tell two apart.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

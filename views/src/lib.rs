@@ -9,6 +9,7 @@ mod drain;
 mod event;
 mod forecast;
 mod host;
+mod host_check;
 mod image;
 mod migration;
 mod network;
@@ -32,6 +33,7 @@ pub use drain::{CordonView, DrainPlanView, DrainView, DrainedVmView, PlannedMove
 pub use event::EventView;
 pub use forecast::{DryRunView, FindingView, ForecastView, NeededView, WindowView};
 pub use host::{HostImageView, HostView};
+pub use host_check::{HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use migration::{
     BlackoutView, EncodingView, MigrationView, PostCopyView, ProgressView, ReceiptView, StreamView,

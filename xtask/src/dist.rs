@@ -176,6 +176,14 @@ fn agent(out: &Path, binaries: &Path) -> Outcome<Tree> {
         "deploy/debian/userfaultfd.rules",
         "usr/lib/udev/rules.d/60-drover-userfaultfd.rules",
     )?;
+    tree.add(
+        "deploy/debian/tmpfiles.conf",
+        "usr/lib/tmpfiles.d/drover-agent.conf",
+    )?;
+    tree.add(
+        "deploy/debian/devices.link",
+        "usr/lib/systemd/network/60-drover.link",
+    )?;
     Ok(tree)
 }
 

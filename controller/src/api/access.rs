@@ -59,6 +59,7 @@ const RULES: &[(&str, Rule)] = &[
     // Hosts.
     ("ListHosts", VIEWER),
     ("GetHost", VIEWER),
+    ("CheckHost", VIEWER),
     ("PlanDrain", VIEWER),
     ("PlanBalance", VIEWER),
     ("CordonHost", OPERATOR),

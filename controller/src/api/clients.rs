@@ -8,21 +8,21 @@ use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     AbortDrainRequest, AddControllerRequest, AdminCertificate, AttachDisk, AttachDiskToVmRequest, AttachNic,
     AttachNicToVmRequest, Backup, BalancePlan, CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest,
-    Cluster, ConfirmHostOffRequest, ConnectPortRequest, CordonHostRequest, CreateJoinTokenRequest,
-    CreateNetwork, CreateNetworkRequest, CreateSnapshot, CreateSnapshotRequest, CreateTokenRequest,
-    CreateUserRequest, CreateVmRequest, CreateVolumeRequest, CreatedJoinToken, CreatedToken,
-    DeleteImageRequest, DeleteImageResponse, DeleteNetwork, DeleteNetworkRequest, DeleteSnapshot,
-    DeleteSnapshotRequest, DeleteUserRequest, DeleteVm, DeleteVmRequest, DeleteVolume, DeleteVolumeRequest,
-    DetachDisk, DetachDiskFromVmRequest, DetachNic, DetachNicFromVmRequest, DrainHostRequest, DrainPlan,
-    EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest,
-    GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host, ImportImageRequest, ImportImageResponse,
-    IssueAdminCertificateRequest, JoinClusterRequest, JoinClusterResponse, ListAuditRequest,
-    ListAuditResponse, ListEventsRequest, ListEventsResponse, ListHostsRequest, ListHostsResponse,
-    ListMigrationsRequest, ListMigrationsResponse, ListNetworksRequest, ListNetworksResponse,
-    ListSnapshotsRequest, ListSnapshotsResponse, ListTokensRequest, ListTokensResponse, ListUsersRequest,
-    ListUsersResponse, ListVmsRequest, ListVmsResponse, ListVolumesRequest, ListVolumesResponse,
-    LogInRequest, MigrateVmRequest, Migration, MigrationForecast, MoveControllerRequest, Network,
-    NoteImportRequest, NoteImportResponse, PlacementExplanation, PlanBalanceRequest,
+    CheckHostRequest, Cluster, ConfirmHostOffRequest, ConnectPortRequest, CordonHostRequest,
+    CreateJoinTokenRequest, CreateNetwork, CreateNetworkRequest, CreateSnapshot, CreateSnapshotRequest,
+    CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest, CreatedJoinToken,
+    CreatedToken, DeleteImageRequest, DeleteImageResponse, DeleteNetwork, DeleteNetworkRequest,
+    DeleteSnapshot, DeleteSnapshotRequest, DeleteUserRequest, DeleteVm, DeleteVmRequest, DeleteVolume,
+    DeleteVolumeRequest, DetachDisk, DetachDiskFromVmRequest, DetachNic, DetachNicFromVmRequest,
+    DrainHostRequest, DrainPlan, EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest,
+    GetClusterRequest, GetHostRequest, GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host,
+    HostChecks, ImportImageRequest, ImportImageResponse, IssueAdminCertificateRequest, JoinClusterRequest,
+    JoinClusterResponse, ListAuditRequest, ListAuditResponse, ListEventsRequest, ListEventsResponse,
+    ListHostsRequest, ListHostsResponse, ListMigrationsRequest, ListMigrationsResponse, ListNetworksRequest,
+    ListNetworksResponse, ListSnapshotsRequest, ListSnapshotsResponse, ListTokensRequest, ListTokensResponse,
+    ListUsersRequest, ListUsersResponse, ListVmsRequest, ListVmsResponse, ListVolumesRequest,
+    ListVolumesResponse, LogInRequest, MigrateVmRequest, Migration, MigrationForecast, MoveControllerRequest,
+    Network, NoteImportRequest, NoteImportResponse, PlacementExplanation, PlanBalanceRequest,
     PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
     RemoveControllerRequest, RemoveHostRequest, RequestPostCopy, ResizeVolume, ResizeVolumeRequest,
     RestoreClusterRequest, RestoreHostRequest, RestoreVm, RestoreVmRequest, RevokeTokenRequest,
@@ -38,9 +38,9 @@ use tonic::{Request, Streaming};
 use super::requests::Answer;
 use super::shown::{cluster, known_migration};
 use super::{
-    Api, admission, authority, backup, bmc, connect, console, controllers, events, exports, forecast, hosts,
-    images, join_tokens, log_in, migrations, passwords, secrets, snapshots, tokens, users, vms, volumes,
-    wait_of,
+    Api, admission, authority, backup, bmc, connect, console, controllers, events, exports, forecast,
+    host_checks, hosts, images, join_tokens, log_in, migrations, passwords, secrets, snapshots, tokens,
+    users, vms, volumes, wait_of,
 };
 
 #[tonic::async_trait]
@@ -134,6 +134,12 @@ impl Controller for Api {
     }
 
     // Hosts.
+
+    async fn check_host(&self, request: Request<CheckHostRequest>) -> Answer<HostChecks> {
+        let path = "/drover.v1.Controller/CheckHost";
+        self.call(path, request, host_checks::CHECK_TIME, host_checks::check)
+            .await
+    }
 
     async fn list_hosts(&self, request: Request<ListHostsRequest>) -> Answer<ListHostsResponse> {
         let stale = request.get_ref().allow_stale;

@@ -9,12 +9,12 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
     AbortMigrationRequest, AbortMigrationResponse, AdvanceMigration, BeginRestoreRequest,
-    BeginRestoreResponse, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest, DrainPhase,
-    FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostDesired, HostState, HostUp, Lineage,
-    Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, RenewCertificateRequest,
-    RenewCertificateResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
-    ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
-    VmState, WatchDesiredRequest,
+    BeginRestoreResponse, CheckHostRequest, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest,
+    DrainPhase, FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostChecks, HostDesired,
+    HostState, HostUp, Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse,
+    RenewCertificateRequest, RenewCertificateResponse, ReportMigrationRequest, ReportMigrationResponse,
+    ReportSnapshotRequest, ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest,
+    ReportVolumeResponse, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::{FAILOVER, NETWORKS, TAKEOVER_CHECKS};
@@ -30,7 +30,7 @@ use super::on_leader::Call;
 use super::progress::Side;
 use super::registration::register_host;
 use super::sanitize;
-use super::{Api, authority, reach, snapshots, wait_of};
+use super::{Api, authority, host_checks, reach, snapshots, wait_of};
 
 const REGISTER_PATH: &str = "/drover.v1.Fleet/RegisterHost";
 
@@ -144,6 +144,20 @@ impl Fleet for Api {
     async fn leave_host(&self, request: Request<DrainHostRequest>) -> Answer<Host> {
         self.agent_call("/drover.v1.Fleet/LeaveHost", request, Duration::ZERO, leave_host)
             .await
+    }
+
+    async fn check_own_host(&self, request: Request<CheckHostRequest>) -> Answer<HostChecks> {
+        let path = "/drover.v1.Fleet/CheckOwnHost";
+        self.agent_call(
+            path,
+            request,
+            host_checks::CHECK_TIME,
+            |call, request| async move {
+                call.caller.check_speaks_for(&request.name)?;
+                host_checks::check(call, request).await
+            },
+        )
+        .await
     }
 
     async fn renew_certificate(

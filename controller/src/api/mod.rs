@@ -53,6 +53,7 @@ mod fleet;
 mod forecast;
 pub mod forecasts;
 pub mod freezes;
+mod host_checks;
 mod hosts;
 mod identity;
 mod images;

@@ -4,22 +4,22 @@ use std::borrow::Cow;
 
 use drover_proto::v1::{
     AbortDrainRequest, AddControllerRequest, AttachDiskToVmRequest, AttachNicToVmRequest,
-    CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest, ConfirmHostOffRequest, ConnectPortRequest,
-    CordonHostRequest, CreateJoinTokenRequest, CreateNetworkRequest, CreateSnapshotRequest,
-    CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest, DeleteImageRequest,
-    DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest, DeleteVolumeRequest,
-    DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, EndRecoveryRequest,
-    ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest, GetMigrationRequest,
-    GetSnapshotRequest, GetVmRequest, ImportImageRequest, IssueAdminCertificateRequest, JoinClusterRequest,
-    ListAuditRequest, ListEventsRequest, ListHostsRequest, ListMigrationsRequest, ListNetworksRequest,
-    ListSnapshotsRequest, ListTokensRequest, ListUsersRequest, ListVmsRequest, ListVolumesRequest,
-    LogInRequest, MigrateVmRequest, MoveControllerRequest, NoteImportRequest, PlanBalanceRequest,
-    PostcopyMigrationRequest, ReadConsoleRequest, ReleaseHostRequest, RemoveControllerRequest,
-    RemoveHostRequest, ResizeVolumeRequest, RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest,
-    RevokeTokenRequest, Role, SetAuthorityRequest, SetHostBmcRequest, SetHostLabelsRequest,
-    SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest,
-    StartVmRequest, StepDownRequest, StopVmRequest, UncordonHostRequest, Vm, VmSpec, WatchMigrationRequest,
-    WhoAmIRequest, WriteConsoleRequest,
+    CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest, CheckHostRequest, ConfirmHostOffRequest,
+    ConnectPortRequest, CordonHostRequest, CreateJoinTokenRequest, CreateNetworkRequest,
+    CreateSnapshotRequest, CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest,
+    DeleteImageRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest,
+    DeleteVolumeRequest, DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest,
+    EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest,
+    GetMigrationRequest, GetSnapshotRequest, GetVmRequest, ImportImageRequest, IssueAdminCertificateRequest,
+    JoinClusterRequest, ListAuditRequest, ListEventsRequest, ListHostsRequest, ListMigrationsRequest,
+    ListNetworksRequest, ListSnapshotsRequest, ListTokensRequest, ListUsersRequest, ListVmsRequest,
+    ListVolumesRequest, LogInRequest, MigrateVmRequest, MoveControllerRequest, NoteImportRequest,
+    PlanBalanceRequest, PostcopyMigrationRequest, ReadConsoleRequest, ReleaseHostRequest,
+    RemoveControllerRequest, RemoveHostRequest, ResizeVolumeRequest, RestoreClusterRequest,
+    RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, Role, SetAuthorityRequest, SetHostBmcRequest,
+    SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemoryRequest,
+    ShutdownVmRequest, StartVmRequest, StepDownRequest, StopVmRequest, UncordonHostRequest, Vm, VmSpec,
+    WatchMigrationRequest, WhoAmIRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::limits::{DISKS_MAX, NICS_MAX};
@@ -67,7 +67,7 @@ macro_rules! scoped {
 }
 
 scoped! { Cluster:
-    AbortDrainRequest AddControllerRequest ChangeUserRequest ConfirmHostOffRequest CordonHostRequest
+    AbortDrainRequest AddControllerRequest ChangeUserRequest CheckHostRequest ConfirmHostOffRequest CordonHostRequest
     CreateJoinTokenRequest CreateNetworkRequest CreateUserRequest CreateVolumeRequest DeleteImageRequest
     DeleteNetworkRequest DeleteUserRequest DeleteVolumeRequest DrainHostRequest EndRecoveryRequest
     GetBackupRequest GetClusterRequest GetHostRequest ImportImageRequest JoinClusterRequest

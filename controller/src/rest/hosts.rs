@@ -4,12 +4,12 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    AbortDrainRequest, ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest, GetHostRequest, Host,
-    ListHostsRequest, OnStuck, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest,
-    SetHostLabelsRequest, UncordonHostRequest,
+    AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest,
+    GetHostRequest, Host, ListHostsRequest, OnStuck, ReleaseHostRequest, RemoveHostRequest,
+    RestoreHostRequest, SetHostLabelsRequest, UncordonHostRequest,
 };
 use drover_state::Revised;
-use drover_views::{DrainPlanView, HostView};
+use drover_views::{DrainPlanView, HostChecksView, HostView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -25,6 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_hosts))
         .routes(routes!(get_host, change_host, remove_host))
+        .routes(routes!(check_host))
         .routes(routes!(cordon_host))
         .routes(routes!(uncordon_host))
         .routes(routes!(drain_host))
@@ -71,6 +72,14 @@ async fn get_host(call: Call, At(name): At<String>) -> Result<impl IntoResponse,
     };
     let host = message(call.api.get_host(call.with(request))).await?;
     Ok(tagged(&host.revision(), HostView::from(host)))
+}
+
+/// Check a host for what is wrong or slow
+///
+/// Takes a few seconds if other hosts cannot reach it.
+#[utoipa::path(get, path = "/hosts/{host}/checks", responses((status = 200, body = HostChecksView)))]
+async fn check_host(call: Call, At(name): At<String>) -> Answer<HostChecksView> {
+    answer(call.api.check_host(call.with(CheckHostRequest { name }))).await
 }
 
 /// What to change of a host.

@@ -1,5 +1,6 @@
 //! `ctl host …` and `ctl maintenance …`
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -26,6 +27,20 @@ pub enum HostCommand {
     Show {
         /// Name of the host
         host: String,
+    },
+    /// List what is wrong or slow on a host, and how to fix it; exits with 1 if a check has failed
+    Check {
+        /// Name of the host [default: all hosts]
+        host: Option<String>,
+        /// Also list the checks that have passed
+        #[arg(long)]
+        all: bool,
+    },
+    /// Let this machine take VMs of networks with NAT or VXLAN; restarts its agent
+    EnableTunnels {
+        /// Its address in tunnels [default: that of its agent]
+        #[arg(long, value_name = "IP")]
+        address: Option<IpAddr>,
     },
     /// Confirm that a lost host is powered off, so that its VMs can start on other hosts
     ConfirmOff {

@@ -1,11 +1,27 @@
 //! The calls that change what becomes of a host's VMs.
 
+use std::time::Duration;
+
 use drover_proto::v1;
 
-use super::{Client, request_id};
+use super::{Client, RetryPolicy, request_id};
 use crate::failure::Result;
 
+/// Time limit of a check of a host, which waits for its agent and then for the probes of other hosts.
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+
 impl Client {
+    /// Looks for what is wrong or slow on a host.
+    pub async fn check_host(&self, name: &str) -> Result<v1::HostChecks> {
+        let request = v1::CheckHostRequest {
+            name: name.to_owned(),
+        };
+        self.call(RetryPolicy::default(), CHECK_TIMEOUT, async |mut grpc| {
+            grpc.check_host(request.clone()).await
+        })
+        .await
+    }
+
     /// Says that nothing runs on a host which is declared down.
     pub async fn confirm_host_off(&self, name: &str) -> Result<v1::Host> {
         let request = v1::ConfirmHostOffRequest {

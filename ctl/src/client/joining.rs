@@ -5,6 +5,7 @@ use drover_proto::v1;
 use drover_proto::v1::fleet_client::FleetClient;
 
 use super::channels::channels;
+use super::hosts::CHECK_TIMEOUT;
 use super::{CALL_TIMEOUT, Client, RetryPolicy, request_id};
 use crate::args::JoinTokenArgs;
 use crate::context::Context;
@@ -59,4 +60,18 @@ pub async fn is_registered(context: &Context, host: &str) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// Checks `host`, whose certificate `context` has. `None` if no controller does that.
+pub async fn check_own_host(context: &Context, host: &str) -> Result<Option<v1::HostChecks>> {
+    for channel in channels(context)? {
+        let request = v1::CheckHostRequest {
+            name: host.to_owned(),
+        };
+        let mut fleet = FleetClient::new(channel);
+        if let Ok(Ok(checks)) = tokio::time::timeout(CHECK_TIMEOUT, fleet.check_own_host(request)).await {
+            return Ok(Some(checks.into_inner()));
+        }
+    }
+    Ok(None)
 }

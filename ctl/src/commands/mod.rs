@@ -15,6 +15,7 @@ mod dry_run;
 pub mod events;
 mod follow;
 pub mod host;
+pub mod host_check;
 pub mod image;
 pub mod maintenance;
 mod memory;

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use drover_pki::ClusterCa;
 use drover_proto::Code;
+use drover_views::HostChecksView;
+use tokio::net::TcpStream;
 
 use super::files::{Member, admin_client};
 use super::machine::unfit;
-use crate::client::joining::is_registered;
+use crate::client::joining::{check_own_host, is_registered};
 use crate::client::{Client, RetryPolicy};
+use crate::commands::host_check;
 use crate::failure::{CliError, Result};
 use crate::output::Output;
 use crate::wait::{Wait, WaitStatus};
@@ -44,6 +47,39 @@ pub async fn start(member: &Member, out: Output) -> Result<()> {
         systemctl(&["enable", "--now", "drover-leave"])?;
     }
     Ok(())
+}
+
+/// Restarts the agent with its new configuration. Its VMs keep running.
+pub async fn restart_agent(member: &Member, out: Output) -> Result<()> {
+    systemctl(&["daemon-reload"])?;
+    systemctl(&["restart", "drover-agent"])?;
+    out.note("restarted drover-agent");
+    let answers = async || Ok(TcpStream::connect(member.advertise).await.is_ok());
+    let status = |answers: &bool| match answers {
+        true => WaitStatus::Done,
+        false => {
+            WaitStatus::Pending("drover-agent does not start: see `journalctl -u drover-agent`".to_owned())
+        }
+    };
+    WAIT.until(answers, status).await.map(drop)
+}
+
+/// Checks this host, and prints its problems as a note.
+pub async fn check(member: &Member, out: Output) -> Result<Option<HostChecksView>> {
+    if !member.host {
+        return Ok(None);
+    }
+    let checks = check_own_host(&member.host_context(), &member.name).await?;
+    let checks = checks.map(HostChecksView::from);
+    match &checks {
+        Some(found) if host_check::count(found, "ok") == found.checks.len() => {}
+        Some(found) => out.note(&host_check::text(found, false)),
+        None => out.note(&format!(
+            "{0} could not be checked; try `ctl host check {0}`",
+            member.name
+        )),
+    }
+    Ok(checks)
 }
 
 async fn start_unit(unit: &str, out: Output, is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The files of a member. The set-up is complete when `setup-unfinished` is gone; until then all are written again.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -12,7 +12,7 @@ use drover_proto::v1::{AdminCertificate, JoinClusterResponse};
 use nix::unistd::User;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::machine::{AGENT_PORT, API_PORT, CONTROLLER_PORT, Machine, is_unused, unfit};
 use super::options::HostOptions;
@@ -381,9 +381,7 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         // With `-` the agent also starts while the storage is away.
         unit += &format!("ReadWritePaths=\"-{}\"\n", folder.replace('%', "%%"));
     }
-    if !machine.bridges.is_empty() {
-        unit += NETWORK_RIGHTS;
-    }
+    unit += NETWORK_RIGHTS;
     put(&format!("{DROP_IN_DIR}/setup.conf"), 0o644, &unit)?;
     let bridges = machine
         .bridges
@@ -400,10 +398,42 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         "images_dir": IMAGES_DIR,
         "vmm": machine.vmm.as_deref().map(Path::to_string_lossy),
         "pools": machine.pools,
-        "networks": {"bridges": bridges.collect::<BTreeMap<_, _>>()},
+        "networks": {"bridges": bridges.collect::<BTreeMap<_, _>>(), "vxlan": {"address": machine.address}},
         "tls": tls,
     });
     put(AGENT_FILE, 0o644, &format!("{config:#}\n"))
+}
+
+/// Gives the agent the rights for networks, and tunnels at `address`; without one it keeps its tunnels, or gets them at `default`.
+/// Returns their address.
+pub fn enable_tunnels(address: Option<IpAddr>, default: IpAddr) -> Result<String> {
+    let mut config = read::<Map<String, Value>>(AGENT_FILE)?.unwrap_or_default();
+    let mut tunnels = &mut config;
+    for key in ["networks", "vxlan"] {
+        let value = tunnels.entry(key).or_insert(Value::Null);
+        if value.is_null() {
+            *value = json!({});
+        }
+        let not_an_object = || {
+            unfit(format!(
+                "{key} in {DIR}/{AGENT_FILE} is not an object; correct it"
+            ))
+        };
+        tunnels = value.as_object_mut().ok_or_else(not_an_object)?;
+    }
+    let known = tunnels.get("address").and_then(Value::as_str).map(str::to_owned);
+    let address =
+        (address.map(|address| address.to_string()).or(known)).unwrap_or_else(|| default.to_string());
+    tunnels.insert("address".to_owned(), address.clone().into());
+    make_dir(DROP_IN_DIR, 0o755)?;
+    put(
+        &format!("{DROP_IN_DIR}/tunnels.conf"),
+        0o644,
+        &format!("[Service]\n{NETWORK_RIGHTS}"),
+    )?;
+    put(AGENT_FILE, 0o644, &format!("{:#}\n", Value::Object(config)))?;
+    sync()?;
+    Ok(address)
 }
 
 /// Writes a certificate and its key; returns the value of `tls` that names them.

@@ -5,7 +5,7 @@
 //!                                           init: by a new CA; join: for the token
 //! ```
 //!
-//! After an interruption at any step the same command continues. A configuration that is complete is never changed.
+//! After an interruption at any step the same command continues. They never change a configuration that is complete.
 
 mod daemons;
 mod files;
@@ -13,6 +13,7 @@ mod machine;
 pub mod options;
 pub mod root_context;
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
 use drover_pki::{ClusterCa, IdentityKind, JoinText, SigningRequest};
@@ -62,6 +63,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
         uses: missing.max(1),
         valid: None,
     };
+    let checks = daemons::check(&member, out).await?;
     let hosts = client.hosts(RetryPolicy::default()).await?;
     let token = CreatedJoinTokenView::from(client.create_join_token(&wanted).await?);
     // Last, since nothing may fail between a random password and its output.
@@ -85,7 +87,8 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
         join_hint(&wanted, &token),
         options.join_command(&token.text, &hosts)
     );
-    let result = json!({"machine": member, "url": url, "password": password, "join_token": token});
+    let result =
+        json!({"machine": member, "url": url, "password": password, "join_token": token, "checks": checks});
     Output { quiet: false, ..out }.done(&result, &text)
 }
 
@@ -185,7 +188,31 @@ pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
             out.note("Add a third controller: of two, neither may fail");
         }
     }
-    out.done(&json!({ "machine": member }), &member.to_string())
+    let checks = daemons::check(&member, out).await?;
+    out.done(&json!({"machine": member, "checks": checks}), &member.to_string())
+}
+
+/// `ctl host enable-tunnels`
+pub async fn enable_tunnels(address: Option<IpAddr>, out: Output) -> Result<()> {
+    machine::check_root()?;
+    let _alone = files::lock()?;
+    let Some(member) = Member::find()?.filter(|member| member.host) else {
+        let dir = files::DIR;
+        return Err(machine::unfit(format!(
+            "{dir} has no configuration of an agent; run this command on the host itself"
+        )));
+    };
+    if let Some(address) =
+        address.filter(|ip| ip.is_unspecified() || ip.is_multicast() || UdpSocket::bind((*ip, 0)).is_err())
+    {
+        let message = format!("--address {address}: this machine has no such address; see `ip address`");
+        return Err(CliError::usage(message));
+    }
+    let address = files::enable_tunnels(address, member.advertise.ip())?;
+    daemons::restart_agent(&member, out).await?;
+    let checks = daemons::check(&member, out).await?;
+    let result = json!({"machine": member, "vxlan": address, "checks": checks});
+    out.done(&result, &format!("{} has tunnels at {address}", member.name))
 }
 
 async fn ask(token: &JoinText, machine: &Machine, keys: &Keys) -> Result<v1::JoinClusterResponse> {

@@ -109,8 +109,8 @@ pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
     for (name, bridge) in args.bridges.iter().filter(|_| member.host) {
         if bridges.get(name) != Some(bridge) {
             differences.push(format!(
-                "--bridge {name}={bridge}: put {name:?}: {{\"bridge\": {bridge:?}}} under \"networks\".\"bridges\" in {file}, let \
-                 the agent make devices (INSTALL.md, \"Hosts\"), then {restart}"
+                "--bridge {name}={bridge}: put {name:?}: {{\"bridge\": {bridge:?}}} under \"networks\".\"bridges\" in {file}, then \
+                 run `ctl host enable-tunnels`, which also lets the agent make devices"
             ));
         }
     }

@@ -356,6 +356,10 @@ impl Controller for Service {
         Ok(Response::new(v1::ListHostsResponse { hosts }))
     }
 
+    async fn check_host(&self, _: Request<v1::CheckHostRequest>) -> Answer<v1::HostChecks> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
     async fn get_host(&self, request: Request<v1::GetHostRequest>) -> Answer<v1::Host> {
         let state = self.enter("get_host", "")?;
         let name = &request.get_ref().name;

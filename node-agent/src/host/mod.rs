@@ -1,6 +1,7 @@
 //! Files and processes on this host: VMM folders with their durable markers ([`store`]), VMM processes ([`process`]) and
 //! their limits ([`cgroup`]), cloud-init seed disks ([`seed`]), pools ([`pools`]) and the volumes on them ([`volumes`]).
 
+pub mod capabilities;
 pub mod cgroup;
 pub mod copy;
 pub mod image;

@@ -344,7 +344,13 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
 /// # Errors
 /// Why that failed, with a hint.
 pub fn check(folder: &Path) -> Result<(), String> {
-    let path = folder.join(format!(".drover-check-{}", std::process::id()));
+    // Other hosts, and other checks of this one, may do the same at this moment.
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let path = folder.join(format!(
+        ".drover-check-{}.{}",
+        std::process::id(),
+        since.as_nanos()
+    ));
     let done = OpenOptions::new()
         .write(true)
         .create_new(true)

@@ -15,8 +15,8 @@ use drover_proto::ApiError;
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
-    HostCapacity, HostSpec, ImportImageRequest, LookAtExportResponse, PoolStatus, PoolVolume, Reason,
-    Removal, Snapshot, StartOutgoingRequest, Volume,
+    HostCapacity, HostCheck, HostSpec, ImportImageRequest, LookAtExportResponse, PoolStatus, PoolVolume,
+    ProbeHostRequest, Reason, Removal, Snapshot, StartOutgoingRequest, Volume,
 };
 use drover_vmm_config::{Config as VmmConfig, SandboxConfig};
 use tokio::sync::mpsc;
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use self::processes::LinuxProcesses;
 pub use self::storage::LinuxStorage;
+use crate::checks::LinuxInspector;
 use crate::config::Config;
 use crate::host::pools::PoolMonitor;
 use crate::host::process::ExitedVmmLock;
@@ -49,6 +50,8 @@ pub struct Machine {
     pub storage: Arc<dyn Storage>,
     /// Its networks.
     pub networks: Networks,
+    /// Its checks.
+    pub inspector: Arc<dyn Inspector>,
 }
 
 /// The properties of a machine that do not change while an agent runs.
@@ -87,6 +90,7 @@ impl Machine {
             processes: Arc::new(LinuxProcesses::start(config)),
             storage: Arc::new(LinuxStorage::start(config, pools)),
             networks: Networks::new(config).await,
+            inspector: Arc::new(LinuxInspector::new(config, kvm_caps)),
         })
     }
 }
@@ -169,6 +173,19 @@ pub trait Processes: Send + Sync {
 
     /// Passes descriptors to the VMM in `folder`, if it is sandboxed.
     async fn pass(&self, folder: &Path, descriptors: Descriptors<'_>) -> Result<(), ApiError>;
+}
+
+/// Looks for what is wrong or slow on a machine, and changes nothing.
+#[tonic::async_trait]
+pub trait Inspector: Send + Sync {
+    /// Checks the kernel's settings, the firewall, and how these pools are mounted.
+    async fn inspect(&self, pools: Vec<PoolStatus>) -> Vec<HostCheck>;
+
+    /// Listens for the probes of other hosts for some seconds; returns the TCP port at the migration address.
+    async fn listen(&self) -> io::Result<u16>;
+
+    /// Probes another host.
+    async fn probe(&self, request: &ProbeHostRequest) -> Result<Vec<HostCheck>, ApiError>;
 }
 
 /// The pools with their volumes and snapshots, and the images.

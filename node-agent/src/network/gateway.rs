@@ -10,13 +10,14 @@
 //! still has all other networks.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use smoltcp::wire::{
     ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr,
 };
 
 use super::dhcp::DNS_MAX;
+use super::firewall::{Firewall, Traffic};
 use super::packet::PacketSocket;
 use super::plan::{Gateway, Names};
 use super::rules;
@@ -108,9 +109,13 @@ async fn check_support(names: &Names) -> io::Result<()> {
         true,
     )
     .await?;
-    rules::drops_forwarded(names)
-        .await
-        .map_or(Ok(()), |why| Err(io::Error::other(why)))
+    let firewall = Firewall::read(names, Ipv4Addr::UNSPECIFIED.into()).await;
+    match firewall.and_then(|firewall| firewall.remedy(Traffic::Nat)) {
+        Some(remedy) => Err(io::Error::other(format!(
+            "the host's firewall drops what it forwards: {remedy}"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// The ARP announcement by which guests, bridges and tunnels learn where the gateway is now (RFC 5227, 3).

@@ -109,6 +109,10 @@ impl Kernel {
                 let message = LinkUnspec::new_with_index(port.index).nocontroller();
                 self.change(message.build()).await
             }
+            Step::SetMac(link, mac) => {
+                let message = LinkUnspec::new_with_index(link.index).address(mac.to_vec());
+                self.change(message.build()).await
+            }
             Step::MakeGateway(name, gateway) => self.make_gateway(name, gateway).await,
             Step::Up(link) => self.raise(link).await,
             Step::Remove(link) => {
@@ -194,7 +198,9 @@ impl Kernel {
     }
 
     async fn make_gateway(&self, name: &str, gateway: &Gateway) -> io::Result<()> {
-        self.make(LinkVeth::new(name, &gateway.port).build()).await?;
+        // udev leaves a MAC alone that a device has from its creation on.
+        let pair = LinkVeth::new(name, &gateway.port).address(gateway.mac.to_vec());
+        self.make(pair.build()).await?;
         let finish = async {
             self.disable_ipv6(&gateway.port).await?;
             // The gateway must not answer for other addresses of the host.
@@ -202,9 +208,7 @@ impl Kernel {
             spawn_blocking(move || std::fs::write(path, "1")).await?;
             let port = LinkUnspec::new_with_name(&gateway.port).mtu(gateway.mtu);
             self.change(port.build()).await?;
-            let end = LinkUnspec::new_with_name(name)
-                .address(gateway.mac.to_vec())
-                .mtu(gateway.mtu);
+            let end = LinkUnspec::new_with_name(name).mtu(gateway.mtu);
             self.change(end.build()).await?;
             self.add_address(self.index_of(name).await?, gateway).await?;
             self.disable_ipv6(name).await?;
@@ -317,6 +321,7 @@ fn link(message: &LinkMessage) -> Link {
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::IfAlias(alias) => link.has_alias = !alias.is_empty(),
             LinkAttribute::Controller(master) => link.master = Some(*master).filter(|master| *master != 0),

@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use super::config::NetworksConfig;
+use super::firewall::{Firewall, Traffic};
 use super::links::{self, Kernel};
 use super::listeners::Listeners;
 use super::plan::{self, Link, Names, Nic};
 use super::support::{HostDevices, NetworkSupport};
 use super::{DesiredNetworks, NetworkDevices, gateway, packet, rules, tap};
 use crate::config::Config;
+use crate::host::capabilities;
 use crate::sandbox;
 
 /// Unchanged rules are written again after this time: a reloaded firewall may have flushed them.
@@ -20,8 +22,6 @@ const RULES_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Rounds of one pass: unfinished devices are removed, then come devices, ports, and steps that need a removal.
 const ROUNDS_MAX: usize = 5;
-/// CAP_NET_ADMIN, in a set of capabilities (capabilities(7)).
-const NET_ADMIN: u64 = 1 << 12;
 
 pub(super) struct LinuxDevices {
     config: NetworksConfig,
@@ -39,8 +39,8 @@ struct KernelAccess {
     rules: AppliedRules,
     /// Whether `nft` has accepted a sample of the rules.
     can_filter: bool,
-    /// Why the host's own firewall drops bridged packets, if it does.
-    firewall: Recent<Option<String>>,
+    /// See [`LinuxDevices::firewall_problems`].
+    firewall: Recent<[Option<String>; 2]>,
     /// See [`NetworkSupport::nat`].
     nat: Recent<String>,
     /// The rules for gateways.
@@ -91,11 +91,14 @@ impl<T: Clone> Recent<T> {
 
 #[tonic::async_trait]
 impl NetworkDevices for LinuxDevices {
-    async fn support(&self) -> NetworkSupport {
+    async fn support(&self, anew: bool) -> NetworkSupport {
         if self.config.is_empty() {
             return NetworkSupport::default();
         }
         let mut access = self.kernel.lock().await;
+        if anew {
+            (access.firewall, access.nat) = (Recent(None), Recent(None));
+        }
         match self.existing_devices(&mut access).await {
             Ok((links, addresses)) => {
                 let devices = HostDevices {
@@ -108,9 +111,14 @@ impl NetworkDevices for LinuxDevices {
                         tracing::warn!(uplink = uplink.name, "an uplink cannot be set up: {error}");
                     }
                 }
-                let firewall = access.firewall.get(rules::drops_bridged()).await;
-                let mut support = devices.support(&self.config, firewall.as_deref());
+                let firewall = access.firewall.get(self.firewall_problems()).await;
+                let drops_tunnels = firewall[1].is_some();
+                let mut support = devices.support(&self.config, firewall.into_iter().flatten().collect());
                 support.nat = access.nat.get(gateway::support(&self.names)).await;
+                if drops_tunnels && support.nat == "ok" {
+                    "guests of other hosts could not reach it, since its firewall drops tunnels"
+                        .clone_into(&mut support.nat);
+                }
                 support.name_servers = name_servers();
                 support
             }
@@ -159,6 +167,37 @@ impl LinuxDevices {
         }
     }
 
+    /// What the host's firewall drops, with the remedies: of bridges, and of tunnels.
+    async fn firewall_problems(&self) -> [Option<String>; 2] {
+        let called = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables");
+        let mut problems = [None, None];
+        if called.is_ok_and(|called| called.trim() == "1")
+            && let Some(firewall) = Firewall::read(&self.names, Ipv4Addr::UNSPECIFIED.into()).await
+        {
+            let existing = self
+                .config
+                .bridges
+                .values()
+                .filter_map(|config| config.bridge.as_deref());
+            let mut bridges = existing.chain([self.names.prefix()]);
+            problems[0] = bridges.find_map(|bridge| firewall.remedy(Traffic::Bridged(bridge))).map(|remedy| {
+                format!("the host's firewall drops guests' packets (it drops what is forwarded, and bridge-nf-call-iptables is 1): {remedy}")
+            });
+        }
+        if let Some(vxlan) = self
+            .config
+            .vxlan
+            .as_ref()
+            .filter(|vxlan| !vxlan.address.is_loopback())
+            && let Some(firewall) = Firewall::read(&self.names, vxlan.address).await
+        {
+            let remedy = firewall.remedy(Traffic::Tunnels);
+            problems[1] =
+                remedy.map(|remedy| format!("the host's firewall drops the packets of tunnels: {remedy}"));
+        }
+        problems
+    }
+
     /// The host's devices and addresses.
     ///
     /// # Errors
@@ -167,7 +206,7 @@ impl LinuxDevices {
         &self,
         access: &mut KernelAccess,
     ) -> io::Result<(Vec<Link>, Vec<(u32, IpAddr)>)> {
-        if !net_admin()? {
+        if !capabilities::has(capabilities::NET_ADMIN)? {
             return Err(io::Error::other("the agent has no CAP_NET_ADMIN"));
         }
         tap::usable().map_err(|error| io::Error::new(error.kind(), format!("/dev/net/tun: {error}")))?;
@@ -329,9 +368,11 @@ fn device_of(step: &plan::Step) -> &str {
         | Step::MakeVlan(name, _)
         | Step::MakeTap(name, _)
         | Step::MakeGateway(name, _) => name,
-        Step::Attach { port: link, .. } | Step::Detach(link) | Step::Up(link) | Step::Remove(link) => {
-            &link.name
-        }
+        Step::Attach { port: link, .. }
+        | Step::SetMac(link, _)
+        | Step::Detach(link)
+        | Step::Up(link)
+        | Step::Remove(link) => &link.name,
     }
 }
 
@@ -341,13 +382,4 @@ fn name_servers() -> Vec<IpAddr> {
     let texts = files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
     let mut found = texts.map(|text| gateway::name_servers(&text));
     found.find(|servers| !servers.is_empty()).unwrap_or_default()
-}
-
-/// Whether this process may change networks.
-fn net_admin() -> io::Result<bool> {
-    let status = std::fs::read_to_string("/proc/thread-self/status")?;
-    let effective = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    Ok(effective.is_some_and(|set| set & NET_ADMIN != 0))
 }

@@ -17,6 +17,7 @@
 
 pub mod config;
 pub mod dhcp;
+pub mod firewall;
 pub mod gateway;
 mod guest_addresses;
 pub mod links;
@@ -90,8 +91,8 @@ pub struct DesiredNetworks {
 /// The network devices and rules of a machine.
 #[tonic::async_trait]
 pub trait NetworkDevices: Send + Sync {
-    /// Checks which of the configured networks work.
-    async fn support(&self) -> NetworkSupport;
+    /// Checks which of the configured networks work. Without `anew`, slow checks may give a recent result.
+    async fn support(&self, anew: bool) -> NetworkSupport;
 
     /// Changes rules, devices and peers to the desired ones. Returns the problem of each device, and under "" one that concerns all.
     async fn reconcile(&self, desired: &DesiredNetworks) -> BTreeMap<String, String>;
@@ -120,7 +121,7 @@ impl Networks {
             pass: tokio::sync::Mutex::default(),
             devices,
         };
-        networks.update_support().await;
+        networks.update_support(false).await;
         networks
     }
 
@@ -324,7 +325,7 @@ impl Networks {
     pub async fn run(&self) {
         let mut before = BTreeMap::new();
         loop {
-            self.update_support().await;
+            self.update_support(false).await;
             let problems = self.reconcile().await;
             if problems != before {
                 for (device, problem) in &problems {
@@ -343,9 +344,9 @@ impl Networks {
         self.desired.lock().expect("no task panics with the lock")
     }
 
-    /// Checks which of the configured networks the host supports.
-    pub async fn update_support(&self) {
-        let support = self.devices.support().await;
+    /// Checks which of the configured networks the host supports; see [`NetworkDevices::support`].
+    pub async fn update_support(&self, anew: bool) {
+        let support = self.devices.support(anew).await;
         if *self.support.borrow() != support {
             tracing::info!(networks = ?support.networks, vxlan = ?support.vxlan, "networking: {}", support.networking);
             self.support.send_replace(support);

@@ -37,6 +37,8 @@ pub struct Link {
     pub up: bool,
     /// Bytes.
     pub mtu: u32,
+    /// Its MAC, if it has one.
+    pub mac: Option<[u8; MAC_BYTES]>,
     /// Whether it has an alias, which a TAP that is made here gets last.
     pub has_alias: bool,
     /// Whether its cable is connected, and the other end is up.
@@ -269,6 +271,8 @@ pub enum Step {
         /// The bridge's number.
         bridge: u32,
     },
+    /// Give a device its MAC again: udev replaces that of a new device, and may do so after the agent has set it.
+    SetMac(Link, [u8; MAC_BYTES]),
     /// Take a device out of its bridge.
     Detach(Link),
     /// Set a device up.
@@ -310,6 +314,14 @@ pub fn steps(
     for (name, gateway) in &wanted.gateways {
         if !by_name.contains_key(name.as_str()) {
             steps.push(Step::MakeGateway(name.clone(), gateway.clone()));
+        }
+    }
+    let gateway_macs = wanted.gateways.iter().map(|(name, gateway)| (name, gateway.mac));
+    let tap_macs = wanted.taps.iter().map(|(name, tap)| (name, tap.mac));
+    for (name, mac) in gateway_macs.chain(tap_macs) {
+        let differs = |link: &&&Link| link.up && link.mac.is_some_and(|has| has != mac);
+        if let Some(link) = by_name.get(name.as_str()).filter(differs) {
+            steps.push(Step::SetMac((*link).clone(), mac));
         }
     }
     for (name, tap) in &wanted.taps {
@@ -505,6 +517,9 @@ mod tests {
                     .find(|link| link.index == which.index)
                     .unwrap()
                     .master = None;
+            }
+            Step::SetMac(which, mac) => {
+                links.iter_mut().find(|l| l.index == which.index).unwrap().mac = Some(*mac);
             }
             Step::Up(which) => links.iter_mut().find(|l| l.index == which.index).unwrap().up = true,
             Step::Remove(which) => {

@@ -223,42 +223,6 @@ fn unless(allowed: bool, rule: &str) -> String {
     }
 }
 
-/// The FORWARD chain of the host's own firewall if it drops by default, as beside Docker and Kubernetes.
-async fn dropping_forward() -> Option<String> {
-    let list = Command::new("nft")
-        .args(["list", "chain", "ip", "filter", "FORWARD"])
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let listed = timeout(NFT_TIMEOUT, list).await.ok()?.ok()?;
-    let chain = String::from_utf8_lossy(&listed.stdout).into_owned();
-    chain.contains("policy drop").then_some(chain)
-}
-
-/// Whether the host's firewall drops the packets of networks with NAT: the problem and its remedy.
-pub async fn drops_forwarded(names: &Names) -> Option<String> {
-    let devices = names.prefix();
-    let chain = dropping_forward().await?;
-    (!chain.contains(devices)).then(|| {
-        format!(
-            "the host's firewall drops what it forwards: iptables -I FORWARD -i {devices}+ -j ACCEPT; iptables -I FORWARD -o {devices}+ -j ACCEPT"
-        )
-    })
-}
-
-/// Whether the host's firewall drops bridged packets too: the problem and its remedy. `None` also if that is unknown.
-pub async fn drops_bridged() -> Option<String> {
-    let called = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables").ok()?;
-    if called.trim() != "1" {
-        return None;
-    }
-    let chain = dropping_forward().await?;
-    (!chain.contains("physdev")).then(|| {
-        "the host's firewall drops guests' packets (FORWARD drops, and bridge-nf-call-iptables is 1): iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT"
-            .to_owned()
-    })
-}
-
 /// Applies the script with `nft`; with `check` only tests whether `nft` accepts it.
 ///
 /// # Errors

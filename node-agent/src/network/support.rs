@@ -44,8 +44,8 @@ impl HostDevices<'_> {
         found.ok_or_else(|| format!("no interface is named {name}"))
     }
 
-    /// Which configured networks work. `firewall`: why the host's own firewall drops bridged packets, if it does.
-    pub fn support(&self, config: &NetworksConfig, firewall: Option<&str>) -> NetworkSupport {
+    /// Which configured networks work. `firewall`: what the host's own firewall drops.
+    pub fn support(&self, config: &NetworksConfig, firewall: Vec<String>) -> NetworkSupport {
         let (mut support, mut problems) = (NetworkSupport::default(), Vec::new());
         for (name, bridge) in &config.bridges {
             match self.bridge(bridge) {
@@ -67,7 +67,7 @@ impl HostDevices<'_> {
             Some(Err(why)) => problems.push(format!("vxlan: {why}")),
             None => {}
         }
-        problems.extend(firewall.map(str::to_owned));
+        problems.extend(firewall);
         support.networking = if problems.is_empty() {
             "ok".to_owned()
         } else {
@@ -178,7 +178,7 @@ mod tests {
             links,
             addresses: &addresses,
         };
-        here.support(&config, None)
+        here.support(&config, Vec::new())
     }
 
     #[test]

@@ -350,6 +350,13 @@ impl Fleet for FakeFleet {
     ) -> Result<Response<RenewCertificateResponse>, Status> {
         Err(Status::unimplemented("no test asks for it"))
     }
+    async fn check_own_host(
+        &self,
+        _: Request<drover_proto::v1::CheckHostRequest>,
+    ) -> Result<Response<drover_proto::v1::HostChecks>, Status> {
+        Err(Status::unimplemented("no test asks for it"))
+    }
+
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
         Err(Status::unimplemented("no test asks for it"))
     }

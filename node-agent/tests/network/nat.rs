@@ -202,6 +202,28 @@ fn heard(echoes: &AtomicU64, more: u64, when: &str) {
 }
 
 #[test]
+fn a_gateway_and_a_tap_get_their_macs_back_after_udev_has_replaced_them() {
+    in_namespace(async || {
+        ip("link set lo up");
+        let networks = Networks::new(&config("host1", &json!({"vxlan": {"address": "127.0.0.1"}}))).await;
+        networks.set_gateways(&[nat()]);
+        let nics = networks.attach(&VmmId::start("vm5", 1), &vm5(), false).await;
+        let addresses = ip("-brief -4 address");
+        let gateway = addresses.lines().find(|line| line.starts_with("dv")).unwrap();
+        for device in [gateway.split('@').next().unwrap(), &nics.unwrap()[0].tap] {
+            let mac = || {
+                let link = ip(&format!("-brief link show {device}"));
+                link.split_whitespace().nth(2).unwrap().to_owned()
+            };
+            let own = mac();
+            ip(&format!("link set {device} address 02:00:00:00:00:99"));
+            assert_ne!(mac(), own);
+            settled(&networks, || mac() == own).await;
+        }
+    });
+}
+
+#[test]
 fn a_guest_gets_its_address_by_dhcp_and_its_connection_to_the_outside_outlives_ten_moves() {
     if !require(&[Capability::Busybox]) {
         return;

@@ -80,6 +80,12 @@ impl Fleet for WhoAreYou {
     ) -> Result<Response<RenewCertificateResponse>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn check_own_host(
+        &self,
+        _: Request<drover_proto::v1::CheckHostRequest>,
+    ) -> Result<Response<drover_proto::v1::HostChecks>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
         Err(Status::unimplemented(""))
     }

@@ -154,6 +154,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/hosts/{host}/checks": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Check a host for what is wrong or slow
+         * @description Takes a few seconds if other hosts cannot reach it.
+         */
+        get: operations["check_host"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/hosts/{host}/confirm-off": {
         parameters: {
             query?: never;
@@ -1399,6 +1422,27 @@ export interface components {
         HostChange: {
             /** @description Labels to set; null removes one. */
             labels: components["schemas"]["LabelChange"];
+        };
+        /** @description One check. */
+        HostCheckView: {
+            /** @description What was checked, such as `huge-pages`; a name may occur several times. */
+            check: string;
+            /** @description What was found. */
+            message: string;
+            /** @description How to fix it; null if nothing is wrong, or if the message says so. */
+            remedy: string | null;
+            /**
+             * @description `ok`; `warning`: VMs run, but slowly, with less protection or without a feature; `failed`: something that is
+             *     configured does not work.
+             */
+            result: string;
+        };
+        /** @description The checks of one host. */
+        HostChecksView: {
+            /** @description Failed checks first, then warnings. */
+            checks: components["schemas"]["HostCheckView"][];
+            /** @description The host's name. */
+            host: string;
         };
         /** @description One host for one VM. */
         HostFitView: {
@@ -3800,6 +3844,30 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["HostView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    check_host: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Done */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostChecksView"];
                 };
             };
             default: components["responses"]["Refusal"];

@@ -5,6 +5,7 @@ import type {
   Cluster,
   DrainPlan,
   Host,
+  HostChecks,
   Image,
   Migration,
   Network,
@@ -29,6 +30,10 @@ export const hosts: Source<Host[]> = list("/hosts", {}, ["host/"], 5000);
 
 export const host = (name: string): Source<Host> =>
   one("/hosts/{host}", { path: { host: name } }, [`host/${name}`], 3000);
+
+/** Seldom, because other hosts probe it for each reading. `touch("checks/NAME")` reads it again. */
+export const hostChecks = (name: string): Source<HostChecks> =>
+  one("/hosts/{host}/checks", { path: { host: name } }, [`host/${name}`, `checks/${name}`], 300_000);
 
 export const drainPlan = (name: string): Source<DrainPlan> =>
   one("/hosts/{host}/drain-plan", { path: { host: name } }, ["host/"], 15_000);

@@ -14,6 +14,7 @@ export type Event = Schemas["EventView"];
 
 export type Cluster = Schemas["ClusterView"];
 export type Host = Schemas["HostView"];
+export type HostChecks = Schemas["HostChecksView"];
 export type DrainedVm = Schemas["DrainedVmView"];
 export type DrainPlan = Schemas["DrainPlanView"];
 

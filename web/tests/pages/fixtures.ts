@@ -665,6 +665,19 @@ export async function serve(
         times_assumed: false,
         no_spare: null,
       });
+    } else if (kind === "hosts" && more === "checks") {
+      await answer(route, {
+        host: name,
+        checks: [
+          {
+            check: "firewall",
+            result: "failed",
+            message: "it drops migrations to this host",
+            remedy: "ufw allow 32768:60999/tcp",
+          },
+          { check: "kvm", result: "ok", message: "kvm_intel, with nested paging", remedy: null },
+        ],
+      });
     } else if (kind === "hosts" && !more) {
       await answer(route, hosts.find((each) => each.name === name) ?? host(name));
     } else {

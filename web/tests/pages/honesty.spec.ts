@@ -14,6 +14,17 @@ test("a lost connection is said, and what was read stays on show", async ({ page
   await expect(page.getByText("what you see is from before")).toBeVisible();
 });
 
+test("a host shows its failed checks with their remedies, until they pass", async ({ page }) => {
+  await serve(page);
+  await page.goto("/hosts/host1");
+  const checks = page.getByRole("region", { name: "Checks" });
+  await expect(checks.getByText("ufw allow 32768:60999/tcp")).toBeVisible();
+  await expect(checks.getByText("1 check passed")).toBeVisible();
+  await page.route("**/api/v1/hosts/host1/checks", (route) => answer(route, { host: "host1", checks: [] }));
+  await checks.getByRole("button", { name: "Check again" }).click();
+  await expect(checks.getByText("ufw allow")).toBeHidden();
+});
+
 test("deleting asks back, closes with Escape and returns the focus", async ({ page }) => {
   await serve(page);
   const deleted: string[] = [];

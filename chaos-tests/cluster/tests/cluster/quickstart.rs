@@ -1,6 +1,7 @@
 //! docs/quickstart.md, typed on three machines with packages of the tests' programs; then the rest of the packages' life.
 //!
 //! A fourth machine tries bad tokens and joins as a host. It is one test because each step needs the cluster of the step before.
+//! Not every KVM runs Linux, so the probe stands in for the page's Linux guest here; `ctl`'s test `dev_linux` types that section.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +19,7 @@ const MACHINES: [(&str, &str); 4] = [
     ("node3", "10.0.0.3"),
     ("node4", "10.0.0.4"),
 ];
-const COMMANDS_MAX: usize = 15;
+const COMMANDS_MAX: usize = 22;
 const CONSOLE: &str = "ctl vm console web --no-follow";
 
 /// Replaces root's certificate by one that was issued 800 days ago and ends at `$until`.
@@ -132,6 +133,8 @@ fn install(lab: &Lab) {
         "man8/drover-vmm.8.gz",
         "completions/ctl",
         "userfaultfd.rules",
+        "tmpfiles.d/drover-agent.conf",
+        "60-drover.link",
     ] {
         assert_has(&files, file);
     }
@@ -146,6 +149,10 @@ fn install(lab: &Lab) {
 fn form_cluster(lab: &Lab) -> String {
     let said = type_section(lab, "Create the cluster", "");
     assert_has(&said, "user admin, password ");
+    assert!(
+        !said.contains("failed") && !said.contains("could not be checked"),
+        "{said}"
+    );
     let token = token_in(&said);
     let hosts = type_section(lab, "Add the other machines", &token);
     assert_eq!(hosts.matches(" up ").count(), 3, "{hosts}");
@@ -275,6 +282,127 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     );
 }
 
+/// A VM in a network with NAT answers its gateway through the tunnels of every host, also of one that was set up without tunnels.
+fn use_nat(lab: &Lab) {
+    let as_released = r#"perl -0pi -e 's/,\s*"vxlan": \{.*?\}//s' /etc/drover/agent.json
+        sed -i '/^ReadWritePaths\|^\[/!d' /etc/systemd/system/drover-agent.service.d/setup.conf
+        systemctl daemon-reload; systemctl restart drover-agent"#;
+    lab.on("node3", as_released);
+    lab.await_on("node1", "ctl host check node3", |said| {
+        said.contains("fix: ctl host enable-tunnels")
+    });
+    lab.on("node1", "ctl network create plain --nat --subnet 10.9.0.0/24");
+    lab.on("node1", "ctl vm create nat --image probe --memory 32MiB --cmdline 'own=4M rate=200 net=echo ip=10.9.0.2' --nic plain --host node1 --start --wait");
+    assert_refused(
+        lab,
+        "node1",
+        "ctl migrate nat node3",
+        "run `ctl host enable-tunnels`",
+    );
+    assert_refused(
+        lab,
+        "node3",
+        "ctl host enable-tunnels --address 10.0.0.9",
+        "no such address",
+    );
+    assert_has(
+        &lab.on("node3", "ctl host enable-tunnels"),
+        "node3 has tunnels at 10.0.0.3",
+    );
+    lab.await_on("node1", "ctl host show node3 -o json", |said| {
+        said.contains(r#""vxlan": "10.0.0.3""#)
+    });
+    let json = |command: &str| serde_json::from_str::<Value>(&lab.on("node1", command)).expect("JSON");
+    let network = json("ctl network show plain -o json");
+    for host in ["node3", "node2"] {
+        lab.on("node1", &format!("ctl migrate nat {host}"));
+        let gateway = network["gateway_host"].as_str().expect("a gateway host");
+        lab.await_on(gateway, "busybox ping -c 1 -W 1 10.9.0.2", |_| true);
+    }
+    let seen = &json("ctl vm show nat -o json")["optional_cpu_features"];
+    let offered = &json("ctl host show node1 -o json")["cpu_extensions"];
+    let has_aes = |names: &Value| names.as_array().expect("names").contains(&"aes".into());
+    assert_eq!(has_aes(seen), has_aes(offered), "{seen} of {offered}");
+    lab.on("node1", "ctl vm delete nat; ctl network delete plain");
+}
+
+/// Deliberate faults of node2 are found, and the printed commands fix those of its firewall.
+fn check_hosts(lab: &Lab) {
+    let healthy = lab.on("node1", "ctl host check --all");
+    println!("node1# ctl host check --all\n{healthy}");
+    for words in [
+        "migrations from node3 arrive",
+        "tunnels from node3 arrive",
+        "default: writable",
+    ] {
+        assert_has(&healthy, words);
+    }
+    let problems = || {
+        let (is_well, said) = lab.try_on("node1", "ctl host check node2");
+        println!("node1# ctl host check node2\n{said}");
+        assert!(!is_well, "{said}");
+        said
+    };
+    lab.on(
+        "node2",
+        "nft -f - <<END
+table inet filter {
+  chain input {
+    type filter hook input priority 0; policy drop;
+    ct state established,related accept
+    iifname lo accept
+    tcp dport { 7001, 7101 } accept
+  }
+  chain forward { type filter hook forward priority 0; policy drop; }
+}
+END
+ip link set eth0 mtu 1400",
+    );
+    lab.await_on(
+        "node1",
+        "ctl host show node2 -o json; ctl host check node2 || true",
+        |said| said.contains("those of other hosts 1450"),
+    );
+    let said = problems();
+    for words in [
+        "migrations from node1 do not reach",
+        "drops the packets of tunnels",
+        "drops what it forwards",
+        "drops browsers and machines that join",
+        "ip saddr 10.0.0.0/24 udp dport 4789",
+    ] {
+        assert_has(&said, words);
+    }
+    lab.on("node2", "ip link set eth0 mtu 1500");
+    for line in said.lines() {
+        if let Some(at) = line.find("nft insert") {
+            lab.on("node2", &line[at..]);
+        }
+    }
+    lab.on("node1", "ctl host check node2");
+
+    // What only packets show: a rule for one port, and a link that loses large packets.
+    lab.await_on("node1", "ctl host check node2 --all", |said| {
+        said.contains("carry packets of 1450 bytes")
+    });
+    for (rule, words) in [
+        (
+            "ip saddr 10.0.0.1 udp dport 4789",
+            "tunnels from node1 do not reach",
+        ),
+        ("udp length gt 1400", "large packets of tunnels from node1"),
+        (
+            "tcp dport ge 32768 tcp sport ge 32768 ip length gt 1400",
+            "large packets from node1",
+        ),
+    ] {
+        lab.on("node2", &format!("nft 'delete table inet filter; table inet filter {{ chain input {{ type filter hook input priority 0; {rule} drop; }}; }}'"));
+        assert_has(&problems(), words);
+    }
+    lab.on("node2", "nft delete table inet filter");
+    assert_refused(lab, "node1", "ctl host check node9", "no host of this name");
+}
+
 fn upgrade(lab: &Lab) {
     let before = await_running(lab, 1);
     for (machine, _) in &MACHINES[..3] {
@@ -353,7 +481,13 @@ fn remove(lab: &Lab, host: &str) {
 
 #[test]
 fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_death() {
-    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Openssl]) {
+    if !require(&[
+        Capability::Kvm,
+        Capability::Dpkg,
+        Capability::Openssl,
+        Capability::Nft,
+        Capability::Busybox,
+    ]) {
         return;
     }
     let Some(lab) = Lab::or_skip(&MACHINES) else {
@@ -375,6 +509,8 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
     use_ctl_without_own_controller(&lab);
     start_controller_as_drover(&lab);
     type_section(&lab, "Start a VM", "");
+    use_nat(&lab);
+    check_hosts(&lab);
     add_host_after_refusals(&lab, &token);
     upgrade(&lab);
     remove(&lab, &lose_host(&lab));

@@ -220,6 +220,7 @@ async fn start(
         processes: Arc::new(vmms),
         storage: Arc::new(Folders::new(&config)),
         networks: Networks::with_devices(&config, devices).await,
+        inspector: Arc::new(Devices(config.migration_ip)),
     };
     let (agent, service) = Agent::start_on(machine, config, credentials, data)?;
     net::serve(PORT, service);

@@ -106,6 +106,17 @@ impl Agent for Guest {
         Err(Status::unimplemented("no port"))
     }
 
+    async fn inspect_host(
+        &self,
+        _: Request<v1::InspectHostRequest>,
+    ) -> Result<Response<v1::InspectHostResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
+    async fn probe_host(&self, _: Request<v1::ProbeHostRequest>) -> Result<Response<v1::HostChecks>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn look_at_export(
         &self,
         _: Request<v1::LookAtExportRequest>,

@@ -217,6 +217,9 @@ async fn hosts(program: &mut Program) {
     program.done("PATCH /hosts/{host}", &["host2"], labels).await;
     let host = program.read("GET /hosts/{host}", &["host2"]).await;
     assert_eq!(host["labels"], json!(["rack=a"]));
+    let checked = program.read("GET /hosts/{host}/checks", &["host2"]).await;
+    let checks = checked["checks"].as_array().unwrap();
+    assert!(checks.iter().any(|check| check["check"] == "agent"), "{checked}");
     let host = program
         .done("POST /hosts/{host}/cordon", &["host2"], json!({"reason": "fan"}))
         .await;

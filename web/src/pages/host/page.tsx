@@ -13,6 +13,7 @@ import { Facts, Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { Actions } from "./actions";
+import { ChecksPanel } from "./checks";
 import { LabelsButton } from "./labels";
 import { Standing } from "./standing";
 
@@ -35,6 +36,7 @@ export function HostPage({ name }: { name: string }) {
               <LoadPanel host={found} />
               <PoolsPanel host={found} />
             </div>
+            <ChecksPanel host={found.name} />
             <VmsPanel host={found.name} />
             <div class="columns">
               <NetworksPanel host={found} />

@@ -1,0 +1,64 @@
+//! `ctl host check`
+
+use drover_views::HostChecksView;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::Session;
+use crate::client::RetryPolicy;
+use crate::failure::{CliError, Exit, Result};
+
+/// Hosts that are checked at the same time.
+const CONCURRENT_MAX: usize = 16;
+
+/// Checks one host or all; with `all`, also lists the checks that have passed.
+pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()> {
+    let client = &session.client;
+    let names = match host {
+        Some(host) => vec![host.to_owned()],
+        None => {
+            let hosts = client.hosts(RetryPolicy::default()).await?.into_iter();
+            hosts.filter_map(|host| Some(host.spec?.name)).collect()
+        }
+    };
+    let checks = stream::iter(&names).map(|name| client.check_host(name));
+    let hosts: Vec<_> = (checks.buffered(CONCURRENT_MAX).map_ok(HostChecksView::from))
+        .try_collect()
+        .await?;
+    let texts: Vec<String> = hosts.iter().map(|host| text(host, all)).collect();
+    match texts.is_empty() {
+        true => session.out.done(&hosts, "the cluster has no hosts")?,
+        false => session.out.done(&hosts, &texts.join("\n"))?,
+    }
+    let failed = hosts.iter().filter(|host| count(host, "failed") > 0);
+    let failed: Vec<&str> = failed.map(|host| host.host.as_str()).collect();
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let message = format!("checks have failed on {}", failed.join(", "));
+    Err(CliError::new(Exit::Failed, "check_failed", message))
+}
+
+/// The number of checks with this result.
+pub fn count(host: &HostChecksView, result: &str) -> usize {
+    host.checks.iter().filter(|check| check.result == result).count()
+}
+
+/// A summary, then each problem with its remedy. Lines are not wrapped, so that commands can be copied.
+pub fn text(host: &HostChecksView, all: bool) -> String {
+    let counts = ["failed", "warning", "ok"].map(|result| (count(host, result), result));
+    let counts = counts.iter().filter(|(count, _)| *count > 0);
+    let counts: Vec<String> = counts
+        .map(|counted| match counted {
+            (count @ 2.., "warning") => format!("{count} warnings"),
+            (count, result) => format!("{count} {result}"),
+        })
+        .collect();
+    let mut text = format!("{}: {}", host.host, counts.join(", "));
+    for check in host.checks.iter().filter(|check| all || check.result != "ok") {
+        text += &format!("\n  {:<8} {:<11} {}", check.result, check.check, check.message);
+        if let Some(remedy) = &check.remedy {
+            text += &format!("\n{:22} fix: {remedy}", "");
+        }
+    }
+    text
+}

@@ -1,0 +1,178 @@
+//! Checks of the kernel's settings. `read` returns the content of one of its files, or nothing.
+
+use std::path::Path;
+
+use drover_proto::v1::HostCheck;
+
+const SHMEM_ENABLED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
+
+/// `error`: why `/dev/kvm` cannot be used.
+pub fn kvm(error: Option<kvm_ioctls::Error>, read: &impl Fn(&str) -> String) -> HostCheck {
+    if let Some(error) = error {
+        let remedy = "modprobe kvm_intel or kvm_amd, and add the agent's user to the group kvm";
+        return HostCheck::failed("kvm", format!("/dev/kvm cannot be used: {error}"), remedy);
+    }
+    for (module, parameter) in [("kvm_intel", "ept"), ("kvm_amd", "npt")] {
+        match read(&format!("/sys/module/{module}/parameters/{parameter}")).as_str() {
+            "" => {}
+            "Y" | "1" => return HostCheck::ok("kvm", format!("{module}, with nested paging")),
+            _ => {
+                return HostCheck::warning(
+                    "kvm",
+                    "nested paging is off, so guests' page faults and process switches are slow",
+                    format!(
+                        "remove {parameter}=0 of {module} from /etc/modprobe.d and the kernel's command line"
+                    ),
+                );
+            }
+        }
+    }
+    HostCheck::warning(
+        "kvm",
+        "KVM does not use hardware virtualization, so Linux guests are slow or do not boot",
+        "enable VT-x or AMD-V in the firmware, or nested virtualization if this host is a VM",
+    )
+}
+
+/// `wanted`: by the agent's configuration. `may_mount`: VMMs can mount a tmpfs of their own, which has huge pages anyway.
+pub fn huge_pages(wanted: bool, may_mount: bool, read: &impl Fn(&str) -> String) -> HostCheck {
+    const SMALL: &str = "guests get only pages of 4 KiB, which makes them slower";
+    let choices = read(SHMEM_ENABLED);
+    let chosen = choices.split(['[', ']']).nth(1);
+    match chosen {
+        _ if !wanted => HostCheck::ok(
+            "huge-pages",
+            "switched off by huge_pages in the agent's configuration",
+        ),
+        None => HostCheck::warning(
+            "huge-pages",
+            SMALL,
+            "use a kernel with CONFIG_TRANSPARENT_HUGEPAGE",
+        ),
+        Some(setting) if setting == "deny" || setting == "never" && !may_mount => HostCheck::warning(
+            "huge-pages",
+            SMALL,
+            format!(
+                "echo 'w {SHMEM_ENABLED} - - - - advise' > /etc/tmpfiles.d/drover-agent.conf; systemd-tmpfiles --create drover-agent.conf"
+            ),
+        ),
+        Some(_) => HostCheck::ok("huge-pages", "guests get pages of 2 MiB"),
+    }
+}
+
+/// An agent that waits for swap misses its heartbeats, and a guest that does stands still.
+pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
+    // The first line has the headings.
+    if read("/proc/swaps").lines().count() < 2 {
+        return HostCheck::ok("swap", "the host has none");
+    }
+    let groups = read("/proc/self/cgroup");
+    let own = groups
+        .lines()
+        .find_map(|line| line.strip_prefix("0::"))
+        .unwrap_or("/");
+    let forbids = |group: &Path| read(&format!("/sys/fs/cgroup{}/memory.swap.max", group.display())) == "0";
+    if Path::new(own).ancestors().any(forbids) {
+        return HostCheck::ok("swap", "the agent and guests are not swapped");
+    }
+    HostCheck::warning(
+        "swap",
+        "the agent can be swapped out and miss its heartbeats, which freezes its guests",
+        "systemctl set-property drover-agent MemorySwapMax=0",
+    )
+}
+
+/// Migrations advance a guest's clock by the difference of two hosts' clocks, and certificates have a period of validity.
+#[allow(unsafe_code, reason = "no crate of the workspace wraps adjtimex(2)")]
+pub fn clock() -> HostCheck {
+    // SAFETY: `timex` consists of integers, so zeroes are valid; with `modes` 0 the call only writes to it.
+    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed::<libc::timex>()) };
+    match state {
+        libc::TIME_ERROR => HostCheck::warning(
+            "clock",
+            "it is not synchronized",
+            "install systemd-timesyncd or chrony, then: timedatectl set-ntp true",
+        ),
+        -1 => {
+            let message = format!("not checked: adjtimex: {}", std::io::Error::last_os_error());
+            HostCheck::warning("clock", message, "see `timedatectl`")
+        }
+        _ => HostCheck::ok("clock", "it is synchronized"),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use drover_proto::v1::CheckResult::{self, Failed, Warning};
+
+    use super::*;
+
+    pub(in crate::checks) fn files<'a>(files: &'a [(&str, &str)]) -> impl Fn(&str) -> String + 'a {
+        |path| {
+            let found = files.iter().find(|(name, _)| *name == path);
+            found.map_or_else(String::new, |(_, text)| (*text).to_owned())
+        }
+    }
+
+    #[test]
+    fn kvm_needs_hardware_with_nested_paging() {
+        let ept = "/sys/module/kvm_intel/parameters/ept";
+        let with = |list: &[(&str, &str)]| kvm(None, &files(list));
+        assert_eq!(with(&[(ept, "Y")]).result(), CheckResult::Ok);
+        assert_eq!(
+            with(&[("/sys/module/kvm_amd/parameters/npt", "1")]).result(),
+            CheckResult::Ok
+        );
+        assert!(with(&[(ept, "N")]).remedy.contains("ept=0"));
+        assert!(with(&[]).remedy.contains("VT-x"));
+        let denied = Some(kvm_ioctls::Error::new(libc::EACCES));
+        assert_eq!(kvm(denied, &files(&[(ept, "Y")])).result(), Failed);
+    }
+
+    #[test]
+    fn huge_pages_need_the_setting_or_a_mount() {
+        for (setting, may_mount, result) in [
+            (
+                "always within_size [advise] never deny force",
+                false,
+                CheckResult::Ok,
+            ),
+            ("always within_size advise [never] deny force", false, Warning),
+            (
+                "always within_size advise [never] deny force",
+                true,
+                CheckResult::Ok,
+            ),
+            ("always within_size advise never [deny] force", true, Warning),
+            ("", true, Warning),
+        ] {
+            let list = [(SHMEM_ENABLED, setting)];
+            assert_eq!(
+                huge_pages(true, may_mount, &files(&list)).result(),
+                result,
+                "{setting}"
+            );
+            assert_eq!(
+                huge_pages(false, may_mount, &files(&list)).result(),
+                CheckResult::Ok
+            );
+        }
+    }
+
+    #[test]
+    fn swap_is_a_warning_unless_a_group_above_the_agent_forbids_it() {
+        let list = [
+            ("/proc/self/cgroup", "0::/system.slice/drover-agent.service/agent"),
+            (
+                "/proc/swaps",
+                "Filename Type Size Used Priority\n/dev/sda3 partition 1024 0 -2",
+            ),
+            (
+                "/sys/fs/cgroup/system.slice/drover-agent.service/memory.swap.max",
+                "0",
+            ),
+        ];
+        let results = [1, 2, 3].map(|count| swap(&files(&list[..count])).result());
+        assert_eq!(results, [CheckResult::Ok, Warning, CheckResult::Ok]);
+    }
+}

@@ -1,0 +1,230 @@
+//! The agent's part of `ctl host check`: what is wrong or slow on this host, and the command that fixes it.
+//!
+//! Each check reads the host anew, so that it shows whether a remedy has worked.
+
+mod kernel;
+mod mounts;
+mod probes;
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use drover_proto::ApiError;
+use drover_proto::v1::{CheckResult, HostCheck, InspectHostResponse, PoolStatus, ProbeHostRequest};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::config::Config;
+use crate::context::Context;
+use crate::host::{capabilities, pools};
+use crate::machine::{Inspector, KvmQuery};
+use crate::network::firewall::{Firewall, Traffic};
+use crate::network::plan::Names;
+use crate::network::support::NetworkSupport;
+
+/// How long a pool's storage may take to answer.
+const POOL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The usual port of REST and the console. It is checked if a controller on this machine has it.
+const API_PORT: u16 = 7443;
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Checks that may listen for probes, or wait for a pool, at the same time.
+const CONCURRENT_MAX: usize = 32;
+
+/// All checks of this host. It then listens for probes.
+pub async fn inspect(context: &Context) -> InspectHostResponse {
+    let mut checks = context.inspector.inspect(context.storage.pool_statuses()).await;
+    context.networks.update_support(true).await;
+    // A cluster on one machine needs none.
+    let lacks_tunnels =
+        context.config.networks.vxlan.is_none() && !context.config.advertise.ip().is_loopback();
+    checks.extend(networks(lacks_tunnels, &context.networks.support()));
+    let probe_port = context.inspector.listen().await.unwrap_or_else(|error| {
+        let ip = context.config.migration_ip;
+        checks.push(match error.kind() {
+            io::ErrorKind::AddrNotAvailable => HostCheck::failed(
+                "ports",
+                format!("migration_ip is {ip}, but the host has no such address"),
+                "correct it in the agent's configuration",
+            ),
+            _ => HostCheck::warning("ports", format!("not checked: {error}"), "check again"),
+        });
+        0
+    });
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    InspectHostResponse {
+        checks,
+        now_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        probe_port: probe_port.into(),
+    }
+}
+
+/// The texts of the support contain their remedies.
+fn networks(lacks_tunnels: bool, support: &NetworkSupport) -> Vec<HostCheck> {
+    let mut checks = Vec::new();
+    match support.networking.as_str() {
+        "" => {}
+        "ok" => checks.push(HostCheck::ok("networks", "all configured networks work")),
+        problems => checks.push(HostCheck::failed("networks", problems, "")),
+    }
+    match support.nat.as_str() {
+        _ if lacks_tunnels => checks.push(HostCheck::warning(
+            "nat",
+            "it has no tunnels, so it takes no VMs of networks with NAT or VXLAN",
+            "ctl host enable-tunnels",
+        )),
+        "" => {}
+        "ok" => checks.push(HostCheck::ok("nat", "it can be a gateway host")),
+        problem => checks.push(HostCheck::failed("nat", problem, "")),
+    }
+    checks
+}
+
+/// The content of a file of the kernel, without the final line end; empty if there is none.
+fn read(path: &str) -> String {
+    let text = std::fs::read(path).unwrap_or_default();
+    String::from_utf8_lossy(&text).trim_end().to_owned()
+}
+
+/// [`Inspector`] on Linux.
+pub struct LinuxInspector {
+    config: Config,
+    kvm_caps: KvmQuery,
+    listeners: Arc<Semaphore>,
+    pool_threads: Arc<Semaphore>,
+}
+
+impl LinuxInspector {
+    /// Logs it if guests get only small pages, which nothing else shows.
+    pub fn new(config: &Config, kvm_caps: KvmQuery) -> Self {
+        let inspector = Self {
+            config: config.clone(),
+            kvm_caps,
+            listeners: Arc::new(Semaphore::new(CONCURRENT_MAX)),
+            pool_threads: Arc::new(Semaphore::new(CONCURRENT_MAX)),
+        };
+        let pages = inspector.huge_pages();
+        if pages.result() != CheckResult::Ok {
+            tracing::warn!("{}: {}", pages.message, pages.remedy);
+        }
+        inspector
+    }
+
+    fn huge_pages(&self) -> HostCheck {
+        let may_mount = capabilities::has(capabilities::SYS_ADMIN).unwrap_or(false);
+        kernel::huge_pages(self.config.huge_pages, may_mount, &read)
+    }
+
+    /// The TCP ports that other machines need: what for, at which address, and the range.
+    async fn ports(&self) -> Vec<(&'static str, IpAddr, (u16, u16))> {
+        let (config, own) = (&self.config, self.config.advertise.ip());
+        let single = |what, port| (what, own, (port, port));
+        let mut ports = vec![single("controllers' calls to the agent", config.listen.port())];
+        for controller in config
+            .controllers
+            .iter()
+            .filter(|controller| controller.ip() == own)
+        {
+            ports.push(single("calls to its controller", controller.port()));
+            if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, TcpStream::connect((own, API_PORT))).await {
+                ports.push(single("browsers and machines that join", API_PORT));
+            }
+        }
+        let range = read("/proc/sys/net/ipv4/ip_local_port_range");
+        let mut range = range.split_whitespace().filter_map(|port| port.parse().ok());
+        ports
+            .extend((range.next().zip(range.next())).map(|range| ("migrations", config.migration_ip, range)));
+        ports
+    }
+
+    async fn firewall(&self) -> Vec<HostCheck> {
+        let own = self.config.advertise.ip();
+        let names = Names::new(&self.config.cluster_id, &self.config.name);
+        let (mut checks, mut firewall) = (Vec::new(), None);
+        // In a cluster on one machine nothing passes the firewall.
+        let ports = if own.is_loopback() {
+            Vec::new()
+        } else {
+            self.ports().await
+        };
+        for (what, ip, (low, high)) in ports {
+            if firewall.as_ref().is_none_or(|(at, _)| *at != ip) {
+                firewall = Firewall::read(&names, ip).await.map(|rules| (ip, rules));
+            }
+            let remedy = firewall
+                .as_ref()
+                .and_then(|(_, rules)| rules.remedy(Traffic::Tcp(low, high)));
+            checks.extend(
+                remedy.map(|remedy| HostCheck::failed("firewall", format!("it drops {what}"), remedy)),
+            );
+        }
+        if checks.is_empty() && firewall.is_some() {
+            checks.push(HostCheck::ok(
+                "firewall",
+                "its rules let the cluster's TCP ports through",
+            ));
+        }
+        checks
+    }
+
+    async fn pool(&self, status: PoolStatus) -> Vec<HostCheck> {
+        let failed = |why: &str| vec![HostCheck::failed("pool", format!("{}: {why}", status.name), "")];
+        let Some(folder) = self.config.pools.get(&status.name).cloned() else {
+            return Vec::new();
+        };
+        if !status.problem.is_empty() {
+            return failed(&status.problem);
+        }
+        let Ok(permit) = self.pool_threads.clone().try_acquire_owned() else {
+            return failed("its storage has not answered earlier checks");
+        };
+        let name = status.name.clone();
+        let checked = spawn_blocking(move || {
+            let _permit = permit;
+            pools::check(&folder)?;
+            let folder = folder.canonicalize().map_err(|error| pools::explained(&error))?;
+            Ok::<_, String>(mounts::check(&name, &folder, &read))
+        });
+        match timeout(POOL_TIMEOUT, checked).await {
+            Ok(Ok(Ok(checks))) => checks,
+            Ok(Ok(Err(why))) => failed(&format!("the agent cannot write there: {why}")),
+            _ => failed("its storage does not answer; check its server and the network"),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Inspector for LinuxInspector {
+    async fn inspect(&self, pools: Vec<PoolStatus>) -> Vec<HostCheck> {
+        let mut checks = vec![
+            kernel::kvm((self.kvm_caps)().err(), &read),
+            self.huge_pages(),
+            kernel::swap(&read),
+            kernel::clock(),
+        ];
+        let pools = futures_util::future::join_all(pools.into_iter().map(|pool| self.pool(pool)));
+        let (firewall, pools) = tokio::join!(self.firewall(), pools);
+        checks.extend(firewall.into_iter().chain(pools.into_iter().flatten()));
+        checks
+    }
+
+    async fn listen(&self) -> io::Result<u16> {
+        let permit = self.listeners.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| io::Error::other("too many checks are in progress"))?;
+        let tunnels = self.config.networks.vxlan.as_ref().map(|vxlan| vxlan.address);
+        let (port, serving) = probes::listen(self.config.migration_ip, tunnels).await?;
+        tokio::spawn(async move {
+            serving.await;
+            drop(permit);
+        });
+        Ok(port)
+    }
+
+    async fn probe(&self, request: &ProbeHostRequest) -> Result<Vec<HostCheck>, ApiError> {
+        let tunnels = self.config.networks.vxlan.as_ref().map(|vxlan| vxlan.address);
+        probes::probe(&self.config.name, tunnels, request).await
+    }
+}
