@@ -46,14 +46,7 @@ impl Tools {
         })
     }
 
-    /// QEMU with the host's hardware, which is to be started.
-    pub(crate) fn command(
-        &self,
-        kernel: &Kernel,
-        initramfs: &Path,
-        control: u16,
-        spec: &HostSpec,
-    ) -> Command {
+    fn qemu(&self) -> Command {
         let mut command = Command::new(&self.qemu);
         if let Some(root) = &self.unpacked {
             let libraries = LIBRARIES.map(|folder| root.join(folder));
@@ -65,6 +58,19 @@ impl Tools {
                 command.arg("-L").arg(root.join(firmware));
             }
         }
+        command
+    }
+
+    /// QEMU with the host's hardware, which is to be started.
+    pub(crate) fn command(
+        &self,
+        kernel: &Kernel,
+        initramfs: &Path,
+        control: u16,
+        spec: &HostSpec,
+    ) -> Command {
+        let cpu = cpu_model(&text(self.qemu().arg("--version")).unwrap_or_default());
+        let mut command = self.qemu();
         let accelerator = if spec.counts_instructions {
             // One instruction is one nanosecond, and an idle host skips to its next timer.
             command.args(["-icount", "shift=0,sleep=off"]);
@@ -80,7 +86,7 @@ impl Tools {
             network += &format!(",hostfwd=tcp:127.0.0.1:{port}-:{port}");
         }
         command
-            .args(["-machine", "q35", "-accel", accelerator, "-cpu", "max,+svm"])
+            .args(["-machine", "q35", "-accel", accelerator, "-cpu", cpu])
             .args(["-smp", "1", "-m", &spec.memory_mib.to_string()])
             .args(["-nodefaults", "-no-reboot", "-display", "none", "-serial"])
             .arg(format!("file:{}", spec.log.display()))
@@ -100,6 +106,18 @@ impl Tools {
             .arg(initramfs)
             .args(["-append", "console=ttyS0 quiet panic=-1"]);
         command
+    }
+}
+
+/// The CPU for a QEMU that prints this `--version`. Before 8.2 it does not let KVM intercept a guest's XSETBV, so guests could not
+/// use XSAVE and AVX, and the host must not offer them.
+fn cpu_model(version: &str) -> &'static str {
+    let numbers = version
+        .split([' ', '.'])
+        .filter_map(|word| word.parse::<u32>().ok());
+    match numbers.take(2).ge([8, 2]) {
+        true => "max,+svm",
+        false => "max,+svm,-xsave,-avx,-avx2",
     }
 }
 
@@ -135,4 +153,24 @@ fn unpack(cache: &Path, program: &'static str, package: &'static str) -> Result<
 /// An initramfs has no libraries when its first program starts.
 fn is_static(program: &Path) -> bool {
     text(Command::new("ldd").arg(program)).is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_qemu_that_can_pass_xsave_on_to_guests_has_it() {
+        for (version, has_xsave) in [
+            ("7.2.22", false),
+            ("8.1.5", false),
+            ("8.2.2", true),
+            ("10.0.2", true),
+        ] {
+            let cpu = cpu_model(&format!(
+                "QEMU emulator version {version} (Debian 1:{version}+ds-2)"
+            ));
+            assert_eq!(!cpu.contains("-xsave"), has_xsave, "{version}");
+        }
+    }
 }
