@@ -67,8 +67,9 @@ const TO_TEST: [Package; 5] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 4] = [
+const TO_TEST_ALL: [Package; 5] = [
     DPKG_DEV,
+    ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
     ["fdisk", "util-linux", "util-linux"],
     ["mmdebstrap", "", ""],

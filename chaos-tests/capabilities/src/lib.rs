@@ -99,6 +99,10 @@ capabilities! {
     Sfdisk = "sfdisk",
     /// The program `openssl`.
     Openssl = "openssl",
+    /// The programs `ssh` and `ssh-keygen`.
+    Ssh = "ssh",
+    /// The program `tc`.
+    Tc = "tc",
     /// The programs `qemu-img` and `qemu-nbd`.
     QemuUtils = "qemu-utils",
     /// The program `mmdebstrap`.
@@ -161,6 +165,8 @@ impl Capability {
             Self::Curl => installed(&["curl"], "curl"),
             Self::Mke2fs => installed(&["mke2fs"], "e2fsprogs"),
             Self::Sfdisk => installed(&["sfdisk"], "fdisk"),
+            Self::Ssh => installed(&["ssh", "ssh-keygen"], "openssh-client"),
+            Self::Tc => installed(&["tc"], "iproute2"),
             Self::Openssl => installed(&["openssl"], "openssl"),
             Self::QemuUtils => installed(&["qemu-img", "qemu-nbd"], "qemu-utils"),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),

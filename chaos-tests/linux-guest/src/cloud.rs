@@ -34,6 +34,10 @@ pub fn missing_requirement() -> Option<String> {
 pub fn disk(cache: &Path) -> Result<PathBuf, String> {
     let (folder, staged) = (cache.join("cloud"), cache.join("cloud.new"));
     let failed = |error: std::io::Error| format!("{}: {error}", staged.display());
+    // Two tests may ask at the same time.
+    std::fs::create_dir_all(cache).map_err(failed)?;
+    let lock = std::fs::File::create(cache.join("cloud.lock")).map_err(failed)?;
+    lock.lock().map_err(failed)?;
     if !folder.exists() {
         // Made beside, then renamed: a folder of that name is whole.
         if staged.exists() {

@@ -11,6 +11,7 @@ mod console;
 mod controller;
 mod dev;
 mod dev_failures;
+mod dev_linux;
 mod dry_run;
 mod fake;
 mod follow;

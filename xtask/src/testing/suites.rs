@@ -329,6 +329,17 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[emulating("drover-ctl::ctl dev::emulated_hosts")]),
     },
     Suite {
+        name: "emulated-nfs",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &[
+            "vmm/src/devices/virtio/blk/",
+            "node-agent/src/host/",
+            "node-agent/src/checks/",
+        ],
+        content: Content::Tests(&[emulating("drover-ctl::ctl dev_linux::a_guest_that_outruns")]),
+    },
+    Suite {
         name: "emulated-vmm",
         tier: Tier::Rotating,
         minutes: 10,
@@ -378,10 +389,11 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "cloud-image",
         tier: Tier::All,
-        minutes: 10,
+        minutes: 22,
         paths: &[],
         content: Content::Tests(&[
-            emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40)
+            emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40),
+            emulating("drover-ctl::ctl dev_linux::the_quick_start").timeout_minutes(50),
         ]),
     },
     Suite {
