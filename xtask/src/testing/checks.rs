@@ -1,4 +1,4 @@
-//! The jobs that are one command: formatters, linters, the console's pages, the demo, fuzzing and packages.
+//! The jobs that are one check: formatters, linters, the console's pages, the demo, fuzzing and packages.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use drover_capabilities::Capability;
 
 use super::job::{Job, Load};
 use super::suites::minutes;
-use super::{Context, python};
+use super::{Context, markdown, python};
 use crate::artifacts::{plain_features, workspace};
 use crate::tool::{ROOT, cargo, command};
 use crate::web;
@@ -51,6 +51,9 @@ pub fn lint(context: &Context) -> Vec<Job<'_>> {
             workspace("doc"),
             &["--no-deps"],
         ),
+        Job::new("links and paths in Markdown files", Load::Light, |_| {
+            markdown::check().into()
+        }),
         Job::command(
             "metrics of the dashboard and the alerts",
             Load::Light,
