@@ -1,7 +1,9 @@
 //! Sizes and lengths of time as people type them, and instants as they read them.
 //!
-//! Sizes are binary: `256MiB`, `256M` and `256mib` are the same. A length of time always names its unit, because
-//! a bare `300` would be a guess between seconds and milliseconds.
+//! Sizes are binary: `1G`, `1GB` and `1GiB` are all 1024 MiB, as in qemu-img and in Docker's memory limits. virsh reads
+//! `GB` as 10^9 bytes, which is not a whole number of MiB.
+//!
+//! A length of time always names its unit, because a bare `300` would be a guess between seconds and milliseconds.
 
 use std::time::Duration;
 
@@ -10,29 +12,59 @@ use time::OffsetDateTime;
 /// Splits `text` into its number and its unit.
 fn split(text: &str) -> (&str, &str) {
     let text = text.trim();
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    (&text[..end], text[end..].trim())
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (number, unit) = text.split_at(text.find(|c| !is_numeric(c)).unwrap_or(text.len()));
+    (number, unit.trim())
 }
 
-/// Parses a size in MiB: `256`, `256MiB`, `1GiB`, `1TiB`, the `iB` optional, any case.
-pub fn parse_mib(text: &str) -> Result<u64, String> {
-    let help = || "expected MiB or a whole number with a unit, e.g. 256MiB or 1GiB".to_owned();
+/// Parses a size into MiB, rounded down and rounded up. `None` if it is malformed, zero or too large.
+fn mib_bounds(text: &str) -> Option<(u64, u64)> {
     let (number, unit) = split(text);
-    let number: u64 = number.parse().map_err(|_| help())?;
-    let factor = match unit.to_ascii_lowercase().as_str() {
-        "" | "m" | "mib" => 1,
-        "g" | "gib" => 1 << 10,
-        "t" | "tib" => 1 << 20,
-        _ => return Err(help()),
+    let mib_per_unit: u64 = match unit.to_ascii_lowercase().as_str() {
+        "" | "m" | "mb" | "mib" => 1,
+        "g" | "gb" | "gib" => 1 << 10,
+        "t" | "tb" | "tib" => 1 << 20,
+        _ => return None,
     };
-    number.checked_mul(factor).filter(|&mib| mib > 0).ok_or_else(help)
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    if fraction.is_empty() {
+        return None;
+    }
+    // Long multiplication from the last digit, which is exact for any number of digits.
+    let (mut carry, mut has_remainder) = (0, false);
+    for digit in fraction.chars().rev() {
+        let product = u64::from(digit.to_digit(10)?) * mib_per_unit + carry;
+        carry = product / 10;
+        has_remainder |= carry * 10 < product;
+    }
+    let whole: u64 = whole.parse().ok()?;
+    let down = whole.checked_mul(mib_per_unit)?.checked_add(carry)?;
+    let up = down.checked_add(u64::from(has_remainder))?;
+    (up > 0).then_some((down, up))
 }
 
-/// Parses a bandwidth in MiB a second: a size, with or without `/s`.
+/// Parses the size of memory or of a volume, rounded up to whole MiB: `256`, `256MiB`, `1GB`, `1.5G`, in any case.
+pub fn parse_mib(text: &str) -> Result<u64, String> {
+    let (_, up) = mib_bounds(text)
+        .ok_or("expected a positive number of MiB, or with the unit M, G or T, e.g. 256, 1GiB or 1.5G")?;
+    Ok(up)
+}
+
+/// Parses a bandwidth limit in MiB per second: a size, with or without `/s`. Rounding up would exceed the limit, so a
+/// fraction of a MiB is rejected.
 pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
     let bare = text.trim().strip_suffix("/s").unwrap_or(text);
-    parse_mib(bare)
-        .map_err(|_| "expected MiB per second or a whole number with a unit, e.g. 500MiB or 1GiB".to_owned())
+    if matches!(split(bare).1, "Mb" | "mb" | "Gb" | "gb" | "Tb" | "tb") {
+        return Err("expected bytes per second, not bits, e.g. 500MiB or 1GB".to_owned());
+    }
+    match mib_bounds(bare) {
+        None => Err("expected MiB per second, or a number with a unit, e.g. 500MiB or 1.5G".to_owned()),
+        Some((0, _)) => Err("must be at least 1MiB per second".to_owned()),
+        Some((down, up)) if down < up => Err(format!(
+            "must be a whole number of MiB per second; the nearest are {down}MiB and {up}MiB"
+        )),
+        Some((mib, _)) => Ok(mib),
+    }
 }
 
 /// A whole number from `min` to `max`.
@@ -106,6 +138,74 @@ mod tests {
         assert_eq!(parse_mib("1GiB"), Ok(1024));
         assert_eq!(parse_mib("2g"), Ok(2048));
         assert_eq!(parse_mib(" 1 TiB "), Ok(1 << 20));
+        assert_eq!(parse_mib("512mb"), Ok(512));
+        assert_eq!(parse_mib("1GB"), Ok(1024));
+    }
+
+    #[test]
+    fn sizes_are_rounded_up_to_whole_mib() {
+        assert_eq!(parse_mib("1.5G"), Ok(1536));
+        assert_eq!(parse_mib("1.1G"), Ok(1127));
+        assert_eq!(parse_mib("0.1"), Ok(1));
+        assert_eq!(parse_mib(&format!("1.{}G", "0".repeat(100))), Ok(1024));
+        assert_eq!(parse_mib(&format!("1.{}1G", "0".repeat(100))), Ok(1025));
+    }
+
+    /// Pseudo-random numbers that depend only on `seed`.
+    fn random_numbers(seed: u64) -> [u64; 4] {
+        let hash = blake3::hash(&seed.to_le_bytes());
+        std::array::from_fn(|index| u64::from_le_bytes(hash.as_bytes()[index * 8..][..8].try_into().unwrap()))
+    }
+
+    #[test]
+    fn random_sizes_agree_with_integer_division() {
+        for seed in 0..10_000 {
+            let [whole, fraction, length, spelling] = random_numbers(seed);
+            let whole = whole >> (spelling % 64);
+            let digits = (length % 12) as usize;
+            let scale = 10_u64.pow(digits as u32);
+            let fraction = fraction % scale;
+            let (prefix, shift) = [("M", 0), ("g", 10), (" G", 10), ("T", 20)][(spelling / 64 % 4) as usize];
+            let suffix = ["", "B", "iB"][(spelling / 256 % 3) as usize];
+            let text = match digits {
+                0 => format!("{whole}{prefix}{suffix}"),
+                _ => format!("{whole}.{fraction:0digits$}{prefix}{suffix}"),
+            };
+            let scale = u128::from(scale);
+            let scaled_mib = (u128::from(whole) * scale + u128::from(fraction)) << shift;
+            let up = u64::try_from(scaled_mib.div_ceil(scale))
+                .ok()
+                .filter(|&mib| mib > 0);
+            let exact = up.filter(|&mib| u128::from(mib) * scale == scaled_mib);
+            assert_eq!(parse_mib(&text).ok(), up, "seed {seed}: {text}");
+            assert_eq!(parse_bandwidth(&text).ok(), exact, "seed {seed}: {text}");
+        }
+    }
+
+    #[test]
+    fn random_text_is_a_positive_size_or_rejected_with_an_example() {
+        const PARTS: [&str; 12] = [
+            "",
+            "0",
+            "7",
+            "99999999999",
+            ".",
+            " ",
+            "-",
+            "G",
+            "iB",
+            "b",
+            "µ",
+            "٣",
+        ];
+        for seed in 0..10_000 {
+            let parts = random_numbers(seed).map(|number| PARTS[number as usize % PARTS.len()]);
+            let text = parts.concat();
+            match parse_mib(&text) {
+                Ok(mib) => assert!(mib > 0, "seed {seed}: {text}"),
+                Err(error) => assert!(error.contains("1.5G"), "seed {seed}: {text}: {error}"),
+            }
+        }
     }
 
     #[test]
@@ -115,7 +215,13 @@ mod tests {
             "MiB",
             "0",
             "-1",
-            "1.5GiB",
+            "0.0G",
+            "1.G",
+            ".5G",
+            "1.2.3G",
+            "1,5G",
+            "1e3",
+            "18446744073709551615.1",
             "12KiB",
             "99999999999999999999",
             "18446744073709551615TiB",
@@ -133,12 +239,26 @@ mod tests {
     }
 
     #[test]
+    fn a_bandwidth_is_not_rounded_and_not_in_bits() {
+        assert_eq!(parse_bandwidth("1.5GB/s"), Ok(1536));
+        assert_eq!(parse_bandwidth("1gib"), Ok(1024));
+        for (text, expected) in [
+            ("1.1G", "1126MiB and 1127MiB"),
+            ("0.5", "at least 1MiB"),
+            ("10Gb/s", "not bits"),
+        ] {
+            let error = parse_bandwidth(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
     fn a_length_of_time_must_name_its_unit() {
         assert_eq!(parse_duration("300ms"), Ok(Duration::from_millis(300)));
         assert_eq!(parse_duration("60s"), Ok(Duration::from_secs(60)));
         assert_eq!(parse_duration("5m"), Ok(Duration::from_secs(300)));
         assert_eq!(parse_duration("1h"), Ok(Duration::from_secs(3600)));
-        for text in ["300", "s", "0s", "1d", "-1s"] {
+        for text in ["300", "s", "0s", "1d", "-1s", "1.5s"] {
             assert!(parse_duration(text).unwrap_err().contains("300ms"), "{text}");
         }
     }

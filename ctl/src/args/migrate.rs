@@ -21,7 +21,7 @@ pub struct MigrateArgs {
     /// Abort the migration after this time; with --allow-postcopy, switch to post-copy
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub deadline: Option<Duration>,
-    /// Limit the bandwidth, in MiB per second or with a unit, e.g. 500MiB
+    /// Bandwidth limit in MiB per second or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB)
     #[arg(long, value_parser = parse_bandwidth, value_name = "SIZE")]
     pub bandwidth: Option<u64>,
     /// Throttle the vCPUs by at most this percentage (1 to 99) if the migration does not converge

@@ -149,7 +149,7 @@ pub struct CreateArgs {
     /// Kernel command line, or an addition to that of the disk
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     pub cmdline: String,
-    /// Memory in MiB or with a unit, e.g. 1GiB
+    /// Memory in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB
     #[arg(long, value_parser = parse_mib, default_value = "256", value_name = "SIZE")]
     pub memory: u64,
     /// Number of vCPUs, 1 to 32
@@ -262,7 +262,8 @@ pub enum BalloonMode {
 pub struct SetArgs {
     /// Name of the VM
     pub vm: String,
-    /// Memory in MiB or with a unit, e.g. 1GiB. While the VM runs: what its guest may use of it (needs a balloon)
+    /// Memory in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB. For a running VM, sets
+    /// the memory that the guest may use (requires a balloon)
     #[arg(long, value_parser = parse_mib, value_name = "SIZE")]
     pub memory: Option<u64>,
     /// Number of vCPUs, 1 to 32; the VM must be stopped

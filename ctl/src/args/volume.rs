@@ -11,7 +11,8 @@ pub enum VolumeCommand {
     Create {
         /// Name: lower-case letters, digits and '-'
         name: String,
-        /// Size in MiB or with a unit, e.g. 10GiB; space is allocated on write [default: that of the image]
+        /// Size in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB; space is allocated on
+        /// write [default: size of the image]
         #[arg(long, value_parser = parse_mib, value_name = "SIZE", required_unless_present_any = ["image", "nbd"])]
         size: Option<u64>,
         /// Import an image of kind `disk` or `qcow2` (see `ctl image list`)
@@ -31,7 +32,7 @@ pub enum VolumeCommand {
     Resize {
         /// Name of the volume
         volume: String,
-        /// New size in MiB or with a unit, e.g. 20GiB
+        /// New size in MiB or with a unit, e.g. 20G (1G = 1GB = 1024 MiB), rounded up to whole MiB
         #[arg(value_parser = parse_mib, value_name = "SIZE")]
         size: u64,
     },

@@ -3,7 +3,7 @@ import { expect, test } from "vitest";
 import { EMPTY_VM, vmOf, volumeOf } from "./new-vm";
 
 test("a VM from an image gets a copy of it as its first disk", () => {
-  const form = { ...EMPTY_VM, name: "web", image: "debian-12.qcow2", sizeGib: "10", network: "lan" };
+  const form = { ...EMPTY_VM, name: "web", image: "debian-12.qcow2", sizeMib: "10240", network: "lan" };
   expect(volumeOf(form)).toEqual({
     name: "web-root",
     pool: "default",

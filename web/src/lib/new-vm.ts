@@ -9,7 +9,7 @@ export interface NewVmForm {
   /** What its first disk is, or that it boots a kernel. */
   boot: "image" | "volume" | "kernel";
   image: string;
-  sizeGib: string;
+  sizeMib: string;
   pool: string;
   volume: string;
   kernel: string;
@@ -28,7 +28,7 @@ export const EMPTY_VM: NewVmForm = {
   name: "",
   boot: "image",
   image: "",
-  sizeGib: "20",
+  sizeMib: "20480",
   pool: "default",
   volume: "",
   kernel: "",
@@ -44,9 +44,9 @@ export const EMPTY_VM: NewVmForm = {
 };
 
 /** The volume to make first: a copy of the image; null: it needs none. */
-export function volumeOf({ name, boot, pool, image, sizeGib }: NewVmForm): NewVolume | null {
+export function volumeOf({ name, boot, pool, image, sizeMib }: NewVmForm): NewVolume | null {
   if (boot !== "image") return null;
-  return { name: `${name}-root`, pool, image, size_bytes: Number(sizeGib) * 2 ** 30 };
+  return { name: `${name}-root`, pool, image, size_bytes: Number(sizeMib) * 2 ** 20 };
 }
 
 export function vmOf(form: NewVmForm): NewVm {

@@ -1,7 +1,7 @@
 import "./field.css";
 
 import type { ComponentChildren } from "preact";
-import { useId } from "preact/hooks";
+import { useId, useLayoutEffect, useRef } from "preact/hooks";
 
 interface Common {
   label: string;
@@ -21,11 +21,25 @@ export interface TextFieldProps extends Common {
   min?: number;
   max?: number;
   maxLength?: number;
+  /** Why the value is invalid; unless this is empty, the browser does not submit the form. */
+  problem?: string;
 }
 
 export function TextField(props: TextFieldProps) {
-  const { label, hint, value, onValue, options, type = "text", autocomplete = "off", ...limits } = props;
+  const {
+    label,
+    hint,
+    value,
+    onValue,
+    options,
+    type = "text",
+    autocomplete = "off",
+    problem = "",
+    ...limits
+  } = props;
   const id = useId();
+  const input = useRef<HTMLInputElement>(null);
+  useLayoutEffect(() => input.current?.setCustomValidity(problem), [problem]);
   // Preact's types want a literal, because some kinds cannot have a list.
   const kind = type as "text";
   return (
@@ -33,6 +47,7 @@ export function TextField(props: TextFieldProps) {
       <label for={id}>{label}</label>
       <input
         {...limits}
+        ref={input}
         type={kind}
         list={options ? `${id}-options` : undefined}
         id={id}

@@ -117,6 +117,27 @@ test("a snapshot is taken, restored in place and as a new VM, and deleted", asyn
   await expect(page.getByRole("region", { name: "Snapshots" })).toContainText("There is none");
 });
 
+test("a size is typed with a unit, and an invalid one is not sent", async ({ page }) => {
+  const web = vm("web", { state: "stopped" });
+  const changes: unknown[] = [];
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "PATCH /vms/web", (body) => {
+    changes.push(body);
+    return web;
+  });
+  await page.goto("/vms/web");
+  await click(page, "Change");
+  const memory = page.getByLabel("Memory, MiB");
+  await memory.fill("3GB");
+  await expect(memory).toHaveAccessibleDescription(/^3,072 MiB/);
+  await memory.fill("lots");
+  await expect(memory).toHaveAccessibleDescription(/^Enter a positive number of MiB/);
+  await click(page, "Save");
+  await memory.fill("1.5G");
+  await submit(page, "Save");
+  expect(changes).toEqual([{ memory_mib: 1536 }]);
+});
+
 test("a migration is cancelled", async ({ page }) => {
   let current: Migration = migration;
   await serve(page, undefined, { "/migrations/m42": () => current });

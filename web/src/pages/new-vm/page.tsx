@@ -5,7 +5,6 @@ import { useState } from "preact/hooks";
 import { useLive } from "../../api/live";
 import { forbidden, labelsOfNewVm } from "../../api/session";
 import { hosts, images, networks, volumes } from "../../api/sources";
-import { mib } from "../../lib/format";
 import { listed } from "../../lib/labels";
 import { EMPTY_VM, type NewVmForm } from "../../lib/new-vm";
 import { at } from "../../lib/path";
@@ -17,6 +16,7 @@ import { Folded } from "../../parts/folded";
 import { Problem } from "../../parts/notice";
 import { Page } from "../../parts/page";
 import { Panel } from "../../parts/panel";
+import { SizeField } from "../../parts/size-field";
 import { Status } from "../../parts/status";
 import { createVm } from "./create";
 
@@ -69,14 +69,12 @@ export function NewVmPage() {
                 onValue={set("vcpus")}
                 required
               />
-              <TextField
-                label="Memory, MiB"
-                type="number"
-                min={16}
-                hint={mib(Number(form.memoryMib))}
+              <SizeField
+                label="Memory"
+                unit="MiB"
+                minMib={16}
                 value={form.memoryMib}
                 onValue={set("memoryMib")}
-                required
               />
               <Choice
                 label="After a failure"
@@ -158,14 +156,7 @@ function BootFields({ form, set }: FieldsProps) {
             options={named(DISKS)}
             required
           />
-          <TextField
-            label="Size, GiB"
-            type="number"
-            min={1}
-            value={form.sizeGib}
-            onValue={set("sizeGib")}
-            required
-          />
+          <SizeField label="Size" unit="GiB" value={form.sizeMib} onValue={set("sizeMib")} />
           <TextField label="Pool" value={form.pool} onValue={set("pool")} options={[...pools]} required />
         </>
       );

@@ -11,6 +11,7 @@ import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
 import { Choice, TextField } from "../../parts/field";
 import { Facts, Panel } from "../../parts/panel";
+import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
 
 const RESTARTS = [
@@ -87,10 +88,10 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
       {isOff && (
         <div class="columns">
           <TextField label="vCPUs" type="number" min={1} max={32} value={form.vcpus} onValue={set("vcpus")} />
-          <TextField
-            label="Memory, MiB"
-            type="number"
-            min={16}
+          <SizeField
+            label="Memory"
+            unit="MiB"
+            minMib={16}
             value={form.memoryMib}
             onValue={set("memoryMib")}
           />
@@ -108,12 +109,12 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         <p class="muted small">vCPUs, memory and the CPU profile can be changed while it is stopped.</p>
       )}
       {!isOff && vm.spec.balloon && (
-        <TextField
-          label="Memory for the guest, MiB"
-          type="number"
-          min={16}
-          max={vm.spec.memory_mib}
-          hint={`Of ${mib(vm.spec.memory_mib)}. Its guest is asked to return the rest to the host`}
+        <SizeField
+          label="Memory for the guest"
+          unit="MiB"
+          minMib={16}
+          maxMib={vm.spec.memory_mib}
+          hint={`The VM has ${mib(vm.spec.memory_mib)}; the guest is asked to return the rest to the host.`}
           value={form.targetMib}
           onValue={set("targetMib")}
         />
