@@ -9,11 +9,11 @@ use drover_controller::config::Config;
 use drover_controller::server::Controller;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The replicated control plane of a Drover cluster.
+/// Controller of a Drover cluster: replicates the cluster's state and serves the API and the web console
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
-    /// The configuration, a JSON file; docs/configuration.md has its fields.
+    /// Configuration file (JSON); see docs/configuration.md
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }

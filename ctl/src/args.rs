@@ -126,7 +126,7 @@ pub enum Command {
     /// List, drain, restore, label and remove hosts
     #[command(subcommand)]
     Host(HostCommand),
-    /// Maintain hosts one after another while their VMs run elsewhere
+    /// Run rolling maintenance: drain, service and restore each host
     #[command(subcommand)]
     Maintenance(MaintenanceCommand),
     /// Explain the placement of a VM
@@ -147,7 +147,7 @@ pub enum Command {
     /// List VMs: `ctl vm list`
     #[command(hide = true)]
     Ps,
-    /// Create, resize and delete volumes, the data of VMs' disks
+    /// Create, resize and delete volumes, which hold the data of VM disks
     #[command(subcommand)]
     Volume(VolumeCommand),
     /// Prepare a folder of this host as storage for volumes
@@ -161,7 +161,7 @@ pub enum Command {
     /// List, follow and cancel migrations
     #[command(subcommand)]
     Migration(MigrationCommand),
-    /// Show what happened in the cluster
+    /// Show the cluster's events
     Events(EventsArgs),
     /// Create the cluster's CA and issue identities for controllers, hosts and users
     #[command(subcommand)]
@@ -169,12 +169,12 @@ pub enum Command {
     /// Create users and change their roles and passwords
     #[command(subcommand)]
     User(UserCommand),
-    /// Create, list and revoke tokens, with which programs use the cluster
+    /// Create, list and revoke API tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show who you are and what you may do
+    /// Show your identity and roles
     Whoami,
-    /// Show who changed what
+    /// Show the audit log
     Audit(AuditArgs),
     /// Set this machine up as a member of an existing cluster
     Join(JoinArgs),
@@ -187,7 +187,7 @@ pub enum Command {
     /// Write the manual pages of all commands
     #[command(hide = true)]
     Man {
-        /// Folder for them
+        /// Output folder
         dir: PathBuf,
     },
     /// Print a shell completion script

@@ -16,8 +16,7 @@ struct Args {
     /// Configuration file (JSON)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Drain this host before it shuts down, then exit: migrate its VMs away, stop those that cannot migrate, and give up
-    /// after this many seconds
+    /// Drain this host before a shutdown, with this timeout, and exit; VMs that cannot migrate are stopped
     #[arg(long, value_name = "SECONDS")]
     leave: Option<u64>,
 }

@@ -34,25 +34,26 @@ static ALLOCATOR: Wiping = Wiping;
 #[derive(Parser)]
 #[command(version = drover_vmm::version::text(), about = "Runs one Drover virtual machine; started by drover-agent")]
 struct Args {
-    /// The VM's configuration, JSON
+    /// Configuration file of the VM (JSON)
     #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features", "cpu_extensions"])]
     config: Option<PathBuf>,
-    /// Say whether a VM can come here by post-copy, "ok" or why not, and end
+    /// Check whether this host can be a post-copy target; print "ok" or the reason, and exit
     #[arg(long, conflicts_with = "config")]
     post_copy: bool,
-    /// Say whether a VMM started by this user has a whole sandbox, "ok" or what it lacks, and end; as this user and group, where root asks
+    /// Test the sandbox; print "ok" or the missing protections, and exit. When run as root, switch to UID:GID
     #[arg(long, value_name = "UID:GID", conflicts_with_all = ["config", "post_copy"], num_args = 0..=1, default_missing_value = "")]
     sandbox: Option<String>,
-    /// Look at an export of an NBD server, change nothing, say "ok", the size of its disk in bytes and "rw" or "ro", or why it is none, and end; without a value: say "ok"
+    /// Probe an NBD export without changing it; print "ok", its size in bytes and "rw" or "ro", or the error, and exit.
+    /// Without a URI, print "ok"
     #[arg(long, value_name = "URI", conflicts_with_all = ["config", "post_copy", "sandbox"], num_args = 0..=1, default_missing_value = "")]
     export: Option<String>,
-    /// Say up to which version it knows devices, and writes their state, and end
+    /// Print the newest supported device model and exit
     #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export"])]
     device_model: bool,
-    /// Say "ok" and the names of the CPU features that a guest can see here beyond its profile, and end
+    /// Print "ok" and the optional CPU features that this host offers in addition to a guest's profile, and exit
     #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export", "device_model"])]
     cpu_features: bool,
-    /// Say "ok" and the names of the instructions beyond x86-64-v2 that a guest of the profile cluster can see here, and end
+    /// Print "ok" and the extensions beyond x86-64-v2 that this host offers for the CPU profile "cluster", and exit
     #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export", "device_model", "cpu_features"])]
     cpu_extensions: bool,
 }

@@ -18,13 +18,13 @@ const ROLES: [(&str, Role); 4] = [
 
 /// What `ctl user create --help` and others end with.
 const ROLES_HELP: &str = "\
-Roles, each may do what those before it may:
-  viewer    see everything but secrets
+Roles (each includes the previous ones):
+  viewer    read everything except secrets
   vm-user   start, stop and use VMs
   operator  create, change, migrate and delete VMs, volumes and networks; drain hosts
   admin     everything
 
-With `:KEY=VALUE` a role is only for VMs with this label (see `ctl vm set --label`)";
+With `:KEY=VALUE` a role applies only to VMs with this label (see `ctl vm set --label`)";
 
 /// `ctl user …`
 #[derive(Debug, Subcommand)]
@@ -32,7 +32,7 @@ pub enum UserCommand {
     /// List users and their roles
     #[command(alias = "ls")]
     List,
-    /// Create a user, who logs in with a password or uses tokens
+    /// Create a user who authenticates with a password or tokens
     #[command(after_help = ROLES_HELP)]
     Create {
         /// Name: lower-case letters, digits and '-'
@@ -40,14 +40,14 @@ pub enum UserCommand {
         /// Role, e.g. operator, or operator:team=web; can be repeated
         #[arg(long = "role", value_name = "ROLE[:LABEL]", value_parser = parse_role, required = true)]
         roles: Vec<RoleBinding>,
-        /// File with the password, `-` for standard input [default: ask on a terminal, else none]
+        /// File with the password, `-` for standard input [default: prompt on a terminal, otherwise no password]
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
     },
-    /// Change the roles or the password of a user, or disable it
+    /// Change a user's roles or password, or disable the user
     #[command(after_help = ROLES_HELP)]
     Set(SetUserArgs),
-    /// Delete a user and its tokens
+    /// Delete a user and the user's tokens
     #[command(alias = "rm")]
     Delete {
         /// Name of the user
@@ -65,7 +65,7 @@ pub struct SetUserArgs {
     /// Replace all roles; can be repeated
     #[arg(long = "role", value_name = "ROLE[:LABEL]", value_parser = parse_role, group = "change")]
     pub roles: Vec<RoleBinding>,
-    /// Ask for a new password; ends all sessions
+    /// Prompt for a new password; ends all sessions
     #[arg(long, groups = ["change", "secret"])]
     pub password: bool,
     /// File with the new password, `-` for standard input
@@ -74,10 +74,10 @@ pub struct SetUserArgs {
     /// Remove the password: only tokens are accepted
     #[arg(long, groups = ["change", "secret"])]
     pub no_password: bool,
-    /// Accept neither the password nor tokens
+    /// Disable the user: reject the password and all tokens
     #[arg(long, group = "change", conflicts_with = "enable")]
     pub disable: bool,
-    /// Accept them again
+    /// Enable a disabled user
     #[arg(long, group = "change")]
     pub enable: bool,
 }
@@ -85,10 +85,10 @@ pub struct SetUserArgs {
 /// `ctl token …`
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// List your tokens and sessions; as an administrator those of all users
+    /// List your tokens and sessions; administrators see those of all users
     #[command(alias = "ls")]
     List {
-        /// Only those of this user
+        /// Only tokens and sessions of this user
         #[arg(long)]
         user: Option<String>,
     },
@@ -105,15 +105,15 @@ pub enum TokenCommand {
 /// `ctl token create …`
 #[derive(Debug, Args)]
 pub struct CreateTokenArgs {
-    /// What it is for
+    /// Purpose of the token
     pub description: String,
-    /// User that it belongs to [default: you]
+    /// Owner of the token [default: you]
     #[arg(long)]
     pub user: Option<String>,
-    /// Allow only this role of the user, e.g. viewer, or viewer:team=web; can be repeated [default: all of them]
+    /// Limit the token to this role, e.g. viewer, or viewer:team=web; can be repeated [default: all roles of the user]
     #[arg(long = "role", value_name = "ROLE[:LABEL]", value_parser = parse_role)]
     pub roles: Vec<RoleBinding>,
-    /// How long it is valid, e.g. 12h or 365d, at most two years
+    /// Lifetime of the token, e.g. 12h or 365d, at most two years
     #[arg(long, value_name = "DURATION", value_parser = parse_days, default_value = "90d")]
     pub valid: Duration,
 }
@@ -127,13 +127,13 @@ pub struct AuditArgs {
     /// Only changes by this user
     #[arg(long)]
     pub user: Option<String>,
-    /// Only changes of this object, e.g. vm/web or host/host1
+    /// Only changes to this object, e.g. vm/web or host/host1
     #[arg(long, value_name = "KIND/NAME")]
     pub of: Option<String>,
     /// Only changes within this time, e.g. 2h or 7d
     #[arg(long, value_name = "DURATION", value_parser = parse_days)]
     pub since: Option<Duration>,
-    /// Print each change as a JSON object on one line, to archive them
+    /// Print each change as a JSON object on one line, for archiving
     #[arg(long)]
     pub export: bool,
 }

@@ -29,7 +29,7 @@ pub enum CaCommand {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Create the successor of a CA; the cluster trusts both for a while
+    /// Create a CA that replaces the current one; the cluster trusts both during the transition
     Renew {
         /// Folder of the current CA
         dir: PathBuf,

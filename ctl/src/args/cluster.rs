@@ -9,9 +9,9 @@ use super::{InitArgs, JoinTokenArgs, PolicyCommand};
 /// `ctl cluster …`
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Set this machine up as the first of a new cluster
+    /// Set this machine up as the first member of a new cluster
     Init(InitArgs),
-    /// Print the command with which another machine joins
+    /// Print a `ctl join` command to run on a new machine
     JoinToken(JoinTokenArgs),
     /// Show the controllers, and whether all VMs could restart if a host was lost
     Status,
@@ -26,7 +26,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         stale: bool,
     },
-    /// Restore the state of a newly formed cluster from a backup, while VMs run on
+    /// Restore a backup into a newly formed cluster; VMs keep running
     Restore {
         /// File written by `ctl cluster backup`
         #[arg(required_unless_present = "end")]

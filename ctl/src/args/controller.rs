@@ -15,14 +15,14 @@ pub enum ControllerCommand {
         #[arg(value_name = "IP:PORT")]
         addr: SocketAddr,
     },
-    /// Replace a controller by a new one, or by the same one with an empty data_dir
+    /// Replace a controller with a new one, or re-add it with an empty data_dir
     Replace {
         /// Name of the controller to replace
         controller: String,
-        /// Name of the new controller [default: the same]
+        /// Name of the new controller [default: unchanged]
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
-        /// Address of the new controller [default: the same]
+        /// Address of the new controller [default: unchanged]
         #[arg(long, value_name = "IP:PORT")]
         addr: Option<SocketAddr>,
     },

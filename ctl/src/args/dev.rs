@@ -11,7 +11,7 @@ use crate::units::parse_duration;
 /// `ctl dev …`
 #[derive(Debug, Subcommand)]
 pub enum DevCommand {
-    /// Start the cluster, or those parts of it that do not run
+    /// Start the cluster, or restart its stopped processes
     Up {
         /// Folder of the cluster
         #[command(flatten)]
@@ -22,7 +22,7 @@ pub enum DevCommand {
         /// Do not add the Linux guest, whose kernel is downloaded once
         #[arg(long)]
         no_linux: bool,
-        /// Emulate the hosts even if /dev/kvm works; without it, they are always emulated
+        /// Emulate the hosts even if /dev/kvm works [default: only without /dev/kvm]
         #[arg(long)]
         emulate: bool,
         /// Fail if the cluster is not ready after this time
@@ -68,7 +68,7 @@ pub enum DevCommand {
 /// `ctl dev hosts …`
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub enum HostsCommand {
-    /// Start the agents that do not run
+    /// Start the agents that are not running
     Up,
     /// Stop the agents, then the VMMs
     Down,

@@ -28,7 +28,7 @@ pub enum HostCommand {
         /// Name of the host
         host: String,
     },
-    /// List what is wrong or slow on a host, and how to fix it; exits with 1 if a check has failed
+    /// Check a host for configuration and performance problems and suggest fixes; exit with 1 if a check fails
     Check {
         /// Name of the host [default: all hosts]
         host: Option<String>,
@@ -36,9 +36,9 @@ pub enum HostCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Let this machine take VMs of networks with NAT or VXLAN; restarts its agent
+    /// Enable NAT and VXLAN networks on this host; restarts its agent
     EnableTunnels {
-        /// Its address in tunnels [default: that of its agent]
+        /// Tunnel endpoint address [default: address of the agent]
         #[arg(long, value_name = "IP")]
         address: Option<IpAddr>,
     },
@@ -46,13 +46,13 @@ pub enum HostCommand {
     ConfirmOff {
         /// Name of the host
         host: String,
-        /// Do not ask for confirmation
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
     },
     /// Change the labels of a host, or the BMC that powers it off when it is lost
     Set(SetHostArgs),
-    /// Remove a host for good; its identity is no longer accepted
+    /// Remove a host permanently; its identity is no longer accepted
     Remove {
         /// Name of the host
         host: String,
@@ -113,13 +113,13 @@ pub struct MaintenanceArgs {
     /// Only hosts with this label (see `ctl host set`)
     #[arg(long, value_name = "KEY=VALUE", conflicts_with = "hosts")]
     pub label: Option<String>,
-    /// Number of hosts at a time, 1 to 64; a host that also runs a controller goes alone
+    /// Number of hosts at a time, 1 to 64; a host that also runs a controller is maintained alone
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), default_value_t = 1, value_name = "N")]
     pub parallel: u32,
     /// If a VM cannot be migrated: fail, wait or stop, as in `ctl host drain`
     #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
     pub on_stuck: Option<OnStuck>,
-    /// Time for a restart to begin; a host that stays up for longer was not restarted
+    /// Time to wait for a reboot to begin; a host that stays up longer counts as not rebooted
     #[arg(long, value_parser = parse_duration, default_value = "20s", value_name = "DURATION")]
     pub settle: Duration,
     /// Timeout for the command, and for the host to be up again
@@ -135,7 +135,7 @@ pub struct MaintenanceArgs {
 pub struct DrainArgs {
     /// Name of the host
     pub host: String,
-    /// Show where each VM would go; do not drain
+    /// Show the target host of each VM; do not drain
     #[arg(long, conflicts_with_all = ["abort", "deadline", "on_stuck", "no_wait"])]
     pub dry_run: bool,
     /// Abort the drain; the host stays cordoned

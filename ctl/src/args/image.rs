@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 /// `ctl image …`
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// List images, what is wrong with them and the hosts that have them
+    /// List images with their problems and hosts
     #[command(alias = "ls")]
     List,
     /// Copy an image to all hosts that are up
@@ -21,16 +21,16 @@ pub enum ImageCommand {
 /// `ctl image import …`
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// File, or http:// or https:// URL, which needs the program curl
+    /// File, or http:// or https:// URL (requires curl)
     #[arg(value_name = "FILE|URL")]
     pub source: String,
-    /// Name on the hosts [default: that of the file]
+    /// Name on the hosts [default: name of the file]
     #[arg(long)]
     pub name: Option<String>,
     /// Import only if the content has this SHA-256 digest
     #[arg(long, value_name = "DIGEST", value_parser = parse_sha256)]
     pub sha256: Option<String>,
-    /// Replace another file of this name
+    /// Replace an existing image with the same name
     #[arg(long)]
     pub replace: bool,
 }

@@ -15,7 +15,7 @@ pub struct MigrateArgs {
     pub vm: String,
     /// Target host [default: chosen by placement]
     pub host: Option<String>,
-    /// Longest blackout, e.g. 100ms [default: cluster setting]
+    /// Maximum blackout, e.g. 100ms [default: cluster setting]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
     /// Abort the migration after this time; with --allow-postcopy, switch to post-copy

@@ -42,7 +42,7 @@ pub struct NetworkArgs {
     /// Give each NIC an IPv4 address from this subnet, e.g. 10.1.0.0/24
     #[arg(long, value_name = "CIDR")]
     pub subnet: Option<String>,
-    /// Gateway, an address that no NIC gets [default: the first of the subnet]
+    /// Gateway address, never assigned to a NIC [default: first address of the subnet]
     #[arg(long, requires = "subnet", value_name = "IP")]
     pub gateway: Option<String>,
     /// Use only this part of the subnet, e.g. 10.1.0.100-10.1.0.199 [default: all]
@@ -51,16 +51,16 @@ pub struct NetworkArgs {
     /// Exclude addresses that other machines use; can be repeated
     #[arg(long, requires = "subnet", value_name = "IP|RANGE")]
     pub exclude: Vec<String>,
-    /// DNS server for guests with cloud-init or DHCP; can be repeated [default: with --nat those of the gateway host]
+    /// DNS server for guests with cloud-init or DHCP; can be repeated [default: with --nat, the gateway host's servers]
     #[arg(long, value_name = "IP")]
     pub dns: Vec<String>,
-    /// Create a VLAN of this network of the hosts
+    /// Bridged network on which to create the VLAN
     #[arg(long, requires = "vlan", conflicts_with = "vxlan", value_name = "NETWORK")]
     pub bridge: Option<String>,
     /// VLAN ID, 1 to 4094
     #[arg(long, requires = "bridge", value_name = "ID")]
     pub vlan: Option<u32>,
-    /// MTU in bytes [default: 1500; with --vxlan the most that all hosts support, up to 1450]
+    /// MTU in bytes [default: 1500; with --vxlan, the largest that all hosts support, up to 1450]
     #[arg(long, value_name = "BYTES")]
     pub mtu: Option<u32>,
     /// Allow VMs to send from any source address, e.g. as routers

@@ -12,10 +12,10 @@ pub struct RuleArgs {
     /// Affinity: same host as the group's other VMs; `GROUP:should` is a preference; can be repeated
     #[arg(long, value_name = "GROUP", value_parser = parse_rule, help_heading = PLACEMENT)]
     pub together: Vec<Named>,
-    /// Anti-affinity: not on a host with another VM of the group; likewise
+    /// Anti-affinity: different host than the group's other VMs; accepts `:should`; can be repeated
     #[arg(long, value_name = "GROUP", value_parser = parse_rule, help_heading = PLACEMENT)]
     pub apart: Vec<Named>,
-    /// Only hosts with this label, e.g. rack=a (see `ctl host set`); likewise
+    /// Only hosts with this label, e.g. rack=a (see `ctl host set`); accepts `:should`; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_rule, help_heading = PLACEMENT)]
     pub on: Vec<Named>,
 }

@@ -7,7 +7,7 @@ use clap::Subcommand;
 /// `ctl pool …`
 #[derive(Debug, Subcommand)]
 pub enum PoolCommand {
-    /// Mark a folder on this host as a pool, if `ctl host show` asks for it
+    /// Initialize a folder on this host as a pool; needed only if `ctl host show` says so
     Init {
         /// Folder of the pool, as in the agent's configuration
         folder: PathBuf,

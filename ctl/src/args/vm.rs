@@ -54,9 +54,9 @@ pub enum VmCommand {
     },
     /// Start a VM and wait until it runs
     Start(VmActionArgs),
-    /// Stop a VM at once, without a shutdown of its guest
+    /// Stop a VM immediately, without shutting its guest down
     Stop(VmActionArgs),
-    /// Shut the guest down by its power button and wait until the VM has stopped
+    /// Shut the guest down (power button) and wait until the VM has stopped
     Shutdown(ShutdownArgs),
     /// Migrate a running VM to another host (same as `ctl migrate`)
     Migrate(MigrateArgs),
@@ -146,7 +146,7 @@ pub struct CreateArgs {
     /// Initrd image
     #[arg(long, requires = "image", value_name = "IMAGE")]
     pub initrd: Option<String>,
-    /// Kernel command line, or an addition to that of the disk
+    /// Kernel command line; when booting from disk, added to the disk's command line
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     pub cmdline: String,
     /// Memory in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB
@@ -155,8 +155,8 @@ pub struct CreateArgs {
     /// Number of vCPUs, 1 to 32
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), default_value_t = 1, value_name = "N")]
     pub vcpus: u32,
-    /// CPU features for the guest: cluster (what all hosts have; the default), baseline (x86-64-v2, without what the first host
-    /// lacks), x86-64-v2, x86-64-v3 or host (all). The VM runs only on hosts that have them
+    /// CPU features for the guest: cluster (common to all hosts; the default), baseline (x86-64-v2, limited to the features
+    /// of the VM's first host), x86-64-v2, x86-64-v3 or host (all). The VM runs only on hosts with these features
     #[arg(long, value_parser = CPU_PROFILES, hide_possible_values = true, value_name = "PROFILE")]
     pub cpu_profile: Option<String>,
     /// Start the VM
@@ -177,10 +177,10 @@ pub struct CreateArgs {
     /// Add a balloon, to change the guest's memory while it runs: on, off, or auto (if all hosts support it)
     #[arg(long, value_enum, hide_possible_values = true, default_value_t, num_args = 0..=1, require_equals = true, default_missing_value = "on", value_name = "MODE", help_heading = DEVICES)]
     pub balloon: BalloonMode,
-    /// Add a virtio console (Linux: hvc0) to the serial port; hosts need device model 6
+    /// Add a virtio console (Linux: hvc0) in addition to the serial port
     #[arg(long, help_heading = DEVICES)]
     pub virtio_console: bool,
-    /// Add a vsock device for `ctl vm connect`; hosts need device model 8
+    /// Add a vsock device for `ctl vm connect`
     #[arg(long, help_heading = DEVICES)]
     pub vsock: bool,
     /// Restart policy: never, or on-failure (highly available: also if its host is lost)
@@ -195,7 +195,7 @@ pub struct CreateArgs {
     /// Placement rules
     #[command(flatten)]
     pub rules: RuleArgs,
-    /// Label, e.g. team=web, for which users can have roles (see `ctl user create`); can be repeated
+    /// Label, e.g. team=web; roles can be limited to a label (see `ctl user create`); can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", help_heading = ACCESS)]
     pub labels: Vec<String>,
     /// cloud-init
@@ -218,7 +218,7 @@ pub struct CloudArgs {
     /// Network configuration [default: the NICs with their assigned addresses]
     #[arg(long, value_name = "FILE", help_heading = "cloud-init")]
     pub network_config: Option<PathBuf>,
-    /// No seed disk, for a disk whose system is configured already
+    /// Do not add a seed disk, e.g. if the guest is already configured
     #[arg(long, conflicts_with_all = ["user_data", "hostname", "ssh_keys", "network_config"], help_heading = "cloud-init")]
     pub no_cloud_init: bool,
 }
@@ -281,7 +281,7 @@ pub struct SetArgs {
     /// Restart priority if capacity is short: low, normal or high
     #[arg(long, value_enum, hide_possible_values = true, value_name = "PRIORITY", help_heading = PLACEMENT)]
     pub priority: Option<Priority>,
-    /// Start the VM only on this host, from its next start on
+    /// Start the VM only on this host; takes effect at the next start
     #[arg(long, value_name = "HOST", conflicts_with = "any_host", help_heading = PLACEMENT)]
     pub host: Option<String>,
     /// Start the VM on any suitable host
@@ -290,10 +290,10 @@ pub struct SetArgs {
     /// Placement rules to add
     #[command(flatten)]
     pub rules: RuleArgs,
-    /// Remove the VM's present rules (--together, --apart, --on)
+    /// Remove the VM's current rules (--together, --apart, --on)
     #[arg(long, help_heading = PLACEMENT)]
     pub no_rules: bool,
-    /// Set a label, e.g. team=web, for which users can have roles; can be repeated
+    /// Set a label, e.g. team=web; roles can be limited to a label; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", help_heading = ACCESS)]
     pub labels: Vec<String>,
     /// Remove the label with this key; can be repeated
@@ -341,7 +341,7 @@ pub struct UpgradeArgs {
     /// Upgrade all running VMs
     #[arg(long)]
     pub all: bool,
-    /// Longest blackout, e.g. 100ms [default: cluster setting]
+    /// Maximum blackout, e.g. 100ms [default: cluster setting]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
     /// Abort the upgrade of a VM after this time
@@ -360,7 +360,7 @@ pub struct UpgradeArgs {
 pub struct ConsoleArgs {
     /// Name of the VM
     pub vm: String,
-    /// Print the present output and exit
+    /// Print the buffered output and exit
     #[arg(long)]
     pub no_follow: bool,
     /// Start at this offset, counted from the start of the VM; older output may be dropped
