@@ -53,9 +53,9 @@ test("a cluster in order needs nobody", () => {
 test("a missing controller says what the next loss would do", () => {
   const of = (...roles: string[]) =>
     ofCluster(cluster({ members: roles.map((role, index) => member(`c${index}`, role)) }), NOW)[0]?.detail;
-  expect(of("leader", "follower", "unreachable")).toContain("If another one fails");
+  expect(of("leader", "follower", "unreachable")).toContain("If another controller fails");
   expect(of("leader", "follower", "follower", "follower", "unreachable")).toContain(
-    "at most 1 more controller fails",
+    "tolerates 1 more controller failure",
   );
 });
 
@@ -63,8 +63,8 @@ test("certificates are named sixty days before they end", () => {
   const titles = (untilS: number | null) =>
     ofCluster(cluster({ ca_until_s: untilS }), NOW).map(({ title }) => title);
   expect(titles(NOW / 1000 + 60 * DAY_S)).toEqual([]);
-  expect(titles(NOW / 1000 + 59 * DAY_S)).toEqual(["The cluster's CA ends in 59 d"]);
-  expect(titles(NOW / 1000 - 1)).toEqual(["The cluster's CA has ended"]);
+  expect(titles(NOW / 1000 + 59 * DAY_S)).toEqual(["The cluster's CA expires in 59 d"]);
+  expect(titles(NOW / 1000 - 1)).toEqual(["The cluster's CA has expired"]);
   expect(titles(null)).toEqual([]);
 });
 
@@ -83,7 +83,7 @@ test("a lost host says since when and with how many VMs", () => {
   const [matter] = ofHosts([host({ state: "down", vms: 2 })], NOW);
   expect(matter).toMatchObject({
     tone: "bad",
-    detail: "For 1 min 5 s. 2 VMs still placed there",
+    detail: "Down for 1 min 5 s. 2 VMs still placed there",
     href: "/hosts/host1",
   });
 });
@@ -99,7 +99,7 @@ test("many VMs are counted", () => {
   expect(ofVms("failed", { items: items.slice(0, 6), next_page: null }).at(-1)?.title).toBe(
     "1 more VM is failed",
   );
-  expect(ofVms("failed", { items, next_page: "x" }).at(-1)?.title).toBe("15 and more VMs are failed");
+  expect(ofVms("failed", { items, next_page: "x" }).at(-1)?.title).toBe("At least 15 more VMs are failed");
 });
 
 test("what does not run comes first", () => {

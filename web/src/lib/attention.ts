@@ -29,19 +29,19 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
   for (const { name, addr } of missing) {
     matters.push({
       tone: "bad",
-      title: `Controller ${name} does not answer`,
+      title: `Controller ${name} is unreachable`,
       detail:
         spare > 0
-          ? `It should run at ${addr}. The cluster works as long as at most ${counted(spare, "more controller")} fails`
-          : `It should run at ${addr}. If another one fails, nothing can be changed, and highly available VMs pause`,
+          ? `Address: ${addr}. The cluster tolerates ${counted(spare, "more controller failure")}`
+          : `Address: ${addr}. If another controller fails, the cluster rejects changes and highly available VMs pause`,
       href: null,
     });
   }
   if (awaited_hosts !== null && awaited_hosts.length > 0) {
     matters.push({
       tone: "bad",
-      title: "The cluster was restored from a backup and waits for hosts",
-      detail: `Nothing starts, moves or stops until these have reported their VMs: ${awaited_hosts.join(", ")}`,
+      title: "The cluster was restored from a backup and is waiting for hosts",
+      detail: `No VM starts, migrates or stops until these hosts have reported their VMs: ${awaited_hosts.join(", ")}`,
       href: "/hosts",
     });
   }
@@ -57,7 +57,7 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
 export function ofHosts(hosts: readonly Host[], nowMs: number): Matter[] {
   if (hosts.length === 0) {
     const title = "The cluster has no hosts";
-    return [{ tone: "warn", title, detail: "VMs run on hosts: add the first one", href: "/add/host" }];
+    return [{ tone: "warn", title, detail: "Add a host to run VMs", href: "/add/host" }];
   }
   return [...hosts.flatMap((host) => ofHost(host, nowMs)), ...ofPools(hosts)];
 }
@@ -69,16 +69,16 @@ function ofHost(host: Host, nowMs: number): Matter[] {
     matters.push({ tone, title, detail, href });
   if (host.state === "down") {
     const waiting = host.vms > 0 ? `. ${counted(host.vms, "VM")} still placed there` : "";
-    add("bad", `Host ${host.name} is down`, `For ${span(nowMs - host.changed_ms)}${waiting}`);
+    add("bad", `Host ${host.name} is down`, `Down for ${span(nowMs - host.changed_ms)}${waiting}`);
   }
   if (host.quarantined_ms !== null) {
     add(
       "warn",
       `Host ${host.name} is quarantined`,
-      "It was lost three times within an hour, and gets no VMs",
+      "The host was lost three times within an hour and accepts no new VMs",
     );
   }
-  if (host.bmc_problem) add("warn", `Host ${host.name} could not be switched off`, host.bmc_problem.message);
+  if (host.bmc_problem) add("warn", `Host ${host.name} could not be powered off`, host.bmc_problem.message);
   if (host.drain?.phase === "failed") {
     add("warn", `Host ${host.name} could not be drained`, host.drain.reason?.message ?? null);
   }
@@ -88,7 +88,7 @@ function ofHost(host: Host, nowMs: number): Matter[] {
     ["sandbox", host.sandbox],
   ] as const) {
     if (finding !== null && finding !== "ok")
-      add("warn", `Host ${host.name}: a problem with its ${what}`, finding);
+      add("warn", `Host ${host.name} has a problem with its ${what}`, finding);
   }
   const ends = certificate(`The certificate of host ${host.name}`, host.certificate_until_s, nowMs, href);
   return ends ? [...matters, ends] : matters;
@@ -131,7 +131,7 @@ export function ofVms(state: string, { items, next_page }: Page<Vm>): Matter[] {
   }));
   const others = wanted.length - matters.length;
   if (others > 0) {
-    const number = next_page === null ? counted(others, "more VM") : `${others} and more VMs`;
+    const number = next_page === null ? counted(others, "more VM") : `At least ${others} more VMs`;
     matters.push({
       tone: "bad",
       title: `${number} ${others === 1 && next_page === null ? "is" : "are"} ${state}`,
@@ -148,7 +148,7 @@ export function worstFirst(matters: Matter[]): Matter[] {
 
 function reasonOf(vm: { reason: Reason | null; placement: Vm["placement"]; state: string }): string | null {
   if (vm.reason) return vm.reason.message;
-  return vm.state === "unknown" && vm.placement.host ? `Its host ${vm.placement.host} is lost` : null;
+  return vm.state === "unknown" && vm.placement.host ? `Host ${vm.placement.host} is lost` : null;
 }
 
 function certificate(what: string, untilS: number | null, nowMs: number, href: string | null): Matter | null {
@@ -156,8 +156,8 @@ function certificate(what: string, untilS: number | null, nowMs: number, href: s
   const leftMs = untilS * 1000 - nowMs;
   return {
     tone: leftMs < 7 * 86_400_000 ? "bad" : "warn",
-    title: leftMs > 0 ? `${what} ends in ${span(leftMs)}` : `${what} has ended`,
-    detail: "“Certificates end” in the manual's page on operations says how to renew it",
+    title: leftMs > 0 ? `${what} expires in ${span(leftMs)}` : `${what} has expired`,
+    detail: "For renewal, see the section on certificates in docs/operations.md",
     href,
   };
 }

@@ -56,7 +56,7 @@ export function remedies({ converges, needed, post_copy_ms }: Forecast): Remedy[
   if (needed.throttle_percent !== null) {
     const percent = needed.throttle_percent;
     found.push({
-      text: `vCPUs slowed down by up to ${percent} % during the copy`,
+      text: `vCPUs throttled by up to ${percent} % during the copy`,
       form: { throttlePercent: String(percent) },
     });
   }

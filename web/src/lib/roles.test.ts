@@ -5,9 +5,9 @@ import { obstacle } from "./roles";
 test("a higher role may do what a lower one may", () => {
   expect(obstacle([{ role: "admin", vms: null }], "operator")).toBeNull();
   expect(obstacle([{ role: "viewer", vms: null }], "vm-user")).toBe(
-    "This needs the role vm-user, yours is viewer",
+    "Requires the role vm-user; your role is viewer",
   );
-  expect(obstacle([], "viewer")).toBe("This needs the role viewer, you have none");
+  expect(obstacle([], "viewer")).toBe("Requires the role viewer; you have no role");
 });
 
 test("a role for some VMs counts for those with the label only", () => {
@@ -21,5 +21,5 @@ test("a role for some VMs counts for those with the label only", () => {
 });
 
 test("an unknown role allows nothing", () => {
-  expect(obstacle([{ role: "emperor", vms: null }], "viewer")).toContain("you have none");
+  expect(obstacle([{ role: "emperor", vms: null }], "viewer")).toContain("you have no role");
 });

@@ -7,10 +7,10 @@ export const ROLES = ["viewer", "vm-user", "operator", "admin"] as const;
 export type Role = (typeof ROLES)[number];
 
 export const ROLE_MEANINGS: Record<Role, string> = {
-  viewer: "reads everything but secrets",
+  viewer: "reads everything except secrets",
   "vm-user": "starts, stops and uses VMs, their consoles and snapshots",
-  operator: "makes, changes, moves and deletes VMs, volumes and networks; drains hosts",
-  admin: "everything, users and certificates among it",
+  operator: "creates, changes, migrates and deletes VMs, volumes and networks; drains hosts",
+  admin: "full access, including users and certificates",
 };
 
 function rank(role: string): number {
@@ -27,9 +27,11 @@ export function obstacle(
   if (enough.some(({ vms }) => !vms || labels?.includes(vms))) return null;
   if (enough.length > 0) {
     const scopes = enough.map(({ vms }) => vms).join(", ");
-    return `Your role ${role} is only for VMs with the label ${scopes}`;
+    return `Your role ${role} applies only to VMs with the label ${scopes}`;
   }
   const highest = bindings.reduce((best, binding) => Math.max(best, rank(binding.role)), -1);
   const own = ROLES[highest];
-  return own ? `This needs the role ${role}, yours is ${own}` : `This needs the role ${role}, you have none`;
+  return own
+    ? `Requires the role ${role}; your role is ${own}`
+    : `Requires the role ${role}; you have no role`;
 }

@@ -36,7 +36,7 @@ export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quara
     case "moving":
       return { tone: "busy", word: "draining" };
     case "returning":
-      return { tone: "busy", word: "getting its VMs back" };
+      return { tone: "busy", word: "being restored" };
     case "empty":
       return { tone: "off", word: "in maintenance" };
     case "failed":

@@ -90,11 +90,11 @@ export function ConsolePage({ name }: { name: string }) {
             tone="warn"
             actions={
               <Button little onClick={() => socket.current?.connect()}>
-                Connect again
+                Reconnect
               </Button>
             }
           >
-            {connection.reason}. What you type goes nowhere.
+            {connection.reason}. Keyboard input is ignored.
           </Notice>
         )}
       </div>

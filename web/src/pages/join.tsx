@@ -39,18 +39,18 @@ export function JoinPage() {
       <Panel title="On the new machine">
         <ol class="howto">
           <li>
-            <div>Install the packages of Drover. It needs Linux on x86-64 with KVM.</div>
+            <div>Install the Drover packages. The machine needs Linux on x86-64 with KVM.</div>
           </li>
           <li>
             <div>
-              Type this as root:
+              Run this command as root:
               {created ? (
                 <>
                   <Copy text={joinLine(created.text, pools, networks)} />
                   {pools.length > 0 ? (
                     <p>
                       Replace each {FOLDER} with the folder at which the pool is mounted on the new machine.
-                      Leave out pools that it does not reach.
+                      Leave out pools that the machine cannot access.
                     </p>
                   ) : (
                     <p>
@@ -61,7 +61,7 @@ export function JoinPage() {
                   {networks.length > 0 ? (
                     <p>
                       Replace each {BRIDGE} with the new machine's bridge to that network, such as{" "}
-                      <code>br0</code>. Leave out networks that it does not reach.
+                      <code>br0</code>. Leave out networks that the machine cannot access.
                     </p>
                   ) : (
                     <p>
@@ -70,18 +70,19 @@ export function JoinPage() {
                     </p>
                   )}
                   <p class="muted">
-                    It is for one machine, ends <Ago ms={created.token.expires_ms} />, and is not shown again.
+                    The token is valid for one machine, expires <Ago ms={created.token.expires_ms} />, and is
+                    not shown again.
                   </p>
                 </>
               ) : (
                 <div class="row">
                   <Button
                     look="main"
-                    why={forbidden("admin") ?? (known ? null : "The hosts are not known yet")}
+                    why={forbidden("admin") ?? (known ? null : "The host list has not loaded yet")}
                     busy={creating.busy}
                     onClick={create}
                   >
-                    Show the line to type
+                    Show the join command
                   </Button>
                 </div>
               )}
@@ -94,7 +95,7 @@ export function JoinPage() {
                 (created ? <Status tone="busy">Waiting for the host…</Status> : "The host appears here.")}
               {come.map(({ name }) => (
                 <Notice key={name} tone="good">
-                  <a href={at`/hosts/${name}`}>{name}</a> has joined the cluster, and takes VMs.
+                  <a href={at`/hosts/${name}`}>{name}</a> has joined the cluster and accepts VMs.
                 </Notice>
               ))}
             </div>

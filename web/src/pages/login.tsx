@@ -34,9 +34,7 @@ export function LoginPage({ ended }: { ended: boolean }) {
           <h1>Log in to Drover</h1>
         </div>
         {ended && !action.error && (
-          <Notice tone="info">
-            Your session has ended. After you log in, you are back on the same page.
-          </Notice>
+          <Notice tone="info">Your session has ended. Log in to return to the same page.</Notice>
         )}
         {action.error && <Problem error={action.error} />}
         <TextField label="User" value={user} onValue={setUser} autocomplete="username" required />

@@ -16,9 +16,9 @@ export function MigrationsPage() {
           const ended = items.filter(({ phase }) => hasEnded(phase));
           return (
             <>
-              <Panel title="Under way" flush>
+              <Panel title="In progress" flush>
                 {current.length === 0 ? (
-                  <p class="nothing">No VM is being migrated. A VM's page has “Migrate”.</p>
+                  <p class="nothing">No migrations in progress. Start one with “Migrate” on a VM's page.</p>
                 ) : (
                   <MigrationTable migrations={current} withVm />
                 )}

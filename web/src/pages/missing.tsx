@@ -2,7 +2,7 @@ import { Page } from "../parts/page";
 
 export function MissingPage() {
   return (
-    <Page title="There is no such page">
+    <Page title="Page not found">
       <p>
         The address may be mistyped. <a href="/">Go to the overview</a>
       </p>

@@ -112,10 +112,10 @@ function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluste
         <dd>of {mib(sum(({ memory_mib }) => memory_mib))}</dd>
       </div>
       <div>
-        <dt>Room to lose {counted(lost, "host")}</dt>
-        <dd class={no_spare ? "text-warn" : ""}>{spare_known ? (no_spare ? "No" : "Yes") : "Not known"}</dd>
+        <dt>Tolerates {counted(lost, "host failure")}</dt>
+        <dd class={no_spare ? "text-warn" : ""}>{spare_known ? (no_spare ? "No" : "Yes") : "Unknown"}</dd>
         <dd class="wrap">
-          {spare_known && (no_spare ? no_spare.message : "All VMs could restart on the others")}
+          {spare_known && (no_spare ? no_spare.message : "All VMs could restart on the remaining hosts")}
         </dd>
       </div>
     </dl>

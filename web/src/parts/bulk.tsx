@@ -69,9 +69,9 @@ export function BulkDialog({ action, vms, onClose }: BulkProps) {
   return (
     <Dialog title={title} onClose={close}>
       <p role="status">
-        {isRunning ? `${count(results.length)} of ${count(vms.length)} asked for. ` : ""}
+        {isRunning ? `${count(results.length)} of ${count(vms.length)} requested. ` : ""}
         {count(succeeded.length)} accepted, {count(failed.length)} refused
-        {!isRunning && results.length < vms.length && `, ${count(vms.length - results.length)} not asked for`}
+        {!isRunning && results.length < vms.length && `, ${count(vms.length - results.length)} skipped`}
       </p>
       <ul class="results">
         {[...failed, ...succeeded].slice(0, LINES_MAX).map(({ item, error }) => (
@@ -85,7 +85,7 @@ export function BulkDialog({ action, vms, onClose }: BulkProps) {
       </ul>
       <footer>
         {isRunning ? (
-          <Button onClick={() => stop.abort()}>Leave out the rest</Button>
+          <Button onClick={() => stop.abort()}>Skip the rest</Button>
         ) : (
           <Button onClick={close}>Close</Button>
         )}

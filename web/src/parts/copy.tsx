@@ -12,7 +12,7 @@ export function Copy({ text }: { text: string }) {
       await navigator.clipboard.writeText(text);
       setResult("Copied");
     } catch {
-      setResult("Select and copy it");
+      setResult("Copy manually");
     }
   };
   return (

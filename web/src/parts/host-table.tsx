@@ -47,7 +47,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
               </td>
               <td>
                 <Meter
-                  label={`Memory of ${host.name} that VMs use`}
+                  label={`Memory used by VMs on ${host.name}`}
                   value={host.used_memory_mib}
                   max={host.memory_mib}
                   text={`${mib(host.used_memory_mib)} of ${mib(host.memory_mib)}`}

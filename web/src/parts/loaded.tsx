@@ -21,7 +21,7 @@ export function Loaded<T>({ live, children }: LoadedProps<T>) {
     <>
       {isOwn && (
         <Notice tone={isGone ? "bad" : "warn"}>
-          {error.message}. What you see is from <Ago ms={readMs} />.
+          {error.message}. Last updated <Ago ms={readMs} />.
         </Notice>
       )}
       {children(value)}

@@ -21,9 +21,9 @@ export function MigrationTable({
           {withVm && <th>VM</th>}
           <th>State</th>
           <th class="wide">From → to</th>
-          <th class="wide">Time</th>
+          <th class="wide">Duration</th>
           <th>Blackout</th>
-          <th class="wide">Begun</th>
+          <th class="wide">Started</th>
         </tr>
       </thead>
       <tbody>

@@ -33,7 +33,7 @@ export function Page({ title, parent, state, actions, filling = false, children 
     <div class={`page ${filling ? "filling" : ""}`}>
       <header>
         {parent && (
-          <nav class="trail" aria-label="Above this page">
+          <nav class="trail" aria-label="Breadcrumb">
             <a href={parent[0]}>{parent[1]}</a>
           </nav>
         )}

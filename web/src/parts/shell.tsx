@@ -115,11 +115,11 @@ function Connection() {
       {silentMs > WORTH_SAYING_MS ? (
         <div class="banner">
           No connection to the controller
-          <span aria-hidden="true"> for {span(silentMs)}</span>: what you see is from before. Trying again…
+          <span aria-hidden="true"> for {span(silentMs)}</span>: the data shown may be out of date. Retrying…
         </div>
       ) : (
         deafMs > LATE_MS && (
-          <div class="banner">Changes appear some seconds late: the controller sends no events.</div>
+          <div class="banner">Updates are delayed: the controller's event stream is unavailable.</div>
         )
       )}
     </div>

@@ -2,15 +2,15 @@ import { type Theme, theme, THEMES } from "../lib/theme";
 import { Icon } from "./icon";
 
 const NAMES: Record<Theme, string> = {
-  system: "Colours as the system",
-  light: "Light colours",
-  dark: "Dark colours",
+  system: "System theme",
+  light: "Light theme",
+  dark: "Dark theme",
 };
 
 export function ThemeSwitch() {
   return (
     <fieldset class="themes">
-      <legend class="for-readers">Colours</legend>
+      <legend class="for-readers">Theme</legend>
       {THEMES.map((choice) => (
         <label key={choice} title={NAMES[choice]}>
           <input

@@ -9,7 +9,7 @@ test("a new token works until it is revoked, and the log has both", async ({ pag
   const description = `test ${Date.now()}`;
   await logIn(page, "/access");
   await page.getByRole("button", { name: "New token" }).click();
-  await page.getByLabel("What it is for").fill(description);
+  await page.getByLabel("Purpose").fill(description);
   await page.getByRole("button", { name: "Create" }).click();
   const text = (await page.getByRole("dialog").locator("code").first().textContent()) ?? "";
   expect(text).toMatch(/^drover_/);
@@ -27,7 +27,7 @@ test("a new token works until it is revoked, and the log has both", async ({ pag
   await expect.poll(async () => (await program.get("/api/v1/session")).status()).toBe(401);
 
   await page.getByRole("link", { name: "Activity" }).click();
-  await page.getByRole("link", { name: "Who changed what" }).click();
+  await page.getByRole("link", { name: "Audit log" }).click();
   await expect(page.getByText("revoke token").first()).toBeVisible();
 });
 

@@ -53,7 +53,7 @@ async function createVm(page: Page, name: string): Promise<void> {
   await page.getByLabel("Kernel", { exact: true }).fill("probe");
   await page.getByLabel("Command line").fill(CMDLINE);
   await page.getByRole("button", { name: "Create" }).click();
-  await expect(page.getByRole("region", { name: "Now" })).toContainText(/Runs on\s*host\d/);
+  await expect(page.getByRole("region", { name: "Status" })).toContainText(/Runs on\s*host\d/);
 }
 
 test("a new VM starts, and answers on its console", async ({ page }) => {
@@ -106,7 +106,7 @@ test("a host is drained until it is safe to reboot, and gets its VM back", async
   await logIn(page, "/");
   const host = await hostOf(page, "shop");
   await page.goto(`/maintenance/${host}`);
-  await expect(page.getByText("1 of 1 VM can be moved")).toBeVisible();
+  await expect(page.getByText("1 of 1 VM can be migrated")).toBeVisible();
   await page.getByLabel("Reason").fill("new disks");
   await page.getByRole("button", { name: `Drain ${host}` }).click();
   await expect(page.getByRole("heading", { name: `${host} is empty: safe to reboot` })).toBeVisible();
@@ -118,7 +118,7 @@ test("a host is drained until it is safe to reboot, and gets its VM back", async
   await expect(page.getByRole("region", { name: "Hosts" })).toContainText(host);
   await picture(page, "overview");
   await page.goBack();
-  await page.getByRole("button", { name: "Restore, and bring its VMs back" }).click();
+  await page.getByRole("button", { name: "Restore and migrate VMs back" }).click();
   await expect(page.getByRole("button", { name: `Drain ${host}` })).toBeVisible();
   expect(await hostOf(page, "shop")).toBe(host);
 });
@@ -153,10 +153,10 @@ test("a viewer sees a VM, and can neither stop it nor use its console", async ({
   await context.clearCookies();
   await logIn(page, "/vms/shop", "vera");
   await expect(page.getByRole("button", { name: "Stop" })).toHaveAccessibleDescription(
-    /needs the role vm-user/,
+    /Requires the role vm-user/,
   );
   await page.goto("/vms/shop/console");
-  await expect(page.getByText("needs the role vm-user")).toBeVisible();
+  await expect(page.getByText("Requires the role vm-user")).toBeVisible();
   // The controller refuses it too.
   await call(page, "POST /vms/shop/stop", undefined, 403);
   await call(page, "POST /migrations", { vm: "shop", to: "host1" }, 403);
@@ -180,7 +180,7 @@ test("a console goes on when its VM is stopped and started again", async ({ page
   await logIn(page, "/vms/shop/console");
   await ping(page, "first");
   await call(page, "POST /vms/shop/stop");
-  await expect(page.getByText("What you type goes nowhere")).toBeVisible();
+  await expect(page.getByText("Keyboard input is ignored")).toBeVisible();
   await call(page, "POST /vms/shop/start");
   await expect(terminal(page)).toContainText(/shop was started anew.*probe up.*probe t=/);
   await ping(page, "second");

@@ -30,7 +30,7 @@ test("the line for a new host has the others' pools and bridges, and the host ap
     token: { expires_ms: Date.now() + 3_600_000 },
   }));
   await page.goto("/add/host");
-  await click(page, "Show the line to type");
+  await click(page, "Show the join command");
   await expect(page.getByText("ctl join")).toHaveText(
     "ctl join id.secret --pool 'a b'=FOLDER --pool default=FOLDER --pool fast=FOLDER --bridge lan=BRIDGE --bridge storage=BRIDGE",
   );
@@ -62,7 +62,7 @@ test("disks and NICs are attached to a running VM, and detached", async ({ page 
   const diskPanel = page.getByRole("region", { name: "Disks" });
   await diskPanel.getByRole("button", { name: "Attach" }).click();
   await page.getByRole("dialog").getByLabel("Volume").fill("data");
-  await page.getByLabel("The guest can only read it").check();
+  await page.getByLabel("Read-only").check();
   await submit(page, "Attach");
   await click(page, "Detach data");
   await submit(page, "Detach data");
@@ -114,7 +114,7 @@ test("a snapshot is taken, restored in place and as a new VM, and deleted", asyn
   await expect(page.getByRole("heading", { level: 1, name: "web" })).toBeVisible();
   await click(page, "Delete monday");
   await submit(page, "Delete the snapshot");
-  await expect(page.getByRole("region", { name: "Snapshots" })).toContainText("There is none");
+  await expect(page.getByRole("region", { name: "Snapshots" })).toContainText("No snapshots");
 });
 
 test("a size is typed with a unit, and an invalid one is not sent", async ({ page }) => {
@@ -158,9 +158,9 @@ test("a drain is aborted", async ({ page }) => {
   await serve(page, undefined, { "/hosts/host3": () => current });
   await onChange(page, "POST /hosts/host3/abort-drain", () => (current = inPhase("aborted")));
   await page.goto("/maintenance/host3");
-  await expect(page.getByText("2 of 14 have left")).toBeVisible();
+  await expect(page.getByText("2 of 14 drained")).toBeVisible();
   await click(page, "Abort");
-  await expect(page.getByText("VMs that have moved stay where they are")).toBeVisible();
+  await expect(page.getByText("migrated VMs stay on their new hosts")).toBeVisible();
   await expect(page.getByRole("button", { name: "Drain host3" })).toBeVisible();
-  await expect(page.getByRole("button", { name: "Restore, and bring its VMs back" })).toBeVisible();
+  await expect(page.getByRole("button", { name: "Restore and migrate VMs back" })).toBeVisible();
 });

@@ -11,7 +11,7 @@ test("a lost connection is said, and what was read stays on show", async ({ page
   await page.route("**/api/v1/**", (route) => route.abort());
   await expect(page.getByText("No connection to the controller")).toBeVisible();
   await expect(page.getByText("150 GiB of 256 GiB")).toBeVisible();
-  await expect(page.getByText("what you see is from before")).toBeVisible();
+  await expect(page.getByText("the data shown may be out of date")).toBeVisible();
 });
 
 test("a host shows its failed checks with their remedies, until they pass", async ({ page }) => {
@@ -83,7 +83,7 @@ test("a token is shown once", async ({ page }) => {
   );
   await page.goto("/access");
   await page.getByRole("button", { name: "New token" }).click();
-  await page.getByLabel("What it is for").fill("backup");
+  await page.getByLabel("Purpose").fill("backup");
   await page.getByRole("button", { name: "Create" }).click();
   await expect(page.getByRole("dialog")).toContainText("drover_k3j9_secret");
   await page.getByRole("button", { name: "I have copied it" }).click();

@@ -73,8 +73,8 @@ test("a viewer learns why something cannot be done", async ({ page }) => {
   const stop = page.getByRole("button", { name: "Stop" });
   await expect(stop).toHaveAttribute("aria-disabled", "true");
   await stop.focus();
-  await expect(stop).toHaveAccessibleDescription("This needs the role vm-user, yours is viewer");
-  await expect(stop.getByText("This needs the role vm-user")).toBeVisible();
+  await expect(stop).toHaveAccessibleDescription("Requires the role vm-user; your role is viewer");
+  await expect(stop.getByText("Requires the role vm-user")).toBeVisible();
   await page.keyboard.press("Enter");
   await expect(page.getByRole("dialog")).toHaveCount(0);
   expect(changes).toBe(0);

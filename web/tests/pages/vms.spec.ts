@@ -38,9 +38,9 @@ test("an action for many says for each VM what became of it", async ({ page }) =
     return name === "web-00001" ? answer(route, refusal, 409) : answer(route, vm(name));
   });
   await page.goto("/vms?search=web-0000");
-  await page.getByLabel("Choose web-00000").check();
-  await page.getByLabel("Choose web-00001").check();
-  await page.getByRole("region", { name: "Chosen VMs" }).getByRole("button", { name: "Stop" }).click();
+  await page.getByLabel("Select web-00000").check();
+  await page.getByLabel("Select web-00001").check();
+  await page.getByRole("region", { name: "Selected VMs" }).getByRole("button", { name: "Stop" }).click();
   const dialog = page.getByRole("dialog");
   await expect(dialog).toContainText("what it has not written to its disks is lost");
   await dialog.getByRole("button", { name: "Stop 2 VMs" }).click();

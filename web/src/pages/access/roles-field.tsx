@@ -34,14 +34,14 @@ export function RolesField({ roles, setRoles, none }: RolesFieldProps) {
       {roles.map(({ role, vms }, index) => (
         <div key={index} class="role">
           <Choice
-            label="May do"
+            label="Role"
             value={role}
             onValue={(chosen) => replace(index, { role: chosen })}
             options={CHOICES}
           />
           <TextField
-            label="With VMs labelled"
-            placeholder="all"
+            label="Limit to VM label"
+            placeholder="all VMs"
             value={vms ?? ""}
             onValue={(label) => replace(index, { vms: label.trim() || null })}
           />

@@ -40,16 +40,16 @@ export function TokensPanel() {
       <Loaded live={live}>
         {(all) =>
           all.length === 0 ? (
-            <p class="nothing">There is none. Programs show a token instead of a password.</p>
+            <p class="nothing">No tokens. Programs authenticate with a token instead of a password.</p>
           ) : (
             <table>
               <thead>
                 <tr>
-                  <th>For</th>
+                  <th>Purpose</th>
                   <th>User</th>
                   <th class="wide">Roles</th>
-                  <th class="wide">Made</th>
-                  <th>Ends</th>
+                  <th class="wide">Created</th>
+                  <th>Expires</th>
                   <th>
                     <span class="for-readers">Actions</span>
                   </th>
@@ -79,8 +79,8 @@ export function TokensPanel() {
           submit={question.token.session ? "End the session" : "Revoke the token"}
           loses={
             question.token.session
-              ? `${question.token.user} has to log in again there.`
-              : "Programs that use it cannot use the cluster any more."
+              ? `${question.token.user} has to log in again in that browser.`
+              : "Programs that use this token lose access to the cluster."
           }
           onSubmit={async () => {
             await change("DELETE", "/tokens/{id}", { path: { id: question.token.id } });
@@ -102,12 +102,12 @@ function Line({ token, isOwn, onRevoke }: { token: Token; isOwn: boolean; onRevo
   return (
     <tr>
       <th class="wrap">
-        {token.session ? "a browser" : nameOf(token)}
-        {isOwn && <span class="muted"> (this one)</span>}
+        {token.session ? "browser session" : nameOf(token)}
+        {isOwn && <span class="muted"> (current)</span>}
       </th>
       <td class="wrap">{user}</td>
       <td class="wide wrap">
-        {roles.length > 0 ? rolesInWords(roles) : <span class="muted">those of {user}</span>}
+        {roles.length > 0 ? rolesInWords(roles) : <span class="muted">same as {user}</span>}
       </td>
       <td class="wide">
         <Ago ms={created_ms} />
@@ -147,14 +147,14 @@ function CreateDialog({ onCreated, onClose }: CreateDialogProps) {
   return (
     <FormDialog title="New token" submit="Create" onSubmit={submit} onClose={onClose}>
       <TextField
-        label="What it is for"
+        label="Purpose"
         placeholder="backup script"
         value={description}
         onValue={setDescription}
         required
       />
       <TextField
-        label="Valid for, days"
+        label="Lifetime, days"
         type="number"
         min={1}
         max={730}
@@ -165,7 +165,7 @@ function CreateDialog({ onCreated, onClose }: CreateDialogProps) {
       <RolesField
         roles={roles}
         setRoles={setRoles}
-        none="It may do all that you may. Add roles to allow it less."
+        none="The token has all your permissions. Add roles to restrict it."
       />
     </FormDialog>
   );
@@ -175,11 +175,11 @@ function SecretDialog({ created, onClose }: { created: CreatedToken; onClose: ()
   return (
     <Dialog title="Copy the token now" onClose={onClose}>
       <Notice tone="warn">
-        It is shown only this once. Whoever has it can use the cluster in your name.
+        The token is shown only once. Anyone who has it can use the cluster in your name.
       </Notice>
       <Copy text={created.text} />
       <p class="muted">
-        Programs send it in the header <code>Authorization: Bearer …</code>
+        Programs send the token in the header <code>Authorization: Bearer …</code>
       </p>
       <footer>
         <Button look="main" onClick={onClose}>

@@ -70,7 +70,7 @@ export function UsersPanel() {
                       little
                       look="quiet"
                       label={`Delete ${user.name}`}
-                      why={user.name === own ? "That is you" : null}
+                      why={user.name === own ? "You cannot delete your own account" : null}
                       onClick={() => setQuestion({ what: "delete", user })}
                     >
                       Delete
@@ -88,7 +88,7 @@ export function UsersPanel() {
         <Confirm
           title={`Delete the user ${question.user.name}?`}
           submit={`Delete ${question.user.name}`}
-          loses="Its sessions end, and programs with its tokens cannot use the cluster any more."
+          loses="The user's sessions end, and programs that use the user's tokens lose access to the cluster."
           onSubmit={async () => {
             await change("DELETE", "/users/{user}", { path: { user: question.user.name } });
             touch("user/", "token/");
@@ -114,7 +114,7 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
   const submit = async () => {
     await change("POST", "/users", { body: { name, roles, password: password || null } });
     touch("user/");
-    say(`${name} can use the cluster`);
+    say(`User ${name} created`);
   };
   return (
     <FormDialog title="New user" submit="Create" onSubmit={submit} onClose={onClose}>
@@ -127,11 +127,11 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       />
       <TextField
         {...PASSWORD}
-        hint="12 characters or more. Empty: it can only use tokens"
+        hint="At least 12 characters. Leave empty to allow only tokens"
         value={password}
         onValue={setPassword}
       />
-      <RolesField roles={roles} setRoles={setRoles} none="Without a role it may do nothing." />
+      <RolesField roles={roles} setRoles={setRoles} none="A user without a role has no permissions." />
     </FormDialog>
   );
 }
@@ -144,20 +144,20 @@ function ChangeDialog({ user, onClose }: { user: User; onClose: () => void }) {
     const body = { roles, disabled: isDisabled, ...(password && { password }) };
     await change("PATCH", "/users/{user}", { path: { user: user.name }, body });
     touch("user/", "token/");
-    say(`${user.name} is changed`);
+    say(`User ${user.name} updated`);
   };
   return (
     <FormDialog title={`User ${user.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
-      <RolesField roles={roles} setRoles={setRoles} none="Without a role it may do nothing." />
+      <RolesField roles={roles} setRoles={setRoles} none="A user without a role has no permissions." />
       <TextField
         {...PASSWORD}
         label="New password"
-        hint="Empty: it stays. A new one ends all sessions"
+        hint="Leave empty to keep the current one. A change ends all sessions"
         value={password}
         onValue={setPassword}
       />
       <Check checked={isDisabled} onValue={setDisabled}>
-        Disabled: neither its password nor its tokens are accepted
+        Disabled: the user's password and tokens are rejected
       </Check>
     </FormDialog>
   );

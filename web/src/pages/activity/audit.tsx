@@ -18,8 +18,8 @@ export function AuditLog() {
   return (
     <>
       <search class="row">
-        <Filter name="caller" value={caller} label="By whom, user/ada" />
-        <Filter name="subject" value={subject} label="Of what, vm/web" />
+        <Filter name="caller" value={caller} label="Caller, e.g. user/ada" />
+        <Filter name="subject" value={subject} label="Object, e.g. vm/web" />
       </search>
       <Records key={`${caller} ${subject}`} caller={caller} subject={subject} />
     </>
@@ -49,7 +49,7 @@ function Records({ caller, subject }: { caller: string; subject: string }) {
     <>
       <div class="row" role="status">
         {list.error.value && <Problem error={list.error.value} />}
-        {list.version.value > 0 && pages.count === 0 && <span class="muted">No change matches.</span>}
+        {list.version.value > 0 && pages.count === 0 && <span class="muted">No matching changes.</span>}
       </div>
       <LongTable
         label="Changes"
@@ -58,11 +58,11 @@ function Records({ caller, subject }: { caller: string; subject: string }) {
         onLook={onLook}
         head={
           <tr>
-            <th class="when">When</th>
-            <th class="who">Who</th>
-            <th>What</th>
+            <th class="when">Time</th>
+            <th class="who">Caller</th>
+            <th>Action</th>
             <th class="wide">Result</th>
-            <th class="who wide">From</th>
+            <th class="who wide">Source</th>
           </tr>
         }
         rows={({ first, end }) =>

@@ -51,20 +51,20 @@ export function EventLog() {
       <search class="row">
         <input
           type="search"
-          aria-label="Events with this text"
+          aria-label="Search events"
           placeholder="Name or text"
           value={about}
           onInput={(event) => setQuery({ about: event.currentTarget.value })}
         />
         <select
-          aria-label="Events about"
+          aria-label="Object type"
           value={kind}
           onChange={(event) => setQuery({ kind: event.currentTarget.value })}
         >
-          <option value="">About everything</option>
+          <option value="">All objects</option>
           {KINDS.map((each) => (
             <option key={each} value={each}>
-              {`About ${each}s`}
+              {each}
             </option>
           ))}
         </select>
@@ -90,7 +90,7 @@ export function EventLog() {
       {events && (
         <div class="row">
           <Button
-            why={isBeginning ? "These are all that are kept" : null}
+            why={isBeginning ? "No older events are stored" : null}
             busy={reading.busy}
             onClick={readOlder}
           >

@@ -22,7 +22,7 @@ export function ActivityPage() {
       state={
         <nav class="tabs" aria-label="Kinds of activity">
           {tab(null, "Events", !isAudit)}
-          {tab("audit", "Who changed what", isAudit)}
+          {tab("audit", "Audit log", isAudit)}
         </nav>
       }
     >

@@ -23,21 +23,21 @@ export function Actions({ host }: { host: Host }) {
     <>
       {state === "down" && (
         <Button look="main danger" why={admin} onClick={() => setQuestion("off")}>
-          Confirm that it is off
+          Confirm power-off
         </Button>
       )}
       {quarantined_ms !== null && (
-        <Button why={operator} busy={direct.busy} onClick={act("release", `${name} gets VMs again`)}>
+        <Button why={operator} busy={direct.busy} onClick={act("release", `${name} accepts VMs again`)}>
           Release
         </Button>
       )}
       {drain === null && cordon === null && (
-        <Button why={operator} busy={direct.busy} onClick={act("cordon", `${name} gets no new VMs`)}>
+        <Button why={operator} busy={direct.busy} onClick={act("cordon", `${name} accepts no new VMs`)}>
           Cordon
         </Button>
       )}
       {drain === null && cordon !== null && (
-        <Button why={operator} busy={direct.busy} onClick={act("uncordon", `${name} gets VMs again`)}>
+        <Button why={operator} busy={direct.busy} onClick={act("uncordon", `${name} accepts VMs again`)}>
           Uncordon
         </Button>
       )}
@@ -46,7 +46,7 @@ export function Actions({ host }: { host: Host }) {
       </ButtonLink>
       <Button
         look="danger"
-        why={admin ?? (vms > 0 ? "It still has VMs: drain it first" : null)}
+        why={admin ?? (vms > 0 ? "The host still has VMs: drain it first" : null)}
         onClick={() => setQuestion("remove")}
       >
         Remove
@@ -56,10 +56,10 @@ export function Actions({ host }: { host: Host }) {
         <Confirm
           title={`Remove ${name} from the cluster?`}
           submit={`Remove ${name}`}
-          loses="Its certificate is not accepted any more. To come back it has to join anew."
+          loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
           onSubmit={async () => {
             await removeHost(name);
-            say(`${name} is removed`);
+            say(`${name} removed`);
             navigate("/hosts");
           }}
           onClose={() => setQuestion(null)}
@@ -74,10 +74,10 @@ function ConfirmOff({ name, onClose }: { name: string; onClose: () => void }) {
   const [isSeen, setSeen] = useState(false);
   return (
     <Confirm
-      title={`Is ${name} switched off?`}
+      title={`Is ${name} powered off?`}
       submit={`${name} is off`}
-      loses="Its VMs then start on other hosts. If the machine still runs and is only cut off, they run twice and destroy their disks."
-      why={isSeen ? null : "Make sure that it is off first"}
+      loses="The host's VMs will start on other hosts. If the machine is still running and only unreachable, they will run twice and corrupt their disks."
+      why={isSeen ? null : "Verify first that the host is powered off"}
       onSubmit={async () => {
         await actOnHost(name, "confirm-off");
         say(`The VMs of ${name} start elsewhere`);
@@ -85,7 +85,7 @@ function ConfirmOff({ name, onClose }: { name: string; onClose: () => void }) {
       onClose={onClose}
     >
       <Check checked={isSeen} onValue={setSeen}>
-        I have seen that the machine has no power
+        I have verified that the machine is powered off
       </Check>
     </Confirm>
   );

@@ -57,7 +57,7 @@ function LoadPanel({ host }: { host: Host }) {
           [
             "Memory",
             <Meter
-              label="Memory that VMs use"
+              label="Memory used by VMs"
               value={host.used_memory_mib}
               max={host.memory_mib}
               text={`${mib(host.used_memory_mib)} of ${mib(host.memory_mib)}`}
@@ -67,7 +67,7 @@ function LoadPanel({ host }: { host: Host }) {
           ["VMs", host.vms],
           ["Labels", host.labels.join(", ")],
           ["Up since", host.state === "up" && <Ago ms={host.changed_ms} />],
-          ["In the cluster since", <Ago ms={host.registered_ms} />],
+          ["Joined", <Ago ms={host.registered_ms} />],
         ]}
       />
     </Panel>
@@ -77,7 +77,7 @@ function LoadPanel({ host }: { host: Host }) {
 function PoolsPanel({ host }: { host: Host }) {
   return (
     <Panel title="Pools" flush>
-      {host.pool_status.length === 0 && <p class="nothing">It has no pools.</p>}
+      {host.pool_status.length === 0 && <p class="nothing">No pools.</p>}
       <table>
         <tbody>
           {host.pool_status.map(({ name, size_bytes, free_bytes, problem }) => (
@@ -86,7 +86,7 @@ function PoolsPanel({ host }: { host: Host }) {
               <td class="wrap">
                 {problem === null ? (
                   <Meter
-                    label={`Space of ${name} that is used`}
+                    label={`Used space in ${name}`}
                     value={size_bytes - free_bytes}
                     max={size_bytes}
                     text={`${bytes(free_bytes)} of ${bytes(size_bytes)} free`}
@@ -107,11 +107,11 @@ function PoolsPanel({ host }: { host: Host }) {
 function VmsPanel({ host }: { host: string }) {
   const live = useLive(vmsOnHost(host));
   return (
-    <Panel title="VMs" flush actions={<a href={withQuery("/vms", { host })}>In the list of VMs</a>}>
+    <Panel title="VMs" flush actions={<a href={withQuery("/vms", { host })}>Show in the VM list</a>}>
       <Loaded live={live}>
         {({ items, next_page }) => (
           <>
-            {items.length === 0 && <p class="nothing">No VM is on it.</p>}
+            {items.length === 0 && <p class="nothing">No VMs on this host.</p>}
             <table>
               <tbody>
                 {items.map((vm) => {
@@ -128,14 +128,14 @@ function VmsPanel({ host }: { host: string }) {
                         {counted(vm.spec.vcpus, "vCPU")}, {mib(vm.spec.memory_mib)}
                       </td>
                       <td class="wide muted">
-                        {vm.spec.restart === "on-failure" ? "highly available" : "left alone"}
+                        {vm.spec.restart === "on-failure" ? "highly available" : "no automatic restart"}
                       </td>
                     </tr>
                   );
                 })}
               </tbody>
             </table>
-            {next_page !== null && <p class="nothing">More are in the list of VMs.</p>}
+            {next_page !== null && <p class="nothing">The VM list shows the remaining VMs.</p>}
           </>
         )}
       </Loaded>
@@ -150,7 +150,7 @@ function NetworksPanel({ host }: { host: Host }) {
         facts={[
           ["Bridges", host.networks.join(", ") || "none"],
           ["Tunnels", host.vxlan ?? "none"],
-          ["Migrations come to", host.migration_ip],
+          ["Migration address", host.migration_ip],
           ["Agent", host.agent_addr],
         ]}
       />
@@ -165,9 +165,9 @@ function SoftwarePanel({ host }: { host: Host }) {
       <Facts
         facts={[
           ["Agent", host.version],
-          ["VMM", host.vmm?.version ?? "could not be asked"],
+          ["VMM", host.vmm?.version ?? "unknown"],
           ["Device model", host.device_model],
-          ["Certificate ends", certificate_until_s !== null && <Ago ms={certificate_until_s * 1000} />],
+          ["Certificate expires", certificate_until_s !== null && <Ago ms={certificate_until_s * 1000} />],
           ["BMC", host.bmc],
         ]}
       />

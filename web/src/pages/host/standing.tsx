@@ -18,30 +18,31 @@ export function Standing({ host }: { host: Host }) {
     <>
       {host.state === "down" && (
         <Notice tone="bad">
-          It was lost <Ago ms={host.changed_ms} />. Its highly available VMs start on other hosts by
-          themselves. The others wait until it is back, or until you confirm that it is off.
+          The host was lost <Ago ms={host.changed_ms} />. Highly available VMs restart on other hosts
+          automatically. Other VMs wait until the host is back, or until you confirm that it is powered off.
         </Notice>
       )}
       {bmc_problem && (
         <Notice tone="warn">
-          It could not be switched off by its BMC: <Because reason={bmc_problem} />
+          The BMC could not power the host off: <Because reason={bmc_problem} />
         </Notice>
       )}
       {quarantined_ms !== null && (
         <Notice tone="warn">
-          It was lost three times within an hour, and gets no VMs until it was up for an hour, or you release
-          it. In quarantine since <Ago ms={quarantined_ms} />.
+          The host was lost three times within an hour. It accepts no new VMs until it has been up for an hour
+          or you release it. Quarantined <Ago ms={quarantined_ms} />.
         </Notice>
       )}
       {[cordon, drain].some((each) => each !== null) && (
         <Notice tone="info" actions={<a href={at`/maintenance/${host.name}`}>Maintenance</a>}>
           {cordon !== null ? (
             <>
-              It gets no VMs: cordoned by {callerName(cordon.requested_by)} <Ago ms={cordon.since_ms} />
+              The host accepts no new VMs: cordoned by {callerName(cordon.requested_by)}{" "}
+              <Ago ms={cordon.since_ms} />
               {cordon.reason && `, “${cordon.reason}”`}
             </>
           ) : (
-            "It is getting its VMs back."
+            "VMs are migrating back to this host."
           )}
         </Notice>
       )}

@@ -16,7 +16,7 @@ export function ChooseHostPage() {
   return (
     <Page title="Maintenance">
       <p>
-        Before you restart or repair a host, its VMs move to other hosts while they run. Afterwards they come
+        Before you restart or repair a host, its VMs are live-migrated to other hosts. Afterwards they migrate
         back.
       </p>
       <Panel title="Choose a host" flush>
@@ -42,7 +42,7 @@ export function ChooseHostPage() {
                             little
                             look={isBegun ? "main" : undefined}
                             href={at`/maintenance/${host.name}`}
-                            why={host.state === "down" ? "It is down already" : null}
+                            why={host.state === "down" ? "The host is down" : null}
                           >
                             {isBegun ? "Continue" : "See the plan"}
                             <span class="for-readers"> for {host.name}</span>

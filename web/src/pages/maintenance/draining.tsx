@@ -27,7 +27,7 @@ export function DrainingStep({ host }: { host: Host }) {
   return (
     <>
       <Panel
-        title={isLeaving ? `VMs leave ${name}` : `VMs come back to ${name}`}
+        title={isLeaving ? `Draining ${name}` : `Migrating VMs back to ${name}`}
         actions={
           isLeaving && (
             <Button
@@ -35,7 +35,10 @@ export function DrainingStep({ host }: { host: Host }) {
               why={forbidden("operator")}
               busy={aborting.busy}
               onClick={() =>
-                aborting.run(() => actOnHost(name, "abort-drain"), "VMs that have moved stay where they are")
+                aborting.run(
+                  () => actOnHost(name, "abort-drain"),
+                  "Drain aborted; migrated VMs stay on their new hosts",
+                )
               }
             >
               Abort
@@ -46,28 +49,28 @@ export function DrainingStep({ host }: { host: Host }) {
         <div class="stack">
           {isLeaving ? (
             <Meter
-              label="VMs that have left"
+              label="Drained VMs"
               value={gone.length}
               max={total}
-              text={`${gone.length} of ${total} have left, ${left} to go`}
+              text={`${gone.length} of ${total} drained, ${left} remaining`}
             />
           ) : (
-            <p>{counted(gone.length, "VM")} still to come back</p>
+            <p>{counted(gone.length, "VM")} still to migrate back</p>
           )}
           {isLeaving && (
             <p class="muted">
-              Begun <Ago ms={drain.started_ms} />, it ends <Ago ms={drain.deadline_ms} /> at the latest.
+              Started <Ago ms={drain.started_ms} />, deadline <Ago ms={drain.deadline_ms} />.
             </p>
           )}
         </div>
       </Panel>
       {current.length > 0 && (
-        <Panel title="Under way" flush>
+        <Panel title="In progress" flush>
           <MigrationTable migrations={current} withVm />
         </Panel>
       )}
       {stuck.length > 0 && (
-        <Panel title="Cannot be moved" flush>
+        <Panel title="Cannot be migrated" flush>
           <table>
             <tbody>
               {stuck.map(({ vm, reason }) => (
@@ -83,7 +86,7 @@ export function DrainingStep({ host }: { host: Host }) {
         </Panel>
       )}
       {gone.length > 0 && (
-        <Panel title={isLeaving ? "Have left" : "Elsewhere"} flush>
+        <Panel title={isLeaving ? "Drained" : "On other hosts"} flush>
           <table>
             <tbody>
               {gone.map(({ vm, to, stopped }) => (

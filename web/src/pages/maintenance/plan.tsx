@@ -20,9 +20,9 @@ import { RestoreButtons } from "./restore";
 type OnStuck = "fail" | "wait" | "stop";
 
 const ON_STUCK = [
-  ["fail", "moves all others, then ends and names it"],
-  ["wait", "tries it again until the time is up"],
-  ["stop", "shuts its guest down and starts it elsewhere, or here afterwards"],
+  ["fail", "migrate the other VMs, then fail the drain"],
+  ["wait", "retry until the deadline"],
+  ["stop", "shut the VM down; start it elsewhere, or here after maintenance"],
 ] as const;
 
 export function PlanStep({ host }: { host: Host }) {
@@ -42,21 +42,21 @@ export function PlanStep({ host }: { host: Host }) {
   return (
     <>
       {host.drain && <EarlierDrain host={host} />}
-      <Panel title="What happens" flush>
+      <Panel title="Planned migrations" flush>
         <Loaded live={live}>{(plan) => <Moves plan={plan} />}</Loaded>
       </Panel>
-      <Panel title="Begin">
+      <Panel title="Drain options">
         <div class="stack">
           <div class="columns">
             <TextField
               label="Reason"
               placeholder="new disks"
-              hint="Others see it on this host"
+              hint="Shown on the host's page"
               value={reason}
               onValue={setReason}
             />
             <TextField
-              label="At most, minutes"
+              label="Deadline, minutes"
               type="number"
               min={1}
               placeholder="30"
@@ -65,7 +65,7 @@ export function PlanStep({ host }: { host: Host }) {
             />
           </div>
           <Choice
-            label="If a VM cannot be moved, the cluster"
+            label="If a VM cannot be migrated"
             value={onStuck}
             onValue={setOnStuck}
             options={ON_STUCK}
@@ -75,7 +75,9 @@ export function PlanStep({ host }: { host: Host }) {
             <Button look="main" why={forbidden("operator")} busy={starting.busy} onClick={drain}>
               {`Drain ${host.name}`}
             </Button>
-            <span class="muted">You can abort it at any time. It continues when you close this page.</span>
+            <span class="muted">
+              You can abort the drain at any time. It continues when you close this page.
+            </span>
           </div>
         </div>
       </Panel>
@@ -96,7 +98,7 @@ function EarlierDrain({ host }: { host: Host }) {
           : <Because reason={drain.reason} />
         </>
       )}
-      . {host.name} gets no VMs until you restore it.
+      . {host.name} accepts no new VMs until you restore it.
       <ul>
         {stuck.map(({ vm, reason }) => (
           <li key={vm}>
@@ -116,12 +118,16 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
       <div class="inside stack">
         <p>
           {moves.length === 0
-            ? "It has no VMs: it is empty at once."
-            : `${movable} of ${counted(moves.length, "VM")} can be moved${expected_ms === null ? "" : `, in about ${millis(expected_ms)}`}.`}
-          {times_assumed && movable > 0 && " The times are assumed: no migration has been measured yet."}
+            ? "The host has no VMs to migrate."
+            : `${movable} of ${counted(moves.length, "VM")} can be migrated${expected_ms === null ? "" : `, in about ${millis(expected_ms)}`}.`}
+          {times_assumed &&
+            movable > 0 &&
+            " The times are rough estimates: no migration has been measured yet."}
         </p>
         {no_spare && (
-          <Notice tone="warn">The cluster could not lose another host meanwhile: {no_spare.message}</Notice>
+          <Notice tone="warn">
+            The cluster could not tolerate a host failure during maintenance: {no_spare.message}
+          </Notice>
         )}
       </div>
       {moves.length > 0 && (
@@ -130,7 +136,7 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
             <tr>
               <th>VM</th>
               <th>To</th>
-              <th class="wide">Time</th>
+              <th class="wide">Duration</th>
               <th class="wide">Blackout</th>
             </tr>
           </thead>

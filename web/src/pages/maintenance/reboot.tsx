@@ -12,16 +12,16 @@ export function RebootStep({ host }: { host: Host }) {
     <section class="safe" aria-labelledby="safe">
       <h2 id="safe">{state === "up" ? `${name} is empty: safe to reboot` : `${name} is empty and off`}</h2>
       <p>
-        Nothing runs there, and it gets no VMs
+        The host runs no VMs and accepts no new ones
         {cordon && (
           <>
-            : {callerName(cordon.requested_by)} began its maintenance <Ago ms={cordon.since_ms} />
+            : {callerName(cordon.requested_by)} started maintenance <Ago ms={cordon.since_ms} />
             {cordon.reason && ` (${cordon.reason})`}
           </>
         )}
         . {state === "up" ? "When you have finished, restore it." : "Once it is up again, restore it."}
       </p>
-      {moved > 0 && <p class="muted">{counted(moved, "VM")} can come back.</p>}
+      {moved > 0 && <p class="muted">{counted(moved, "VM")} can migrate back.</p>}
       <div class="row">
         <RestoreButtons host={host} />
       </div>

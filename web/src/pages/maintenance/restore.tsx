@@ -8,17 +8,17 @@ import { Button } from "../../parts/button";
 export function RestoreButtons({ host }: { host: Host }) {
   const restoring = useAction();
   const hasMoved = (host.drain?.vms ?? []).some(({ to, stopped }) => to !== null || stopped);
-  const why = forbidden("operator") ?? (host.state === "up" ? null : "It is not up yet");
+  const why = forbidden("operator") ?? (host.state === "up" ? null : "The host is not up yet");
   const restore = (none: boolean) => () =>
-    restoring.run(() => actOnHost(host.name, "restore", { none }), `${host.name} gets VMs again`);
+    restoring.run(() => actOnHost(host.name, "restore", { none }), `${host.name} accepts VMs again`);
   return (
     <>
       <Button look="main" why={why} busy={restoring.busy} onClick={restore(false)}>
-        {hasMoved ? "Restore, and bring its VMs back" : "Restore"}
+        {hasMoved ? "Restore and migrate VMs back" : "Restore"}
       </Button>
       {hasMoved && (
         <Button why={why} busy={restoring.busy} onClick={restore(true)}>
-          Restore, VMs stay where they are
+          Restore without VMs
         </Button>
       )}
     </>

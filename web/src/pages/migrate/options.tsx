@@ -5,7 +5,7 @@ import { Check, Choice, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 
 const COMPRESSIONS = [
-  ["auto", "auto: as suits network and processors"],
+  ["auto", "auto: only if it is faster"],
   ["off", "off"],
   ["lz4", "LZ4: fast"],
   ["zstd", "Zstandard: small"],
@@ -28,7 +28,7 @@ export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
     <Folded title={<>Options{isChanged && <span class="muted"> (changed)</span>}</>}>
       <div class="options">
         <TextField
-          label="Longest blackout, ms"
+          label="Maximum blackout, ms"
           type="number"
           min={1}
           placeholder={maxDowntimeMs === null ? "" : String(maxDowntimeMs)}
@@ -36,24 +36,24 @@ export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
           onValue={set("maxDowntimeMs")}
         />
         <TextField
-          label="Give up after, s"
+          label="Deadline, s"
           type="number"
           min={1}
-          placeholder="never"
+          placeholder="none"
           value={form.deadlineS}
           onValue={set("deadlineS")}
         />
         <TextField
-          label="Slow vCPUs down by at most, %"
+          label="Maximum vCPU throttle, %"
           type="number"
           min={1}
           max={99}
-          placeholder="not at all"
+          placeholder="no throttle"
           value={form.throttlePercent}
           onValue={set("throttlePercent")}
         />
         <TextField
-          label="Use at most, MiB/s"
+          label="Bandwidth limit, MiB/s"
           type="number"
           min={1}
           placeholder="no limit"
@@ -65,7 +65,7 @@ export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
           type="number"
           min={1}
           max={16}
-          placeholder="as many as suit"
+          placeholder="automatic"
           value={form.streams}
           onValue={set("streams")}
         />
@@ -77,8 +77,8 @@ export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
         />
       </div>
       <Check checked={form.allowPostcopy} onValue={set("allowPostcopy")}>
-        Allow post-copy: if it does not converge, the guest runs on the target before all its memory is there.
-        If a host or the network fails in that time, the VM fails
+        Allow post-copy: if the migration does not converge, the guest runs on the target before all its
+        memory has arrived. If a host or the network fails in that time, the VM fails
       </Check>
       <Check checked={form.plaintext} onValue={set("plaintext")}>
         Send memory unencrypted, if the cluster allows it

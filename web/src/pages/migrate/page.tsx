@@ -56,8 +56,8 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
   );
   const why =
     forbidden("operator", vm.spec.labels) ??
-    (vm.migration ? "It is being migrated already" : null) ??
-    (vm.state === "running" ? null : `It is ${vm.state}: only a running VM is migrated`);
+    (vm.migration ? "The VM is already migrating" : null) ??
+    (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be migrated`);
   const migrate = (to: string) =>
     starting.run(async () => {
       const { id } = await change("POST", "/migrations", { body: requestOf(vm.name, to, form) });
@@ -67,11 +67,11 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
     <>
       {vm.migration && (
         <Notice tone="info">
-          It is being migrated already. <a href={at`/migrations/${vm.migration}`}>Watch it</a>
+          The VM is already migrating. <a href={at`/migrations/${vm.migration}`}>Show progress</a>
         </Notice>
       )}
       {starting.error && <Problem error={starting.error} />}
-      <Panel title={placement.host ? `Runs on ${placement.host}. Where to?` : "Where to?"} flush>
+      <Panel title={placement.host ? `Target host (now on ${placement.host})` : "Target host"} flush>
         {fits.length === 0 && <p class="nothing">The cluster has no other host.</p>}
         <table class="targets">
           <tbody>
@@ -118,27 +118,24 @@ interface OutlookProps {
 }
 
 function Outlook({ found, form, setForm }: OutlookProps) {
-  if (!found) return <Status tone="busy">watching the guest…</Status>;
+  if (!found) return <Status tone="busy">estimating…</Status>;
   if (found instanceof ApiError) return <Because reason={found} />;
   const { refusal, unknown, forecast, network_delay_s } = found;
   if (refusal) return <span class="text-warn">{refusal.message}</span>;
-  if (!forecast)
-    return (
-      <span class="muted">How it would go is not known: {unknown?.message ?? "the guest is silent"}</span>
-    );
+  if (!forecast) return <span class="muted">No forecast: {unknown?.message ?? "reason unknown"}</span>;
   const ways = remedies(forecast);
   return (
     <>
       <span class="row">
         <span class="big">{micros(forecast.blackout_us)} blackout</span>
         <span class="muted">
-          {millis(forecast.total_ms)} in all, {bytes(forecast.bytes)} to send
+          {millis(forecast.total_ms)} in total, {bytes(forecast.bytes)} to send
         </span>
       </span>
       {!forecast.converges && !ways.some((way) => isApplied(way, form)) && (
         <div class="text-warn">
-          {forecast.reason?.message ?? "It would not converge"}.{" "}
-          {ways.length > 0 && "It would converge with one of these:"}
+          {forecast.reason?.message ?? "The migration would not converge"}.{" "}
+          {ways.length > 0 && "The migration would converge with one of these options:"}
           <div class="row">
             {ways.map((way) => (
               <Button key={way.text} little onClick={() => setForm({ ...form, ...way.form })}>
@@ -151,8 +148,8 @@ function Outlook({ found, form, setForm }: OutlookProps) {
       {ways.some((way) => isApplied(way, form)) && <div class="text-good">Converges with your options</div>}
       {network_delay_s !== null && (
         <div class="text-warn">
-          The guest has no network for {network_delay_s} s after the move: a bridge there waits for its
-          spanning tree
+          The guest has no network for {network_delay_s} s after the migration: a bridge on the target has a
+          spanning tree forwarding delay
         </div>
       )}
     </>

@@ -6,20 +6,20 @@ import { Panel } from "../../parts/panel";
 
 const PARTS = [
   ["pause", "Pause", "stopping the vCPUs and flushing the disks"],
-  ["last_pages", "Last pages", "sending what the guest had written last"],
-  ["state", "State", "saving, sending and restoring its devices"],
-  ["commit", "Commit", "the controllers hand the VM over"],
+  ["last_pages", "Last pages", "sending the remaining dirty pages"],
+  ["state", "State", "saving, sending and restoring the device state"],
+  ["commit", "Commit", "committing the hand-over on the controllers"],
   ["resume", "Resume", "starting the vCPUs on the target"],
 ] as const;
 
 export function BlackoutPanel({ blackout, forecast }: { blackout: Blackout; forecast: Forecast | null }) {
   const colour = (index: number) => ({ background: `var(--series-${index + 1})` });
   return (
-    <Panel title={`The guest did not run for ${micros(blackout.total)}`}>
+    <Panel title={`Blackout: ${micros(blackout.total)}`}>
       <div class="stack blackout">
         {forecast && (
           <p class="muted">
-            {micros(forecast.blackout_us)} were expected, up to {forecast.max_downtime_ms} ms allowed.
+            Forecast: {micros(forecast.blackout_us)}. Limit: {forecast.max_downtime_ms} ms.
           </p>
         )}
         <div class="bar" aria-hidden="true">

@@ -79,7 +79,7 @@ function Actions({ migration }: { migration: Migration }) {
   const labels = useLive(vmSource(vm)).value?.spec.labels;
   const denied = forbidden("operator", labels);
   if (hasEnded(phase)) return <ButtonLink href={at`/vms/${vm}`}>{`Go to ${vm}`}</ButtonLink>;
-  const committed = COMMITTED.includes(phase) ? "The VM belongs to the target already" : null;
+  const committed = COMMITTED.includes(phase) ? "The VM has already been handed over to the target" : null;
   const post = (what: "postcopy" | "cancel") => async () => {
     await change("POST", `/migrations/{id}/${what}`, { path: { id } });
     touch(`migration/${id}`);
@@ -135,10 +135,10 @@ function Outcome({
   if (phase !== "aborted") return null;
   return (
     <Notice tone="warn">
-      {reason ? <Because reason={reason} /> : "It was aborted"}
+      {reason ? <Because reason={reason} /> : "The migration was aborted"}
       <div>
         <a href={at`/vms/${vm}`}>{vm}</a> stays on {from}
-        {ended_in && `; it had come to ${ended_in}`}.
+        {ended_in && `; aborted in phase ${ended_in}`}.
       </div>
     </Notice>
   );
@@ -148,11 +148,11 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
   const { encoding, post_copy } = receipt;
   const expected = (text: string | null) => text !== null && <span class="muted">, {text} expected</span>;
   return (
-    <Panel title="How it went">
+    <Panel title="Result">
       <Facts
         facts={[
           [
-            "Time",
+            "Duration",
             <>
               {millis(receipt.total_ms)}
               {expected(forecast && millis(forecast.total_ms))}
@@ -171,7 +171,7 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
               encoding.sent_bytes < encoding.content_bytes &&
               `${bytes(encoding.content_bytes)} of pages as ${bytes(encoding.sent_bytes)}`,
           ],
-          ["vCPUs", receipt.throttle_percent > 0 && `slowed down by up to ${receipt.throttle_percent} %`],
+          ["vCPUs", receipt.throttle_percent > 0 && `throttled by up to ${receipt.throttle_percent} %`],
           [
             "Post-copy",
             post_copy &&
@@ -187,19 +187,19 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
 function RequestPanel({ migration }: { migration: Migration }) {
   const { id, from, to, requested_by, created_ms, options } = migration;
   return (
-    <Panel title="What was asked for">
+    <Panel title="Request">
       <Facts
         facts={[
           ["Migration", id],
           ["From", <a href={at`/hosts/${from}`}>{from}</a>],
           ["To", <a href={at`/hosts/${to}`}>{to}</a>],
-          ["By", requested_by && callerName(requested_by)],
-          ["Begun", <Ago ms={created_ms} />],
-          ["Longest blackout", options.max_downtime_ms !== null && `${options.max_downtime_ms} ms`],
-          ["Give up after", options.deadline_ms !== null && millis(options.deadline_ms)],
+          ["Requested by", requested_by && callerName(requested_by)],
+          ["Started", <Ago ms={created_ms} />],
+          ["Maximum blackout", options.max_downtime_ms !== null && `${options.max_downtime_ms} ms`],
+          ["Deadline", options.deadline_ms !== null && millis(options.deadline_ms)],
           [
-            "Slow vCPUs down",
-            options.max_throttle_percent !== null && `by up to ${options.max_throttle_percent} %`,
+            "vCPU throttle",
+            options.max_throttle_percent !== null && `up to ${options.max_throttle_percent} %`,
           ],
           ["Post-copy", options.allow_postcopy && "allowed"],
         ]}

@@ -12,7 +12,7 @@ const REMAINING: Line[] = [{ name: "Left to send", colour: "--series-1", text: b
 const SPEEDS: Line[] = [
   { name: "Network", colour: "--series-1", text: rate },
   { name: "Guest writes", colour: "--series-2", text: rate },
-  { name: "vCPUs slowed down by", colour: "--series-4", text: (value) => `${value} %`, isPercent: true },
+  { name: "vCPU throttle", colour: "--series-4", text: (value) => `${value} %`, isPercent: true },
 ];
 
 export function Charts({ migration, readMs }: { migration: Migration; readMs: number }) {
@@ -32,7 +32,7 @@ export function Charts({ migration, readMs }: { migration: Migration; readMs: nu
           data={[seconds, remaining]}
         />
       </Panel>
-      <Panel title="Network against guest">
+      <Panel title="Throughput and guest write rate">
         <Chart
           summary={`The network carries ${rate(progress.bandwidth_bytes_per_s)}, the guest writes ${rate(progress.dirty_bytes_per_s)}`}
           lines={SPEEDS}
@@ -49,14 +49,10 @@ export function ProgressPanel({ progress }: { progress: Progress }) {
     <Panel title="Progress">
       <Facts
         facts={[
-          ["Memory there", `${sent} % of ${bytes(progress.bytes_total)}`],
+          ["Memory copied", `${sent} % of ${bytes(progress.bytes_total)}`],
           ["Sent", `${bytes(progress.bytes_sent)}, round ${progress.round}`],
           ["Time left", progress.eta_ms === null ? "not known yet" : `about ${millis(progress.eta_ms)}`],
-          [
-            "vCPUs",
-            progress.throttle_percent > 0 &&
-              `slowed down by ${progress.throttle_percent} % so that it converges`,
-          ],
+          ["vCPUs", progress.throttle_percent > 0 && `throttled by ${progress.throttle_percent} %`],
           ["Streams", progress.streams],
         ]}
       />

@@ -11,7 +11,7 @@ const POLL_MS = 1000;
 export async function createVm(form: NewVmForm, report: (step: string) => void): Promise<void> {
   const volume = volumeOf(form);
   if (volume) {
-    report("Creating its disk");
+    report("Creating the volume");
     try {
       await change("POST", "/volumes", { body: volume });
     } catch (error) {
@@ -39,7 +39,7 @@ async function copied(name: string, report: (step: string) => void): Promise<voi
     }
     const { progress, pending_reason } = value;
     const share = progress ? `: ${percent(progress.bytes_done, progress.bytes_total)} %` : "";
-    report(pending_reason ?? `Copying the image to its disk${share}`);
+    report(pending_reason ?? `Copying the image to the volume${share}`);
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }

@@ -22,13 +22,13 @@ import { createVm } from "./create";
 
 const BOOTS = [
   ["image", "a copy of a disk image"],
-  ["volume", "a volume that exists"],
+  ["volume", "an existing volume"],
   ["kernel", "a kernel, without a disk"],
 ] as const;
 
 const RESTARTS = [
-  ["on-failure", "it starts again, also on another host (highly available)"],
-  ["never", "it is left alone"],
+  ["on-failure", "on failure, also on another host (highly available)"],
+  ["never", "never"],
 ] as const;
 
 /** Kinds of images that are disks; the others are kernels. */
@@ -77,7 +77,7 @@ export function NewVmPage() {
                 onValue={set("memoryMib")}
               />
               <Choice
-                label="After a failure"
+                label="Restart policy"
                 value={form.restart}
                 onValue={set("restart")}
                 options={RESTARTS}
@@ -95,13 +95,13 @@ export function NewVmPage() {
         <Folded title="First login and labels">
           <TextArea
             label="SSH keys"
-            hint="Public keys that may log in, one a line. A cloud image has no other log-in"
+            hint="Public keys that may log in, one per line. Cloud images have no default password"
             value={form.sshKeys}
             onValue={set("sshKeys")}
           />
           <TextArea
             label="User data for cloud-init"
-            hint="#cloud-config or a script. Its operators can read it"
+            hint="#cloud-config or a script. Operators of the VM can read it"
             value={form.userData}
             onValue={set("userData")}
           />
@@ -123,7 +123,7 @@ export function NewVmPage() {
             Create
           </Button>
           <Check checked={form.start} onValue={set("start")}>
-            Start it
+            Start the VM
           </Check>
           <span role="status">
             {creating.busy && <Status tone="busy">{step}. Keep this page open</Status>}
@@ -191,7 +191,7 @@ function NetworkField({ value, onValue }: { value: string; onValue: (value: stri
   return (
     <TextField
       label="Network"
-      hint="Empty: none"
+      hint="Leave empty for no network"
       value={value}
       onValue={onValue}
       options={found.map(({ name }) => name)}

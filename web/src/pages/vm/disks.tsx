@@ -32,7 +32,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
         </Button>
       }
     >
-      {vm.spec.disks.length === 0 && <p class="nothing">It has no disks.</p>}
+      {vm.spec.disks.length === 0 && <p class="nothing">No disks.</p>}
       <table>
         <tbody>
           {vm.spec.disks.map((disk) => (
@@ -62,7 +62,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
         <Confirm
           title={`Detach ${leaving.volume} from ${vm.name}?`}
           submit={`Detach ${leaving.volume}`}
-          loses="The guest loses this disk once it has released it. Unmount it there first. The volume and its data stay."
+          loses="The guest loses this disk once it has released it. Unmount it in the guest first. The volume and its data are kept."
           onSubmit={() => detach(leaving.volume)}
           onClose={() => setLeaving(null)}
         />
@@ -95,7 +95,7 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
         required
       />
       <Check checked={isReadOnly} onValue={setReadOnly}>
-        The guest can only read it
+        Read-only
       </Check>
     </FormDialog>
   );

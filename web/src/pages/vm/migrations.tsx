@@ -11,11 +11,7 @@ export function MigrationsPanel({ vm }: { vm: Vm }) {
     <Panel title="Migrations" flush>
       <Loaded live={live}>
         {({ items }) =>
-          items.length === 0 ? (
-            <p class="nothing">It was never migrated.</p>
-          ) : (
-            <MigrationTable migrations={items} />
-          )
+          items.length === 0 ? <p class="nothing">No migrations.</p> : <MigrationTable migrations={items} />
         }
       </Loaded>
     </Panel>

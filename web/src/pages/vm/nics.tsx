@@ -36,14 +36,16 @@ export function NicsPanel({ vm }: { vm: Vm }) {
         </Button>
       }
     >
-      {vm.spec.nics.length === 0 && <p class="nothing">It has no NICs.</p>}
+      {vm.spec.nics.length === 0 && <p class="nothing">No NICs.</p>}
       <table>
         <tbody>
           {vm.spec.nics.map((nic) => (
             <tr key={nic.mac ?? nic.network}>
               <th class="wrap">
                 {nic.network}
-                {nic.unplugged && <div class="text-warn small">unplugged: a clone's guest remembers it</div>}
+                {nic.unplugged && (
+                  <div class="text-warn small">disconnected: inherited from the original VM</div>
+                )}
               </th>
               <td class="wrap">
                 {nic.ip ?? nic.seen.join(", ")}
@@ -96,7 +98,12 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
         options={known.map(({ name }) => name)}
         required
       />
-      <TextField label="IP address" hint="Empty: the cluster chooses one" value={ip} onValue={setIp} />
+      <TextField
+        label="IP address"
+        hint="Leave empty to assign one automatically"
+        value={ip}
+        onValue={setIp}
+      />
     </FormDialog>
   );
 }

@@ -14,14 +14,14 @@ export function NowPanel({ vm }: { vm: Vm }) {
   const { placement, memory, vmm } = vm;
   const isRunning = vm.state === "running" || vm.state === "paused";
   return (
-    <Panel title="Now">
+    <Panel title="Status">
       <Facts
         facts={[
           [
-            isRunning ? "Runs on" : "Last on",
+            isRunning ? "Runs on" : "Last host",
             placement.host && <a href={at`/hosts/${placement.host}`}>{placement.host}</a>,
           ],
-          ["Why there", vm.started_because],
+          ["Start reason", vm.started_because],
           ["Started", vm.started_ms !== null && <Ago ms={vm.started_ms} />],
           ["Restarts", vm.restarts > 0 && `${vm.restarts} since it was started`],
           ["Run epoch", placement.epoch > 0 && placement.epoch],
@@ -35,8 +35,8 @@ export function NowPanel({ vm }: { vm: Vm }) {
 }
 
 function guestMemory({ actual_mib, target_mib, driver }: NonNullable<Vm["memory"]>): string {
-  if (!driver) return "its guest has no balloon driver";
-  return actual_mib === target_mib ? mib(actual_mib) : `${mib(actual_mib)}, asked for ${mib(target_mib)}`;
+  if (!driver) return "the guest has no balloon driver";
+  return actual_mib === target_mib ? mib(actual_mib) : `${mib(actual_mib)}, target ${mib(target_mib)}`;
 }
 
 /** A newer one takes over the running guest, which pauses for some milliseconds. */
@@ -57,7 +57,7 @@ function Vmm({ vm, version }: { vm: Vm; version: string }) {
         busy={upgrading.busy}
         onClick={() => upgrading.run(upgrade)}
       >
-        Upgrade while it runs
+        Live upgrade
       </Button>
     </span>
   );

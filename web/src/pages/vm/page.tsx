@@ -57,7 +57,7 @@ export function VmPage({ name }: { name: string }) {
 
 function Actions({ vm }: { vm: Vm }) {
   const isRunning = vm.state === "running";
-  const cannotMove = isRunning ? null : `It is ${vm.state}: only a running VM is migrated`;
+  const cannotMove = isRunning ? null : `The VM is ${vm.state}; only running VMs can be migrated`;
   return (
     <>
       {start.obstacle(vm) === null && <VmButton action={start} vm={vm} look="main" />}

@@ -11,7 +11,7 @@ import { Status } from "../../parts/status";
 export function PlacementPanel({ vm }: { vm: Vm }) {
   const live = useLive(placement(vm.name));
   return (
-    <Panel title="Where it could run" flush>
+    <Panel title="Candidate hosts" flush>
       <Loaded live={live}>
         {({ hosts }) => (
           <table>
@@ -21,7 +21,7 @@ export function PlacementPanel({ vm }: { vm: Vm }) {
                   <th class="wrap">
                     <a href={at`/hosts/${fit.host}`}>{fit.host}</a>
                   </th>
-                  <td class="wrap">{fit.host === vm.placement.host ? "it is there" : <Fit fit={fit} />}</td>
+                  <td class="wrap">{fit.host === vm.placement.host ? "current host" : <Fit fit={fit} />}</td>
                 </tr>
               ))}
             </tbody>
@@ -39,7 +39,7 @@ function Fit({ fit }: { fit: HostFit }) {
     <>
       <Status tone="good">{fit.best ? "fits best" : "fits"}</Status>
       <span class="muted">
-        , {Math.round(fit.memory_free_permille / 10)} % of its memory free then{unmet}
+        , {Math.round(fit.memory_free_permille / 10)} % of memory free with this VM{unmet}
       </span>
     </>
   );

@@ -15,8 +15,8 @@ import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
 
 const RESTARTS = [
-  ["on-failure", "Highly available: start it again after a failure, also elsewhere"],
-  ["never", "Leave it alone: it runs on without controllers, and a person restarts it"],
+  ["on-failure", "on failure, also on another host (highly available)"],
+  ["never", "never; the VM keeps running without controllers"],
 ] as const;
 
 const PRIORITIES = [
@@ -26,11 +26,11 @@ const PRIORITIES = [
 ] as const;
 
 const CPU_PROFILES = [
-  ["cluster", "cluster: what all hosts have"],
-  ["baseline", "baseline: x86-64-v2, as far as its host has it"],
+  ["cluster", "cluster: features common to all hosts"],
+  ["baseline", "baseline: x86-64-v2, limited to the host's features"],
   ["x86-64-v2", "x86-64-v2"],
   ["x86-64-v3", "x86-64-v3"],
-  ["host", "host: all that its host has"],
+  ["host", "host: all features of the host"],
 ] as const;
 
 export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
@@ -46,12 +46,9 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
       <Facts
         facts={[
           ["Size", `${counted(spec.vcpus, "vCPU")}, ${mib(spec.memory_mib)}`],
-          [
-            "After a failure",
-            spec.restart === "on-failure" ? "starts again (highly available)" : "is left alone",
-          ],
+          ["Restart policy", spec.restart === "on-failure" ? "on failure (highly available)" : "never"],
           ["Priority", spec.priority !== "normal" && spec.priority],
-          ["Only on", spec.host],
+          ["Pinned to host", spec.host],
           ["Placement", spec.rules.join(", ")],
           ["Labels", spec.labels.join(", ")],
           ["Boots", spec.kernel === null ? "from its first disk" : `image ${spec.kernel}`],
@@ -75,13 +72,13 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
   const submit = async () => {
     await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes, ifMatch: before.etag });
     touch(`vm/${vm.name}`);
-    say(`${vm.name} is changed`);
+    say(`${vm.name} updated`);
   };
   return (
     <FormDialog
       title={`Settings of ${vm.name}`}
       submit="Save"
-      why={Object.keys(changes).length === 0 ? "Nothing is changed yet" : null}
+      why={Object.keys(changes).length === 0 ? "No changes to save" : null}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -106,7 +103,9 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         />
       )}
       {!isOff && (
-        <p class="muted small">vCPUs, memory and the CPU profile can be changed while it is stopped.</p>
+        <p class="muted small">
+          vCPUs, memory and the CPU profile can be changed only while the VM is stopped.
+        </p>
       )}
       {!isOff && vm.spec.balloon && (
         <SizeField
@@ -119,24 +118,24 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
           onValue={set("targetMib")}
         />
       )}
-      <Choice label="After a failure" value={form.restart} onValue={set("restart")} options={RESTARTS} />
+      <Choice label="Restart policy" value={form.restart} onValue={set("restart")} options={RESTARTS} />
       <Choice label="Priority" value={form.priority} onValue={set("priority")} options={PRIORITIES} />
       <TextField
-        label="Only on host"
-        hint="Empty: any host that fits"
+        label="Pin to host"
+        hint="Leave empty for any suitable host"
         value={form.host}
         onValue={set("host")}
         options={known.map(({ name }) => name)}
       />
       <TextField
         label="Placement rules"
-        hint="together GROUP, apart GROUP or on KEY=VALUE, with (preferred) if it need not be; separated by commas"
+        hint="together GROUP, apart GROUP or on KEY=VALUE, separated by commas. Add (preferred) to make a rule optional"
         value={form.rules}
         onValue={set("rules")}
       />
       <TextField
         label="Labels"
-        hint="KEY=VALUE, separated by commas. Roles can be for VMs with a label only"
+        hint="KEY=VALUE, separated by commas. Roles can be limited to VMs with a label"
         value={form.labels}
         onValue={set("labels")}
       />

@@ -29,8 +29,8 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
   const denied = forbidden("vm-user", vm.spec.labels);
   const whyNotTake =
     denied ??
-    (vm.state === "running" ? null : `It is ${vm.state}: snapshots are taken of a running VM`) ??
-    (vm.migration !== null ? "Not while it is being migrated" : null);
+    (vm.state === "running" ? null : `The VM is ${vm.state}; snapshots require a running VM`) ??
+    (vm.migration !== null ? "Not available during a migration" : null);
   const close = () => setQuestion(null);
   return (
     <Panel
@@ -46,7 +46,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
         {(all) =>
           all.length === 0 ? (
             <p class="nothing">
-              There is none. A snapshot holds the VM's memory, devices and disks at one instant.
+              No snapshots. A snapshot holds the VM's memory, devices and disks at one instant.
             </p>
           ) : (
             <table>
@@ -90,7 +90,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
         <Confirm
           title={`Delete the snapshot ${question.snapshot.name}?`}
           submit="Delete the snapshot"
-          loses={`${vm.name} can never go back to this instant. The VM itself and its disks stay as they are.`}
+          loses={`The snapshot is deleted permanently. ${vm.name} and its disks are not affected.`}
           onSubmit={async () => {
             await change("DELETE", "/snapshots/{id}", { path: { id: question.snapshot.id } });
             touch(`vm/${vm.name}`);
@@ -104,10 +104,10 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
 
 function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (question: Question) => void }) {
   const { name, phase, progress, reason } = snapshot;
-  const notReady = phase === "ready" ? null : `It is ${phase}`;
+  const notReady = phase === "ready" ? null : `The snapshot is not ready (${phase})`;
   const operator = forbidden("operator", vm.spec.labels);
   const restoring =
-    vm.state === "stopped" ? null : `Stop ${vm.name} first; or make a new VM from the snapshot`;
+    vm.state === "stopped" ? null : `Stop ${vm.name} first, or create a new VM from the snapshot`;
   return (
     <tr>
       <th class="wrap">{name}</th>
@@ -169,8 +169,8 @@ function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
       onSubmit={submit}
       onClose={onClose}
     >
-      <p>The guest pauses for a moment, then runs on while its memory and disks are stored.</p>
-      <TextField label="Name" hint="Empty: the cluster gives it a number" value={name} onValue={setName} />
+      <p>The guest pauses for a moment, then continues while its memory and disks are stored.</p>
+      <TextField label="Name" hint="Leave empty to use the snapshot's ID" value={name} onValue={setName} />
     </FormDialog>
   );
 }
@@ -185,10 +185,10 @@ function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () =>
   };
   return (
     <FormDialog title={`New VM from ${snapshot.name}`} submit="Create" onSubmit={submit} onClose={onClose}>
-      <p>It continues from the instant of the snapshot, with volumes of its own.</p>
+      <p>The new VM resumes from the snapshot, with its own volumes.</p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
       <Check checked={hasNewAddresses} onValue={setNewAddresses}>
-        Give it addresses of its own, so that it can run beside {snapshot.vm}
+        Assign new addresses, so that the VM can run alongside {snapshot.vm}
       </Check>
     </FormDialog>
   );

@@ -19,10 +19,10 @@ export function Standing({ vm }: { vm: Vm }) {
             </ButtonLink>
           }
         >
-          Its host {placement.host} is lost.{" "}
+          Host {placement.host} is lost.{" "}
           {vm.without_lease
-            ? "Nobody can tell whether it still runs there, so it starts elsewhere only when you confirm that the host is off."
-            : "It starts on another host as soon as one can take it."}
+            ? "The VM may still be running there, so it starts elsewhere only after you confirm that the host is powered off."
+            : "The VM restarts as soon as a suitable host is available."}
         </Notice>
       )}
       {vm.reason && vm.state !== "running" && (
@@ -37,8 +37,8 @@ export function Standing({ vm }: { vm: Vm }) {
       )}
       {vm.state === "paused" && (
         <Notice tone="warn">
-          Its guest is frozen: its host has not heard of the controllers for too long. It continues when they
-          answer.
+          The guest is frozen because its host's lease expired. It resumes when the host reaches the
+          controllers again.
         </Notice>
       )}
       {migration !== null && (
@@ -46,16 +46,16 @@ export function Standing({ vm }: { vm: Vm }) {
           tone="info"
           actions={
             <ButtonLink little href={at`/migrations/${migration}`}>
-              Watch it
+              Show progress
             </ButtonLink>
           }
         >
-          It is being migrated.
+          The VM is migrating.
         </Notice>
       )}
       {vm.broken_rules.length > 0 && (
         <Notice tone="warn">
-          Its host does not meet these placement rules: {vm.broken_rules.join(", ")}
+          The VM's host does not meet these placement rules: {vm.broken_rules.join(", ")}
         </Notice>
       )}
     </>

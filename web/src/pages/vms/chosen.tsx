@@ -40,11 +40,11 @@ export function ChosenBar({
   const chooseAll = () =>
     reading.run(async () => setChosen(choose(await readAll("/vms", { query: filters }))));
   return (
-    <div class="chosen" role="region" aria-label="Chosen VMs">
-      <strong>{counted(chosen.size, "VM")} chosen</strong>
+    <div class="chosen" role="region" aria-label="Selected VMs">
+      <strong>{counted(chosen.size, "VM")} selected</strong>
       {mayBeMore && (
         <Button little busy={reading.busy} onClick={chooseAll}>
-          Choose all that match
+          Select all matching
         </Button>
       )}
       {ACTIONS.map((each) => (
@@ -59,7 +59,7 @@ export function ChosenBar({
         </Button>
       ))}
       <Button little look="quiet" onClick={() => setChosen(choose([]))}>
-        Choose none
+        Clear selection
       </Button>
       {action && <BulkDialog action={action} vms={[...chosen.keys()]} onClose={() => setAction(null)} />}
     </div>

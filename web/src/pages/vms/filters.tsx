@@ -47,7 +47,7 @@ export function FilterBar({ filters }: { filters: Filters }) {
         ))}
         {filters.host && !known.some(({ name }) => name === filters.host) && <option>{filters.host}</option>}
       </select>
-      <Typed name="label" label="Label, team=web" value={filters.label} />
+      <Typed name="label" label="Label, e.g. team=web" value={filters.label} />
       {isFiltered && (
         <Button look="quiet" icon="close" onClick={clear}>
           Clear

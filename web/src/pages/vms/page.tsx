@@ -105,7 +105,7 @@ function Head({ loaded, chosen, setChosen }: ChosenProps & { loaded: () => Vm[] 
       <th class="pick">
         <input
           type="checkbox"
-          aria-label="Choose all VMs that are loaded"
+          aria-label="Select all loaded VMs"
           checked={chosen.size > 0}
           indeterminate={isPart}
           onChange={(event) => toggle(event.currentTarget.checked)}
@@ -135,7 +135,7 @@ function Row({ vm, number, chosen, setChosen }: ChosenProps & { vm: Vm; number: 
       <td>
         <input
           type="checkbox"
-          aria-label={`Choose ${vm.name}`}
+          aria-label={`Select ${vm.name}`}
           checked={chosen.has(vm.name)}
           onChange={toggle}
         />
