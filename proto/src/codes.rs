@@ -1,16 +1,16 @@
-//! Stable error codes: what scripts match on. A code is never renamed; its message may be.
+//! Stable error codes for scripts to match on. A code is never renamed; its message may change.
 //!
-//! A [`ApiError`] is the one shape of a refusal: code, message, and the field at fault. It travels in a
-//! `tonic::Status` as the metadata `drover-code` and `drover-field`, and in messages as `Reason`.
+//! Every API error is an [`ApiError`]: a code, a message, and the field that caused it. A `tonic::Status` carries code
+//! and field as the metadata `drover-code` and `drover-field`; protobuf messages carry errors as `Reason`.
 
 use std::fmt;
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
-/// Metadata key that carries the stable code of a [`ApiError`].
+/// Metadata key for the stable code of an [`ApiError`].
 pub const CODE_KEY: &str = "drover-code";
-/// Metadata key that carries the name of the field at fault.
+/// Metadata key for the name of the field that caused the error.
 pub const FIELD_KEY: &str = "drover-field";
 
 macro_rules! codes {
@@ -23,12 +23,12 @@ macro_rules! codes {
             /// Every code, for documentation and tests.
             pub const ALL: &'static [Code] = &[$(Code::$variant,)*];
 
-            /// The code as it stands on the wire.
+            /// The code's string on the wire.
             pub fn as_str(self) -> &'static str {
                 match self { $(Code::$variant => $text,)* }
             }
 
-            /// The gRPC status code that a refusal with this code travels as.
+            /// The gRPC status code for errors with this code.
             pub fn grpc(self) -> Grpc {
                 match self { $(Code::$variant => Grpc::$grpc,)* }
             }
@@ -37,7 +37,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// A field is missing, too long, or not of its form.
+    /// A field is missing, too long or malformed.
     InvalidArgument = "invalid_argument", InvalidArgument;
     /// No such VM.
     VmNotFound = "vm_not_found", NotFound;
@@ -55,179 +55,179 @@ codes! {
     NicNotFound = "nic_not_found", NotFound;
     /// No such controller.
     ControllerNotFound = "controller_not_found", NotFound;
-    /// Without the controller, no majority would answer.
+    /// Without this controller, no majority of the controllers would be reachable.
     ControllerNeeded = "controller_needed", FailedPrecondition;
-    /// The cluster was restored from a backup, and its hosts have yet to say what runs there.
+    /// The cluster was restored from a backup, and some hosts have not reported their VMs yet.
     Recovering = "recovering", FailedPrecondition;
-    /// The cluster has VMs: a backup is restored to a new one.
+    /// The cluster has VMs. A backup can be restored only into a new cluster.
     ClusterInUse = "cluster_in_use", FailedPrecondition;
     /// No such migration.
     MigrationNotFound = "migration_not_found", NotFound;
-    /// A VM of this name exists.
+    /// A VM with this name already exists.
     VmExists = "vm_exists", AlreadyExists;
-    /// A volume of this name exists.
+    /// A volume with this name already exists.
     VolumeExists = "volume_exists", AlreadyExists;
-    /// A VM has the volume: it can be neither deleted nor had by another, unless all only read it.
+    /// A VM uses the volume. The volume cannot be deleted, and can be shared only if all VMs use it read-only.
     VolumeInUse = "volume_in_use", FailedPrecondition;
-    /// A network of this name, or with this VXLAN number, exists.
+    /// A network with this name or VXLAN number already exists.
     NetworkExists = "network_exists", AlreadyExists;
-    /// A VM has a NIC in the network: it cannot be deleted.
+    /// The network cannot be deleted because a VM has a NIC in it.
     NetworkInUse = "network_in_use", FailedPrecondition;
-    /// Another NIC has the MAC or IP address, or none is left.
+    /// Another NIC has the MAC or IP address, or no address is free.
     AddressInUse = "address_in_use", FailedPrecondition;
-    /// The image is not a kernel that can be booted.
+    /// The image is not a bootable kernel.
     ImageInvalid = "image_invalid", FailedPrecondition;
-    /// No host, or not the asked one, can take the VM; the message lists every host with its reason.
+    /// No host is suitable for the VM, or the requested host is not. The message gives the reason for each host.
     NoHostFits = "no_host_fits", FailedPrecondition;
-    /// The call does not fit the VM's state.
+    /// The operation is not allowed in the VM's current state.
     VmState = "vm_state", FailedPrecondition;
-    /// The migration's target is the host the VM is on.
+    /// The migration's target is the VM's current host.
     SameHost = "same_host", FailedPrecondition;
-    /// The VM has a migration under way.
+    /// A migration of the VM is in progress.
     MigrationActive = "migration_active", FailedPrecondition;
     /// The migration has ended, or is committed and cannot be undone.
     MigrationEnded = "migration_ended", FailedPrecondition;
-    /// The epoch is not the one the replicated state holds.
+    /// The epoch differs from the epoch in the replicated state.
     StaleEpoch = "stale_epoch", FailedPrecondition;
-    /// Another machine, or another agent of this one, is the host of this name.
+    /// Another machine, or another agent on the same machine, is registered under this host name.
     HostNameTaken = "host_name_taken", AlreadyExists;
     /// The host is declared down.
     HostDown = "host_down", FailedPrecondition;
-    /// The host is up: what is asked can be done of one that is declared down.
+    /// The host is up, but the operation requires a host that is declared down.
     HostUp = "host_up", FailedPrecondition;
-    /// The VM is not started again by itself: hosts were lost soon after it was started, or a restored cluster
-    /// cannot tell whether it should run.
+    /// The VM is not restarted automatically: hosts were lost soon after it started, or a restored cluster cannot
+    /// determine whether it should run.
     Held = "held", FailedPrecondition;
     /// The request id was used for another request.
     RequestIdReused = "request_id_reused", InvalidArgument;
-    /// No leader is known, or it cannot be reached; try again.
+    /// The leader is unknown or unreachable; retry.
     NoLeader = "no_leader", Unavailable;
     /// The agent or the VMM did not answer.
     HostUnreachable = "host_unreachable", Unavailable;
-    /// A host's BMC does not answer, or not as one that could switch it off.
+    /// The host's BMC does not respond, or its response shows that it cannot power the host off.
     BmcFailed = "bmc_failed", FailedPrecondition;
-    /// The caller's certificate is of another cluster, or of a role that may not do this.
+    /// The caller's certificate belongs to another cluster, or the caller's role does not allow the operation.
     Denied = "denied", PermissionDenied;
-    /// No token or password was sent, or not a valid one.
+    /// The token or password is missing or invalid.
     Unauthenticated = "unauthenticated", Unauthenticated;
-    /// Too many attempts to log in; try again later.
+    /// Too many login attempts; retry later.
     TooManyAttempts = "too_many_attempts", ResourceExhausted;
-    /// The object was changed since the caller read it: read it again.
+    /// The object has changed since the caller read it; read it again.
     Changed = "changed", Aborted;
     /// No such user.
     UserNotFound = "user_not_found", NotFound;
-    /// A user of this name exists.
+    /// A user with this name already exists.
     UserExists = "user_exists", AlreadyExists;
-    /// No such token, or it has expired.
+    /// The token does not exist or has expired.
     TokenNotFound = "token_not_found", NotFound;
-    /// Something broke that should not; the log has more.
+    /// An unexpected internal error; see the log for details.
     Internal = "internal", Internal;
 
     // Reasons of failed VMs and aborted migrations.
-    /// A person cancelled.
+    /// A user cancelled the operation.
     Cancelled = "cancelled", Cancelled;
-    /// The VMM process ended without being asked.
+    /// The VMM process exited unexpectedly.
     VmmDied = "vmm_died", Aborted;
     /// The VMM could not be started.
     VmmStartFailed = "vmm_start_failed", Aborted;
     /// The guest triple-faulted.
     GuestTripleFault = "guest_triple_fault", Aborted;
-    /// The guest restarted itself: the cluster starts the VM again.
+    /// The guest rebooted. The cluster starts the VM again.
     GuestReset = "guest_reset", Aborted;
     /// KVM could not emulate an instruction.
     GuestEmulationFailure = "guest_emulation_failure", Aborted;
-    /// Another KVM failure on entry or exit.
+    /// KVM failed in another way while entering or leaving the guest.
     GuestKvmFailure = "guest_kvm_failure", Aborted;
     /// The kernel image could not be loaded.
     KernelInvalid = "kernel_invalid", Aborted;
-    /// The VM boots from its disk, and there is nothing on it that can be booted.
+    /// The VM is configured to boot from its disk, but the disk has nothing bootable.
     BootNotFound = "boot_not_found", Aborted;
-    /// KVM lacks something without which the VM cannot run.
+    /// KVM lacks a capability that the VM requires.
     KvmUnusable = "kvm_unusable", Aborted;
-    /// The link between the two VMMs broke or stalled.
+    /// The connection between the two VMMs broke or stalled.
     LinkLost = "link_lost", Aborted;
-    /// No progress within the bound.
+    /// The operation made no progress within its timeout.
     Stalled = "stalled", Aborted;
-    /// The target did not get ready to receive in time.
+    /// The target was not ready to receive the VM in time.
     TargetNotReady = "target_not_ready", Aborted;
-    /// The target refused or could not restore the state.
+    /// The target rejected the state or could not restore it.
     TargetFailed = "target_failed", Aborted;
     /// The switchover was not committed in time.
     SwitchoverTimeout = "switchover_timeout", Aborted;
-    /// The guest writes faster than the link carries, for the intent given.
+    /// The guest writes memory faster than the network can transfer it, so the migration cannot meet its options.
     NoConvergence = "no_convergence", Aborted;
     /// The deadline passed.
     DeadlineExceeded = "deadline_exceeded", DeadlineExceeded;
-    /// Peers do not share a protocol version.
+    /// The peers have no protocol version in common.
     ProtocolVersion = "protocol_version", Aborted;
-    /// A frame was truncated, corrupt, or lied about its length.
+    /// A frame was truncated, was corrupt, or declared a wrong length.
     BadFrame = "bad_frame", Aborted;
     /// The digest or the page counts differ between source and target.
     DigestMismatch = "digest_mismatch", Aborted;
     /// Saved state could not be decoded or restored.
     BadState = "bad_state", Aborted;
-    /// The host has no memory left for a page of the guest's.
+    /// The host has no memory left for a guest page.
     MemoryExhausted = "memory_exhausted", Aborted;
-    /// The VM was stopped or deleted meanwhile.
+    /// The VM was stopped or deleted during the operation.
     VmStopped = "vm_stopped", Aborted;
     /// The target's host was declared down.
     TargetDown = "target_down", Aborted;
-    /// The source VM failed while it was moved.
+    /// The source VM failed during the migration.
     SourceFailed = "source_failed", Aborted;
-    /// A VM that ran at its target before all its pages were there has lost them: source or link is gone.
+    /// The source, or the connection to it, was lost during post-copy, so the VM's remaining pages are lost.
     PostCopyLost = "postcopy_lost", Aborted;
-    /// Only post-copy would do, it is allowed, and a host cannot.
+    /// The migration needs post-copy and allows it, but one of the hosts does not support it.
     PostCopyUnavailable = "postcopy_unavailable", Aborted;
-    /// A disk of the VM cannot be opened, or is not of its size.
+    /// A disk of the VM cannot be opened or has the wrong size.
     DiskUnusable = "disk_unusable", Aborted;
-    /// Another VMM, perhaps on a host that is gone, still has the lock of a disk.
+    /// Another VMM, possibly on a lost host, still holds the lock of a disk.
     DiskLocked = "disk_locked", Aborted;
-    /// The host does not offer a network, or its agent cannot make what a NIC hangs on.
+    /// The host does not offer a network, or its agent cannot create the network interfaces for a NIC.
     NetworkUnavailable = "network_unavailable", Aborted;
-    /// A tap of the VM is not there, cannot be opened, or is open in another process.
+    /// A TAP device of the VM is missing, cannot be opened, or is open in another process.
     NicUnusable = "nic_unusable", Aborted;
-    /// The migration was begun without leave to go on by post-copy.
+    /// The migration was started with options that do not allow post-copy.
     PostCopyNotAllowed = "postcopy_not_allowed", FailedPrecondition;
-    /// The slot, or the device in it, is taken or is being given up.
+    /// The slot, or the device in it, is in use or is being detached.
     DeviceBusy = "device_busy", FailedPrecondition;
-    /// The VM was created without the device that this takes.
+    /// The VM was created without the device that the operation requires.
     DeviceMissing = "device_missing", FailedPrecondition;
-    /// The guest has no driver for the device, or not yet.
+    /// The guest has no driver for the device, or has not loaded it yet.
     NoDriver = "no_driver", FailedPrecondition;
-    /// Nobody in the guest listens on the port, or answers there.
+    /// No program in the guest listens or responds on the port.
     PortClosed = "port_closed", FailedPrecondition;
-    /// The guest has ended a connection in the middle.
+    /// The guest reset the connection.
     ConnectionReset = "connection_reset", Aborted;
-    /// A connection has ended because its VM moved: to be made anew.
+    /// The connection ended because the VM migrated; reconnect.
     VmMoved = "vm_moved", Aborted;
     /// No such snapshot.
     SnapshotNotFound = "snapshot_not_found", NotFound;
-    /// A snapshot of this name exists of the VM.
+    /// The VM already has a snapshot with this name.
     SnapshotExists = "snapshot_exists", AlreadyExists;
-    /// The snapshot is not complete: it is being taken, has failed, or is being deleted.
+    /// The snapshot is still being taken, has failed, or is being deleted.
     SnapshotNotReady = "snapshot_not_ready", FailedPrecondition;
-    /// A VM is to be restored from the snapshot: it cannot be deleted yet.
+    /// The snapshot cannot be deleted yet because a VM is waiting to be restored from it.
     SnapshotInUse = "snapshot_in_use", FailedPrecondition;
-    /// The VM is to be restored from a snapshot, and has not begun to run as it.
+    /// The VM is being restored from a snapshot and has not started running yet.
     RestoreActive = "restore_active", FailedPrecondition;
-    /// A volume that the VM only reads, which its snapshots do not hold, was written to since.
+    /// A read-only volume of the VM, which snapshots do not include, was modified after the snapshot was taken.
     VolumeChanged = "volume_changed", FailedPrecondition;
-    /// The volume is still being filled from its image, or could not be.
+    /// The import of the volume's image is still in progress or has failed.
     VolumeNotReady = "volume_not_ready", FailedPrecondition;
-    /// An image is no content of a disk, or cannot be read.
+    /// The image cannot be read or used as disk content, or a different image already has its name.
     ImageUnusable = "image_unusable", FailedPrecondition;
-    /// A snapshot of the VM is under way.
+    /// A snapshot of the VM is in progress.
     SnapshotActive = "snapshot_active", FailedPrecondition;
-    /// A snapshot cannot be taken on this host: its kernel lacks what it takes to write memory behind a running guest.
+    /// The host cannot take snapshots: its kernel lacks the features for saving memory while the guest runs.
     SnapshotUnavailable = "snapshot_unavailable", FailedPrecondition;
-    /// A snapshot could not be written: no room, an I/O error, or a file that is not as it must be.
+    /// The snapshot could not be written: no space left, an I/O error, or an invalid file.
     SnapshotFailed = "snapshot_failed", Aborted;
-    /// What a VM is to be restored from is not what was written: cut short, changed, or never complete.
+    /// The snapshot to restore is truncated, was modified, or was never completed.
     SnapshotDamaged = "snapshot_damaged", Aborted;
 }
 
 impl Code {
-    /// The code that `text` names, if any.
+    /// Parses a code's wire string; `None` if the code is unknown.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.as_str() == text)
     }
@@ -239,19 +239,19 @@ impl fmt::Display for Code {
     }
 }
 
-/// A refusal or failure that a person or a script reads.
+/// An API error, for users and scripts to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     /// The stable code.
     pub code: Code,
-    /// One sentence: what is wrong, with the value, and what would be right.
+    /// One sentence that states the problem, the offending value and the remedy.
     pub message: String,
-    /// The request's field at fault, or empty.
+    /// The request field that caused the error; empty if there is none.
     pub field: String,
 }
 
 impl ApiError {
-    /// A fault without a field.
+    /// Creates an error without a field.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -260,7 +260,7 @@ impl ApiError {
         }
     }
 
-    /// The same fault, with the field at fault named.
+    /// Sets the field that caused the error.
     #[must_use]
     pub fn field(mut self, field: impl Into<String>) -> Self {
         self.field = field.into();
@@ -291,8 +291,8 @@ impl From<ApiError> for Status {
     }
 }
 
-/// Reads a fault back from a status. A status without a code (from the transport) becomes `no_leader` when it
-/// says "unavailable", `internal` otherwise.
+/// Converts a status back into an error. A status without a stable code (a transport error) becomes `no_leader` if its
+/// gRPC code is `Unavailable`, and `internal` otherwise.
 impl From<&Status> for ApiError {
     fn from(status: &Status) -> Self {
         let text = |key| {

@@ -1,9 +1,10 @@
-//! What readers of a console must know to go on reading while its VM moves, restarts or ends.
+//! Lets console readers continue reading while a VM migrates, restarts or stops.
 
 use crate::Code;
 use crate::v1::{Migration, MigrationPhase, RestartPolicy, Vm, VmState};
 
-/// Whether every epoch after `before` up to `now` came by a hand-over, so that the guest is the same one and offsets go on.
+/// Whether every epoch after `before`, up to `now`, began with a hand-over. If so, the guest is the same and console
+/// offsets continue.
 pub fn is_same_guest(migrations: &[Migration], before: u64, now: u64) -> bool {
     let is_committed = |phase| {
         matches!(
@@ -19,8 +20,9 @@ pub fn is_same_guest(migrations: &[Migration], before: u64, now: u64) -> bool {
     before < now && now - before <= migrations.len() as u64 && (before + 1..=now).all(handed_over)
 }
 
-/// Whether a refusal may be over in a moment: the VM moves or starts, or its agent is away. A host that does not know the VM
-/// says so as `vm_not_found`; whether there is such a VM at all, only the cluster tells.
+/// Whether an error may be transient: the VM is migrating or starting, or its agent is unreachable. This includes
+/// `vm_not_found`, which a host returns for any VM that it does not have; only the controllers know whether the VM
+/// exists.
 pub fn is_passing(code: Code) -> bool {
     matches!(
         code,
@@ -33,7 +35,7 @@ pub fn is_passing(code: Code) -> bool {
     )
 }
 
-/// Whether the VM writes nothing more until somebody starts it.
+/// Whether the VM produces no more output until a user starts it.
 pub fn has_ended(vm: &Vm) -> bool {
     let restarts = vm
         .spec

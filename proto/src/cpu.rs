@@ -1,7 +1,7 @@
-//! What controllers and hosts must agree on about CPUs. Vendors have the names that CPUID gives in leaf 0.
+//! CPU definitions shared by controllers and hosts. Vendor names are those of CPUID leaf 0.
 
-/// The CPU profile that shows all features that the cluster's hosts have in common. A VMM gets it as `baseline` with their
-/// names.
+/// The CPU profile with all features that the cluster's hosts have in common. A VMM receives it as `baseline` plus the
+/// names of those features.
 pub const CLUSTER_PROFILE: &str = "cluster";
 
 /// All vendors of x86-64 processors that Linux's KVM knows.
@@ -13,7 +13,8 @@ pub const VENDORS: [&str; 5] = [
     "Shanghai",
 ];
 
-/// Whether a guest that was started on a CPU of the one vendor can go on on one of the other: those of a family have the same virtualization and registers.
+/// Whether a guest that started on one vendor's CPU can continue on the other vendor's. Vendors of the same family have
+/// the same virtualization extensions and registers.
 pub fn can_go_on(one: &str, other: &str) -> bool {
     family(one) == family(other)
 }

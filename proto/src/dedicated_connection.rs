@@ -1,23 +1,24 @@
-//! A connection that carries one stream, and ends when whoever made it is done with that.
+//! A connection that carries one stream and closes when its owner drops it.
 //!
-//! HTTP/2 tells nobody that answers are not read any more while the request is still being sent, and that is for ever where the other side takes
-//! nothing. So whoever passes a stream on gives it a connection of its own ([`DedicatedConnection::tasks`] for its `Endpoint`), and keeps the line beside the answers.
+//! HTTP/2 does not signal that responses are no longer read while the request is still being sent, and sending never
+//! ends if the peer accepts no data. A proxy therefore gives each stream its own connection (passing
+//! [`DedicatedConnection::tasks`] to the `Endpoint`), and keeps the connection together with the response stream.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hyper::rt::Executor;
 use tokio::task::JoinSet;
 
-/// See the module. Dropping it closes the connection.
+/// Owns the tasks of a connection that carries one stream. Dropping it closes the connection.
 #[derive(Default)]
 pub struct DedicatedConnection(Tasks);
 
-/// What runs the connection's tasks.
+/// The executor that runs the connection's tasks.
 #[derive(Clone, Default)]
 pub struct Tasks(Arc<Mutex<JoinSet<()>>>);
 
 impl DedicatedConnection {
-    /// For `tonic::transport::Endpoint::executor`.
+    /// The executor to pass to `tonic::transport::Endpoint::executor`.
     pub fn tasks(&self) -> Tasks {
         self.0.clone()
     }

@@ -1,54 +1,56 @@
-//! What an agent says of the descriptors that it hands to a VMM in its sandbox, which can open nothing itself.
+//! The protocol by which an agent passes file descriptors to a sandboxed VMM, which cannot open files itself.
 //!
 //! ```text
 //!  agent                                     VMM, on `descriptors.sock` in its folder
-//!  one message + 1..=17 descriptors ───────▶ is it who started me, or root?  is it one of ours?
-//!        ◀─────────────────────────────────  "ok", or what is wrong; then either end hangs up
+//!  one message + 1..=17 descriptors ───────▶ checks the sender (the user who started the VMM, or root) and the message
+//!        ◀─────────────────────────────────  "ok" or an error text; then either side closes the connection
 //! ```
 //!
-//! A message is a magic number with the form's version, what the descriptors are, and what for. gRPC carries no descriptors, so
-//! this goes beside it: the call that needs them comes after the answer, and names the same thing.
+//! A message consists of a magic number with the format version, the kind of the descriptors, and a name that
+//! identifies their purpose. gRPC cannot carry descriptors, so they use this separate socket. The gRPC call that needs
+//! the descriptors follows the response and uses the same name.
 
 /// The socket's name, in the VMM's folder.
 pub const SOCKET: &str = "descriptors.sock";
-/// The answer to a message that was taken.
+/// The response to an accepted message.
 pub const ACCEPTED: &[u8] = b"ok";
-/// Most descriptors of a message: the sockets of a migration.
+/// Maximum number of descriptors in a message; a migration's sockets need the most.
 pub const COUNT_MAX: usize = 17;
-/// Longest name, bytes: a path.
+/// Maximum length of a name, in bytes. A name can be a path.
 pub const NAME_BYTES_MAX: usize = 4096;
-/// Longest message, bytes.
+/// Maximum length of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = MAGIC.len() + 1 + NAME_BYTES_MAX;
-/// A snapshot's guest memory, in its folder.
+/// Name of the file with the guest memory, in a snapshot's folder.
 pub const SNAPSHOT_MEMORY: &str = "memory";
-/// The state of all else.
+/// Name of the file with the rest of the VM's state.
 pub const SNAPSHOT_STATE: &str = "state";
-/// What makes the folder a snapshot.
+/// Name of the manifest. A folder is a snapshot only if it has this file.
 pub const SNAPSHOT_MANIFEST: &str = "manifest";
-/// The manifest until it is whole, and until the agent has named what a VMM has sealed.
+/// Temporary name of the manifest, until the manifest is complete and, for a sealed snapshot, the agent renames it.
 pub const SNAPSHOT_MANIFEST_UNNAMED: &str = "manifest.new";
-/// What is handed in for a snapshot beside its disks' files.
+/// The files that the agent passes for a snapshot, in addition to the disk files.
 pub const SNAPSHOT_FILES: [&str; 3] = [SNAPSHOT_MEMORY, SNAPSHOT_STATE, SNAPSHOT_MANIFEST_UNNAMED];
 const MAGIC: [u8; 6] = *b"DRVFD\x01";
 
-/// What descriptors are.
+/// The kind of the descriptors in a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A file, for the call that names its path.
     File,
-    /// TCP sockets that are not connected, for the migration of this name.
+    /// Unconnected TCP sockets for the named migration.
     Tcp,
-    /// A connection to the VMM that waits at this path, for an upgrade.
+    /// A connection to the VMM that listens at the named path, for an upgrade.
     Peer,
-    /// The host's CA, certificate and key, in this order, for the migration of this name.
+    /// The host's CA, certificate and key, in this order, for the named migration.
     Tls,
-    /// `/dev/net/tun`, opened in the host's network and not yet a tap. No name.
+    /// `/dev/net/tun`, opened in the host's network namespace and not attached to a TAP device yet. Has no name.
     Tun,
-    /// An empty file of a snapshot, which is to be taken next, by its path. Of two folders' files only the newer folder's are kept.
+    /// An empty file for the next snapshot, named by its path. If files of two folders are passed, the VMM keeps only
+    /// those of the later folder.
     Snapshot,
-    /// `/dev/userfaultfd`, for the snapshot that is to be taken next. No name.
+    /// `/dev/userfaultfd`, for the next snapshot. Has no name.
     Uffd,
-    /// A connection to an NBD server, in which nothing was said yet, for the disk of this URI.
+    /// A connection to an NBD server, before the handshake, for the disk with the named URI.
     Export,
 }
 
@@ -70,10 +72,10 @@ impl Kind {
     }
 }
 
-/// The message about descriptors of `kind` for `name`.
+/// Encodes the message for descriptors of `kind` with `name`.
 ///
 /// # Panics
-/// The name is longer than [`NAME_BYTES_MAX`].
+/// If the name is longer than [`NAME_BYTES_MAX`].
 pub fn encode(kind: Kind, name: &str) -> Vec<u8> {
     assert!(name.len() <= NAME_BYTES_MAX, "a name is at most a path");
     let mut message = MAGIC.to_vec();
@@ -82,10 +84,10 @@ pub fn encode(kind: Kind, name: &str) -> Vec<u8> {
     message
 }
 
-/// What a message says.
+/// Decodes a message into its kind and name.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a description of the problem if the message is malformed.
 pub fn decode(message: &[u8]) -> Result<(Kind, &str), String> {
     let rest = message
         .strip_prefix(&MAGIC)

@@ -1,15 +1,15 @@
-//! The metadata that tells a cluster from its predecessors with the same id, addresses and certificates.
+//! gRPC metadata that distinguishes a cluster from earlier clusters with the same id, addresses and certificates.
 
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::v1::Lineage;
 
-/// Metadata of an agent's call: the lineage with which it has registered, as `formed_ms.restores`.
+/// Metadata key in an agent's calls: the lineage with which the agent registered, as `formed_ms.restores`.
 pub const LINEAGE_KEY: &str = "drover-lineage";
-/// Metadata of every response of a controller, and of a forwarded call: the id of the controller's Raft group. Absent if
-/// the group was formed without one, in which case it may have members that ignore [`LINEAGE_KEY`].
+/// Metadata of every response of a controller, and of a forwarded call: the id of the controller's Raft group. Absent
+/// if the group was formed without one, in which case it may have members that ignore [`LINEAGE_KEY`].
 pub const FORMATION_KEY: &str = "drover-formation";
-/// The field of errors that refuse a lineage.
+/// The field name in errors that reject a lineage.
 pub const LINEAGE_FIELD: &str = "lineage";
 
 impl Lineage {
@@ -19,7 +19,7 @@ impl Lineage {
         text.parse().expect("digits and a dot are valid metadata")
     }
 
-    /// The lineage that a call names, if any.
+    /// The lineage in a call's metadata, if any.
     pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
         let (formed_ms, restores) = metadata.get(LINEAGE_KEY)?.to_str().ok()?.split_once('.')?;
         Some(Self {

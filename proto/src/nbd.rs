@@ -1,6 +1,7 @@
-//! How an export of an NBD server is named: `nbd://HOST[:PORT]/NAME`, as the protocol's own document on URIs has it.
+//! URIs of NBD exports: `nbd://HOST[:PORT]/NAME`, as defined by the NBD URI specification.
 //!
-//! Only TCP in the clear. `nbds://` (TLS) and `nbd+unix://` are refused by name, so that nobody takes one for the other.
+//! Only unencrypted TCP is supported. `nbds://` (TLS) and `nbd+unix://` are rejected with specific errors, so that
+//! users do not mistake one scheme for another.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::str::FromStr;
@@ -9,40 +10,40 @@ use std::{fmt, io};
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-/// The port that is meant where none is named.
+/// The default port.
 pub const PORT: u16 = 10809;
-/// What names an export, where a path could stand as well.
+/// The prefix that distinguishes an export's URI from a file path.
 pub const SCHEME: &str = "nbd://";
-/// Longest URI, bytes.
+/// Maximum length of a URI, in bytes.
 pub const URI_BYTES_MAX: usize = 512;
-/// What the record of who writes to an export takes of its end, bytes: the disk is what is before that.
+/// Bytes reserved for the fencing token at the end of an export. The disk occupies the bytes before them.
 pub const TAIL_BYTES: u64 = 64 << 10;
-/// A server that has not taken a connection by then is not there.
+/// Timeout for connecting to one address of a server.
 const CONNECTED_IN: Duration = Duration::from_secs(3);
-/// What would end a path, or look like something else.
+/// Characters that are percent-encoded in an export's name, because they would end the path or be ambiguous.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'?');
 
-/// An export. Two that name the same in the same words are equal, and are written alike.
+/// A parsed export URI. URIs with the same host text, port and name are equal and are displayed identically.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Export {
     /// The server's address or name; an IPv6 address without brackets.
     pub host: String,
-    /// Its port.
+    /// The server's TCP port.
     pub port: u16,
-    /// The export's name there; empty: the server's default.
+    /// The export's name on the server; empty for the server's default export.
     pub name: String,
 }
 
 impl Export {
-    /// Whether `text` is meant to name one, well or not.
+    /// Whether `text` has the scheme of an export URI. The rest is not validated.
     pub fn is_meant_by(text: &str) -> bool {
         text.starts_with(SCHEME)
     }
 
-    /// Connects to its server, in which nothing is said yet; blocks for seconds.
+    /// Opens a TCP connection to the server, without the NBD handshake. May block for several seconds.
     ///
     /// # Errors
-    /// The kernel's, of the last of the server's addresses.
+    /// Returns the error of the name lookup, or of the last address tried.
     pub fn connect(&self) -> io::Result<TcpStream> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "its server's name has no address");
         for addr in (&*self.host, self.port).to_socket_addrs()? {
@@ -92,7 +93,7 @@ impl FromStr for Export {
     type Err = String;
 
     /// # Errors
-    /// What is wrong with it, to go on after its name: "is …; want …".
+    /// Returns a description of the problem, worded to follow a field name: "is …; want …".
     fn from_str(text: &str) -> Result<Self, String> {
         const WANT: &str = "want nbd://HOST[:PORT]/NAME";
         let shown: String = text.chars().take(URI_BYTES_MAX).collect();

@@ -1,13 +1,13 @@
-//! The file by which a folder is known as a pool. Agents write and check it, `ctl pool init` writes it.
+//! The marker file that identifies a folder as a pool. Agents write and check it; `ctl pool init` writes it.
 
 use serde::{Deserialize, Serialize};
 
-/// Its name, in the root of the pool.
+/// Name of the marker file, in the pool's root folder.
 pub const MARK_FILE: &str = ".drover-pool";
-/// Longest mark that is read, bytes.
+/// Maximum number of bytes read from a marker file.
 pub const MARK_BYTES_MAX: u64 = 4096;
 
-/// Which pool a folder is. Its `Display` is the file's content.
+/// Identifies a pool and its cluster. `Display` produces the content of the marker file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The cluster's id.

@@ -1,10 +1,10 @@
-//! The metadata that names the request for which a controller calls another controller or an agent, for their logs.
+//! The request id that a controller sends with its calls to other controllers and to agents, for their logs.
 
 use tonic::codegen::http::HeaderMap;
 
-/// The key of the metadata, and the header of answers.
+/// Name of the metadata key and of the response header.
 pub const HEADER: &str = "x-request-id";
-/// Longest id that is taken over.
+/// Maximum length of an accepted id, in bytes.
 const BYTES_MAX: usize = 128;
 
 /// The id in these headers, if it is safe to log.

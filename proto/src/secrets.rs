@@ -1,4 +1,6 @@
-//! `Debug` of messages with secrets, which no log may contain. build.rs lists them too, so that none is generated.
+//! `Debug` implementations that keep secrets out of logs.
+//!
+//! build/main.rs lists them too, so that none is generated.
 
 use std::fmt;
 
@@ -37,7 +39,7 @@ show_only! {
     User { name, roles, has_password, disabled, created_ms }
 }
 
-/// May hold secrets, so only its sizes.
+/// Shows only sizes, because the content may include secrets.
 impl fmt::Debug for v1::CloudInit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CloudInit")

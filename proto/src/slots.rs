@@ -7,7 +7,7 @@
 //! | [`RNG`], [`VSOCK`] | the device of that name; in VMs without it another disk or NIC |
 //! | [`CONSOLE`], [`SEED`], [`BALLOON`] | reserved in every VM |
 
-/// The last slot; they are numbered from 1.
+/// The last slot. Slots are numbered from 1.
 pub const LAST: u32 = 31;
 /// The random number generator's slot.
 pub const RNG: u32 = 27;
