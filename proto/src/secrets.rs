@@ -1,6 +1,6 @@
 //! `Debug` implementations that keep secrets out of logs.
 //!
-//! build/main.rs lists them too, so that none is generated.
+//! build/main.rs lists the same messages, so that prost does not derive `Debug` for them.
 
 use std::fmt;
 
