@@ -10,6 +10,7 @@ pub mod lineage;
 pub mod nbd;
 pub mod pool_mark;
 pub mod request_id;
+pub mod rpc;
 mod secrets;
 pub mod slots;
 
@@ -17,6 +18,7 @@ pub mod slots;
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod v1 {
     tonic::include_proto!("drover.v1");
+    include!(concat!(env!("OUT_DIR"), "/commands.rs"));
 }
 
 pub use codes::{ApiError, Code};

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use drover_pki::host_dns;
 use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, GetVmRequest};
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
@@ -27,7 +28,6 @@ use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use super::on_leader::is_transport_error;
 use super::{Api, Shared};
 
-const PATH: &str = "/drover.v1.Controller/ConnectPort";
 /// How soon a stream ends after its token has expired. Everything else that ends it is a change of the state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -56,7 +56,7 @@ pub(super) async fn connect(
         .get_vm(Request::from_parts(metadata, extensions, asked))
         .await?
         .into_inner();
-    api.shared.admit(&caller, PATH, &first)?;
+    api.shared.admit::<rpc::ConnectPort>(&caller, &first)?;
     if !vm.spec.as_ref().is_some_and(|spec| spec.vsock) {
         let message = format!(
             "{} was created without a vsock device, which connections to its ports need",
@@ -114,7 +114,7 @@ async fn refused(api: Arc<Shared>, caller: Caller, asked: ConnectPortRequest) ->
     let mut changed = api.consensus.changed();
     while caller.token.is_some() {
         changed.borrow_and_update();
-        if let Err(fault) = api.admit(&caller, PATH, &asked) {
+        if let Err(fault) = api.admit::<rpc::ConnectPort>(&caller, &asked) {
             return fault.into();
         }
         if let Ok(Err(_)) = timeout(CHECK_INTERVAL, changed.changed()).await {

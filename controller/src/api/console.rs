@@ -45,7 +45,9 @@ impl VmLocation {
     }
 }
 
-pub(super) async fn read(call: &Call, request: ReadConsoleRequest) -> Result<ReadConsoleResponse, ApiError> {
+pub(super) async fn read(call: Call, request: ReadConsoleRequest) -> Result<ReadConsoleResponse, ApiError> {
+    let call = &call;
+    call.linearize().await?;
     let until = Instant::now() + wait_of(request.wait_ms);
     loop {
         let location = locate_vm(call, &request.vm)?;
@@ -80,9 +82,11 @@ pub(super) async fn read(call: &Call, request: ReadConsoleRequest) -> Result<Rea
 }
 
 pub(super) async fn write(
-    call: &Call,
+    call: Call,
     request: WriteConsoleRequest,
 ) -> Result<WriteConsoleResponse, ApiError> {
+    let call = &call;
+    call.linearize().await?;
     if request.data.len() > WRITE_BYTES_MAX {
         let message = format!(
             "data has {} bytes, at most {WRITE_BYTES_MAX} are allowed at once",

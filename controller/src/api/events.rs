@@ -1,7 +1,7 @@
 //! The cluster's events for clients.
 
 use drover_proto::v1::{ListEventsRequest, ListEventsResponse};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, rpc};
 use tokio::time::{Instant, timeout_at};
 
 use super::on_leader::Call;
@@ -22,8 +22,7 @@ impl Api {
         caller: &Caller,
         request: ListEventsRequest,
     ) -> Result<ListEventsResponse, ApiError> {
-        self.shared
-            .admit(caller, "/drover.v1.Controller/ListEvents", &request)?;
+        self.shared.admit::<rpc::ListEvents>(caller, &request)?;
         wait_for(&self.shared, caller, request, || Ok(())).await
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use drover_proto::rpc::fleet as paths;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
@@ -32,8 +33,6 @@ use super::registration::register_host;
 use super::sanitize;
 use super::{Api, authority, host_checks, reach, snapshots, wait_of};
 
-const REGISTER_PATH: &str = "/drover.v1.Fleet/RegisterHost";
-
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
@@ -55,7 +54,7 @@ impl Api {
         let caller = Caller::from_request(&request, &shared.cluster, Service::Fleet)?;
         shared.consensus.read(|state| refuse_removed(state, &caller))?;
         // A registration has its own rules.
-        let known = Lineage::from_metadata(request.metadata()).filter(|_| path != REGISTER_PATH);
+        let known = Lineage::from_metadata(request.metadata()).filter(|_| path != paths::REGISTER_HOST);
         let check = || check_call(shared.consensus.read(State::lineage), known);
         check()?;
         let answer = shared.on_leader(Service::Fleet, path, request, wait, local).await;
@@ -68,14 +67,15 @@ impl Api {
 #[tonic::async_trait]
 impl Fleet for Api {
     async fn register_host(&self, request: Request<RegisterHostRequest>) -> Answer<RegisterHostResponse> {
-        self.agent_call(REGISTER_PATH, request, Duration::ZERO, register_host)
+        self.agent_call(paths::REGISTER_HOST, request, Duration::ZERO, register_host)
             .await
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Answer<HeartbeatResponse> {
         let known = Lineage::from_metadata(request.metadata());
-        let path = "/drover.v1.Fleet/Heartbeat";
-        let mut answer = self.agent_call(path, request, Duration::ZERO, heartbeat).await?;
+        let mut answer = self
+            .agent_call(paths::HEARTBEAT, request, Duration::ZERO, heartbeat)
+            .await?;
         // The agent may have registered before the cluster had a lineage.
         let own = self.shared.consensus.read(State::lineage);
         answer.get_mut().register |= known.is_some_and(|known| known != own);
@@ -84,12 +84,12 @@ impl Fleet for Api {
 
     async fn watch_desired(&self, request: Request<WatchDesiredRequest>) -> Answer<HostDesired> {
         let wait = wait_of(request.get_ref().wait_ms);
-        self.agent_call("/drover.v1.Fleet/WatchDesired", request, wait, watch_desired)
+        self.agent_call(paths::WATCH_DESIRED, request, wait, watch_desired)
             .await
     }
 
     async fn report_vm(&self, request: Request<ReportVmRequest>) -> Answer<ReportVmResponse> {
-        self.agent_call("/drover.v1.Fleet/ReportVm", request, Duration::ZERO, report_vm)
+        self.agent_call(paths::REPORT_VM, request, Duration::ZERO, report_vm)
             .await
     }
 
@@ -97,8 +97,7 @@ impl Fleet for Api {
         &self,
         request: Request<ReportMigrationRequest>,
     ) -> Answer<ReportMigrationResponse> {
-        let path = "/drover.v1.Fleet/ReportMigration";
-        self.agent_call(path, request, Duration::ZERO, report_migration)
+        self.agent_call(paths::REPORT_MIGRATION, request, Duration::ZERO, report_migration)
             .await
     }
 
@@ -106,8 +105,7 @@ impl Fleet for Api {
         &self,
         request: Request<CommitHandoverRequest>,
     ) -> Answer<CommitHandoverResponse> {
-        let path = "/drover.v1.Fleet/CommitHandover";
-        self.agent_call(path, request, Duration::ZERO, commit_handover)
+        self.agent_call(paths::COMMIT_HANDOVER, request, Duration::ZERO, commit_handover)
             .await
     }
 
@@ -115,8 +113,7 @@ impl Fleet for Api {
         &self,
         request: Request<AbortMigrationRequest>,
     ) -> Answer<AbortMigrationResponse> {
-        let path = "/drover.v1.Fleet/AbortMigration";
-        self.agent_call(path, request, Duration::ZERO, abort_migration)
+        self.agent_call(paths::ABORT_MIGRATION, request, Duration::ZERO, abort_migration)
             .await
     }
 
@@ -124,32 +121,33 @@ impl Fleet for Api {
         &self,
         request: Request<ReportSnapshotRequest>,
     ) -> Answer<ReportSnapshotResponse> {
-        let path = "/drover.v1.Fleet/ReportSnapshot";
-        self.agent_call(path, request, Duration::ZERO, snapshots::report)
+        self.agent_call(paths::REPORT_SNAPSHOT, request, Duration::ZERO, snapshots::report)
             .await
     }
 
     async fn begin_restore(&self, request: Request<BeginRestoreRequest>) -> Answer<BeginRestoreResponse> {
-        let path = "/drover.v1.Fleet/BeginRestore";
-        self.agent_call(path, request, Duration::ZERO, snapshots::begin)
+        self.agent_call(paths::BEGIN_RESTORE, request, Duration::ZERO, snapshots::begin)
             .await
     }
 
     async fn report_volume(&self, request: Request<ReportVolumeRequest>) -> Answer<ReportVolumeResponse> {
-        let path = "/drover.v1.Fleet/ReportVolume";
-        self.agent_call(path, request, Duration::ZERO, snapshots::report_volume)
-            .await
+        self.agent_call(
+            paths::REPORT_VOLUME,
+            request,
+            Duration::ZERO,
+            snapshots::report_volume,
+        )
+        .await
     }
 
     async fn leave_host(&self, request: Request<DrainHostRequest>) -> Answer<Host> {
-        self.agent_call("/drover.v1.Fleet/LeaveHost", request, Duration::ZERO, leave_host)
+        self.agent_call(paths::LEAVE_HOST, request, Duration::ZERO, leave_host)
             .await
     }
 
     async fn check_own_host(&self, request: Request<CheckHostRequest>) -> Answer<HostChecks> {
-        let path = "/drover.v1.Fleet/CheckOwnHost";
         self.agent_call(
-            path,
+            paths::CHECK_OWN_HOST,
             request,
             host_checks::CHECK_TIME,
             |call, request| async move {
@@ -164,9 +162,13 @@ impl Fleet for Api {
         &self,
         request: Request<RenewCertificateRequest>,
     ) -> Answer<RenewCertificateResponse> {
-        let path = "/drover.v1.Fleet/RenewCertificate";
-        self.agent_call(path, request, Duration::ZERO, authority::renew)
-            .await
+        self.agent_call(
+            paths::RENEW_CERTIFICATE,
+            request,
+            Duration::ZERO,
+            authority::renew,
+        )
+        .await
     }
 }
 

@@ -55,7 +55,9 @@ pub(super) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
 }
 
 /// The dry run. For an upgrade it only runs the checks: no pages are sent, so the guest's writes do not matter.
-pub(super) async fn forecast(call: &Call, asked: MigrateVmRequest) -> Result<MigrationForecast, ApiError> {
+pub(super) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<MigrationForecast, ApiError> {
+    let call = &call;
+    call.linearize().await?;
     let plan = plan_of(call, &asked);
     let (found, link) = call.api.consensus.read(|state| {
         let found = preflight(state, &plan)?;

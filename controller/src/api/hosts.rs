@@ -1,6 +1,9 @@
 //! Hosts for clients, with what their VMs use.
 
-use drover_proto::v1::{GetHostRequest, Host, ListHostsRequest, ListHostsResponse};
+use drover_proto::v1::{
+    BalancePlan, DrainHostRequest, DrainPlan, GetHostRequest, Host, ListHostsRequest, ListHostsResponse,
+    PlanBalanceRequest,
+};
 use drover_proto::{ApiError, Code};
 
 use super::Shared;
@@ -26,4 +29,15 @@ pub(super) fn get(api: &Shared, request: &GetHostRequest) -> Result<Host, ApiErr
     });
     let missing = "no host of this name is registered";
     host.ok_or_else(|| not_found(Code::HostNotFound, "name", name, missing))
+}
+
+/// Plans on a copy of the state, because planning is slow and must not block others.
+pub(super) fn plan_drain(api: &Shared, request: &DrainHostRequest) -> Result<DrainPlan, ApiError> {
+    drover_state::drain::plan(&api.consensus.read(Clone::clone), &request.name)
+}
+
+/// Plans on a copy of the state, like [`plan_drain`].
+pub(super) fn plan_balance(api: &Shared, _: &PlanBalanceRequest) -> Result<BalancePlan, ApiError> {
+    let state = api.consensus.read(Clone::clone);
+    Ok(drover_state::balance::plan(&state, api.consensus.now_ms(&state)))
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use drover_pki::host_dns;
 use drover_proto::codes::CODE_KEY;
 use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
@@ -41,8 +42,6 @@ use super::requests::Answer;
 use super::{Api, Shared};
 use crate::request_id;
 
-const IMPORT_PATH: &str = "/drover.v1.Controller/ImportImage";
-const NOTE_PATH: &str = "/drover.v1.Controller/NoteImport";
 /// Imports that one controller passes on at the same time; others wait.
 const IMPORTS_MAX: usize = 4;
 static IMPORTS: Semaphore = Semaphore::const_new(IMPORTS_MAX);
@@ -81,7 +80,7 @@ pub(super) async fn import(
     let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
     let (metadata, extensions, mut requests) = request.into_parts();
     let first = next_piece(&mut requests).await?;
-    api.shared.admit(&caller, IMPORT_PATH, &first)?;
+    api.shared.admit::<rpc::ImportImage>(&caller, &first)?;
     let permit = IMPORTS.acquire().await;
     let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     // The leader refuses a revoked token, which this controller may not know of yet.
@@ -127,7 +126,7 @@ pub(super) async fn note_import(
     let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
     // The forwarding controller has admitted the import. It is recorded even if the token was revoked since.
     if !caller.forwarded {
-        api.shared.admit(&caller, NOTE_PATH, request.get_ref())?;
+        api.shared.admit::<rpc::NoteImport>(&caller, request.get_ref())?;
     }
     record_import(api, request).await
 }
@@ -150,7 +149,13 @@ async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer
         Ok(NoteImportResponse {})
     };
     api.shared
-        .on_leader(Service::Controller, NOTE_PATH, request, Duration::ZERO, record)
+        .on_leader(
+            Service::Controller,
+            rpc::NoteImport::METHOD.path,
+            request,
+            Duration::ZERO,
+            record,
+        )
         .await
 }
 

@@ -15,14 +15,15 @@ use super::authority::{ADMIN, believed};
 use super::on_leader::Call;
 use super::{Shared, controllers};
 
-impl Shared {
-    /// Machines join at the controller that was asked for the token, or else at the leader.
-    pub(super) fn ensure_join_address(&self, request: &mut CreateJoinTokenRequest) {
-        if let Some(addr) = self.api_addr.get().filter(|_| request.address.is_empty()) {
-            request.address = addr.to_string();
-        }
+/// Adds the secret and the address. Machines join at the controller that was asked for the token, or else at the leader.
+pub(super) fn prepare(api: &Shared, request: &mut CreateJoinTokenRequest) {
+    super::secrets::ensure(&mut request.secret);
+    if let Some(addr) = api.api_addr.get().filter(|_| request.address.is_empty()) {
+        request.address = addr.to_string();
     }
+}
 
+impl Shared {
     pub(super) fn issuer(&self) -> Result<ClusterCa, ApiError> {
         let authority = self.consensus.read(|state| state.authority().cloned());
         let authority = authority.ok_or_else(|| {

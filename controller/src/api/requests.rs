@@ -6,20 +6,10 @@
 use std::future::ready;
 use std::time::Duration;
 
+use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AbortDrainRequest, AddControllerRequest, AttachDiskToVmRequest, AttachNicToVmRequest,
-    CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest, Cluster, CommandResponse,
-    ConfirmHostOffRequest, CordonHostRequest, CreateJoinTokenRequest, CreateNetworkRequest,
-    CreateSnapshotRequest, CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest,
-    DeleteImageRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest,
-    DeleteVolumeRequest, DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest,
-    EndRecoveryRequest, Host, LogInRequest, MigrateVmRequest, Migration, MoveControllerRequest, Network,
-    PostcopyMigrationRequest, ReleaseHostRequest, RemoveHostRequest, ResizeVolumeRequest,
-    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, SetAuthorityRequest,
-    SetHostBmcRequest, SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest,
-    SetVmMemoryRequest, ShutdownVmRequest, Snapshot, StartVmRequest, StepDownRequest, StopVmRequest, Token,
-    UncordonHostRequest, User, Vm, Volume,
+    Cluster, CommandResponse, Host, Migration, Network, Snapshot, Token, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -33,37 +23,10 @@ use super::caller::{Caller, Service};
 use super::on_leader::Call;
 use super::scope::Scoped;
 use super::shown::cluster;
-use super::{Api, Shared};
+use super::{Api, Shared, wait_of};
 
 pub(super) type Answer<T> = Result<Response<T>, Status>;
-
-/// A request that changes something. Its id goes into the command, so that a repetition gets the first answer again.
-pub(super) trait ChangeRequest: Message + Clone + Scoped + 'static {
-    fn request_id(&mut self) -> &mut String;
-}
-
-macro_rules! change_requests {
-    ($($request:ident)*) => {
-        $(impl ChangeRequest for $request {
-            fn request_id(&mut self) -> &mut String {
-                &mut self.request_id
-            }
-        })*
-    };
-}
-
-change_requests! {
-    AbortDrainRequest AddControllerRequest AttachDiskToVmRequest AttachNicToVmRequest CancelMigrationRequest
-    ChangeUserRequest ChangeVmRequest ConfirmHostOffRequest CordonHostRequest CreateJoinTokenRequest
-    CreateNetworkRequest CreateSnapshotRequest CreateTokenRequest CreateUserRequest CreateVmRequest
-    CreateVolumeRequest DeleteNetworkRequest DeleteSnapshotRequest DeleteUserRequest DeleteVmRequest
-    DeleteVolumeRequest DetachDiskFromVmRequest DetachNicFromVmRequest DrainHostRequest EndRecoveryRequest
-    LogInRequest MigrateVmRequest PostcopyMigrationRequest ReleaseHostRequest RemoveHostRequest
-    ResizeVolumeRequest RestoreClusterRequest RestoreHostRequest RestoreVmRequest RevokeTokenRequest
-    SetAuthorityRequest SetHostBmcRequest SetHostLabelsRequest SetNetworkRequest SetPolicyRequest
-    SetVmAvailabilityRequest SetVmMemoryRequest ShutdownVmRequest StartVmRequest StopVmRequest
-    UncordonHostRequest DeleteImageRequest MoveControllerRequest StepDownRequest
-}
+type Look<R> = fn(&Shared, &<R as Rpc>::Request) -> Result<<R as Rpc>::Response, ApiError>;
 
 /// The object that a change returns.
 pub(super) trait Changed: Message + Default + 'static {
@@ -123,43 +86,54 @@ impl Call {
     }
 }
 
-impl Api {
-    /// A read: from this member's state if it may be stale, otherwise from the leader's after it has confirmed its
-    /// leadership.
-    pub(super) async fn read<Req, Resp>(
-        &self,
-        path: &'static str,
-        request: Request<Req>,
-        allow_stale: bool,
-        look: fn(&Shared, &Req) -> Result<Resp, ApiError>,
-    ) -> Answer<Resp>
-    where
-        Req: Message + Clone + Scoped + 'static,
-        Resp: Message + Default + 'static,
-    {
-        let look = move |api: &Shared, message: &Req, _: &Reader| look(api, message);
-        self.read_by(path, request, allow_stale, look).await
+/// A request for the method `R` that has arrived at this controller.
+pub(super) struct Incoming<'a, R: Scoped> {
+    api: &'a Api,
+    request: Request<R::Request>,
+    /// How much longer than other calls it may take.
+    wait: Duration,
+}
+
+impl<'a, R: Scoped> Incoming<'a, R> {
+    /// Gives a change an id if it has none.
+    pub(super) fn new(api: &'a Api, mut request: Request<R::Request>) -> Self {
+        if let Some(id) = R::request_id(request.get_mut()) {
+            api.shared.ensure_id(id);
+        }
+        let wait = wait_of(R::wait_ms(request.get_ref()));
+        Self { api, request, wait }
     }
 
-    /// [`Api::read`] whose answer depends on who reads.
-    pub(super) async fn read_by<Req, Resp, Look>(
-        &self,
-        path: &'static str,
-        request: Request<Req>,
-        allow_stale: bool,
-        look: Look,
-    ) -> Answer<Resp>
-    where
-        Req: Message + Clone + Scoped + 'static,
-        Resp: Message + Default + 'static,
-        Look: Fn(&Shared, &Req, &Reader) -> Result<Resp, ApiError> + Copy,
-    {
-        if allow_stale {
-            let caller = Caller::from_request(&request, &self.shared.cluster, Service::Controller)?;
-            let reader = self.shared.admit(&caller, path, request.get_ref())?;
-            return Ok(Response::new(look(&self.shared, request.get_ref(), &reader)?));
+    /// Allows the leader `wait` more.
+    pub(super) fn slow(mut self, wait: Duration) -> Self {
+        self.wait += wait;
+        self
+    }
+
+    /// Completes the request before it may be forwarded, so that a retry at the leader is the same request.
+    pub(super) fn prepare(mut self, complete: fn(&Shared, &mut R::Request)) -> Self {
+        complete(&self.api.shared, self.request.get_mut());
+        self
+    }
+
+    /// A read: from this member's state if it may be stale, otherwise from the leader's after it has confirmed its
+    /// leadership.
+    pub(super) async fn read(self, look: Look<R>) -> Answer<R::Response> {
+        self.read_by(move |api, message, _| look(api, message)).await
+    }
+
+    /// A read whose answer depends on the reader.
+    pub(super) async fn read_by(
+        self,
+        look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy,
+    ) -> Answer<R::Response> {
+        let (shared, message) = (&self.api.shared, self.request.get_ref());
+        if R::allows_stale(message) {
+            let caller = Caller::from_request(&self.request, &shared.cluster, Service::Controller)?;
+            let reader = shared.admit::<R>(&caller, message)?;
+            return Ok(Response::new(look(shared, message, &reader)?));
         }
-        self.call(path, request, Duration::ZERO, move |call, message| async move {
+        self.call(move |call, message| async move {
             call.linearize().await?;
             look(&call.api, &message, &call.reader()?)
         })
@@ -167,97 +141,66 @@ impl Api {
     }
 
     /// A change by one command, which is made from the request without its id.
-    pub(super) async fn change<Req: ChangeRequest, Resp: Changed>(
-        &self,
-        path: &'static str,
-        request: Request<Req>,
-        command: fn(Req) -> Kind,
-    ) -> Answer<Resp> {
-        self.change_if(path, request, None, command).await
+    pub(super) async fn change(self, command: fn(R::Request) -> Kind) -> Answer<R::Response>
+    where
+        R::Response: Changed,
+    {
+        self.change_if(None, command).await
     }
 
-    /// [`Api::change`] for requests that the policy may refuse.
-    pub(super) async fn change_if<Req: ChangeRequest, Resp: Changed>(
-        &self,
-        path: &'static str,
-        mut request: Request<Req>,
-        admission: AdmissionCheck<Req>,
-        command: fn(Req) -> Kind,
-    ) -> Answer<Resp> {
-        self.shared.ensure_id(request.get_mut().request_id());
-        let propose = move |call: Call, mut message: Req| async move {
+    /// A change that the policy may refuse.
+    pub(super) async fn change_if(
+        self,
+        admission: AdmissionCheck<R::Request>,
+        command: fn(R::Request) -> Kind,
+    ) -> Answer<R::Response>
+    where
+        R::Response: Changed,
+    {
+        let split = move |mut message: R::Request| {
+            let id = R::request_id(&mut message).map(std::mem::take);
+            (id.unwrap_or_default(), command(message))
+        };
+        let propose = move |call: Call, message: R::Request| async move {
             let _guard = check_admission(&call, &message, admission).await?;
-            let request_id = std::mem::take(message.request_id());
-            call.change(&request_id, command(message)).await
+            let (id, kind) = split(message);
+            call.change(&id, kind).await
         };
         // A VM that was deleted is out of the sight of whoever deleted it.
-        let repeated = move |call: &Call, mut message: Req| {
-            let request_id = std::mem::take(message.request_id());
-            call.first_answer(&request_id, command(message))
+        let repeated = move |call: &Call, message: R::Request| {
+            let (id, kind) = split(message);
+            call.first_answer(&id, kind)
         };
-        self.call_again(path, request, Duration::ZERO, repeated, propose)
-            .await
-    }
-
-    /// A change whose handler has more steps than a command. It may take `wait` longer than other calls.
-    pub(super) async fn change_by<Req, Resp, Local, Fut>(
-        &self,
-        path: &'static str,
-        mut request: Request<Req>,
-        wait: Duration,
-        local: Local,
-    ) -> Answer<Resp>
-    where
-        Req: ChangeRequest,
-        Resp: Message + Default + 'static,
-        Local: Fn(Call, Req) -> Fut,
-        Fut: Future<Output = Result<Resp, ApiError>>,
-    {
-        self.shared.ensure_id(request.get_mut().request_id());
-        self.call(path, request, wait, local).await
+        self.call_again(repeated, propose).await
     }
 
     /// Any other call.
-    pub(super) async fn call<Req, Resp, Local, Fut>(
-        &self,
-        path: &'static str,
-        request: Request<Req>,
-        wait: Duration,
-        local: Local,
-    ) -> Answer<Resp>
+    pub(super) async fn call<Fut>(self, local: impl Fn(Call, R::Request) -> Fut) -> Answer<R::Response>
     where
-        Req: Message + Clone + Scoped + 'static,
-        Resp: Message + Default + 'static,
-        Local: Fn(Call, Req) -> Fut,
-        Fut: Future<Output = Result<Resp, ApiError>>,
+        Fut: Future<Output = Result<R::Response, ApiError>>,
     {
-        self.call_again(path, request, wait, |_, _| None, local).await
+        self.call_again(|_, _| None, local).await
     }
 
     /// All calls that the leader answers go through here: it checks who may make them. `repeated` has the answer for somebody
     /// who may not make the call any more, but has made it before.
-    async fn call_again<Req, Resp, Repeated, Local, Fut>(
-        &self,
-        path: &'static str,
-        request: Request<Req>,
-        wait: Duration,
-        repeated: Repeated,
-        local: Local,
-    ) -> Answer<Resp>
+    async fn call_again<Fut>(
+        self,
+        repeated: impl Fn(&Call, R::Request) -> Option<Result<R::Response, ApiError>>,
+        local: impl Fn(Call, R::Request) -> Fut,
+    ) -> Answer<R::Response>
     where
-        Req: Message + Clone + Scoped + 'static,
-        Resp: Message + Default + 'static,
-        Repeated: Fn(&Call, Req) -> Option<Result<Resp, ApiError>>,
-        Local: Fn(Call, Req) -> Fut,
-        Fut: Future<Output = Result<Resp, ApiError>>,
+        Fut: Future<Output = Result<R::Response, ApiError>>,
     {
-        let admitted = move |call: Call, message: Req| match call.api.admit(&call.caller, path, &message) {
-            Ok(_) => Either::Left(local(call, message)),
-            Err(fault) if fault.code == Code::Unauthenticated => Either::Right(ready(Err(fault))),
-            Err(fault) => Either::Right(ready(repeated(&call, message).unwrap_or(Err(fault)))),
-        };
-        self.shared
-            .on_leader(Service::Controller, path, request, wait, admitted)
+        let admitted =
+            move |call: Call, message: R::Request| match call.api.admit::<R>(&call.caller, &message) {
+                Ok(_) => Either::Left(local(call, message)),
+                Err(fault) if fault.code == Code::Unauthenticated => Either::Right(ready(Err(fault))),
+                Err(fault) => Either::Right(ready(repeated(&call, message).unwrap_or(Err(fault)))),
+            };
+        let Self { api, request, wait } = self;
+        api.shared
+            .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
             .await
     }
 }

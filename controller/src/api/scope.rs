@@ -2,25 +2,8 @@
 
 use std::borrow::Cow;
 
-use drover_proto::v1::{
-    AbortDrainRequest, AddControllerRequest, AttachDiskToVmRequest, AttachNicToVmRequest,
-    CancelMigrationRequest, ChangeUserRequest, ChangeVmRequest, CheckHostRequest, ConfirmHostOffRequest,
-    ConnectPortRequest, CordonHostRequest, CreateJoinTokenRequest, CreateNetworkRequest,
-    CreateSnapshotRequest, CreateTokenRequest, CreateUserRequest, CreateVmRequest, CreateVolumeRequest,
-    DeleteImageRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteUserRequest, DeleteVmRequest,
-    DeleteVolumeRequest, DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest,
-    EndRecoveryRequest, ExplainPlacementRequest, GetBackupRequest, GetClusterRequest, GetHostRequest,
-    GetMigrationRequest, GetSnapshotRequest, GetVmRequest, ImportImageRequest, IssueAdminCertificateRequest,
-    JoinClusterRequest, ListAuditRequest, ListEventsRequest, ListHostsRequest, ListMigrationsRequest,
-    ListNetworksRequest, ListSnapshotsRequest, ListTokensRequest, ListUsersRequest, ListVmsRequest,
-    ListVolumesRequest, LogInRequest, MigrateVmRequest, MoveControllerRequest, NoteImportRequest,
-    PlanBalanceRequest, PostcopyMigrationRequest, ReadConsoleRequest, ReleaseHostRequest,
-    RemoveControllerRequest, RemoveHostRequest, ResizeVolumeRequest, RestoreClusterRequest,
-    RestoreHostRequest, RestoreVmRequest, RevokeTokenRequest, Role, SetAuthorityRequest, SetHostBmcRequest,
-    SetHostLabelsRequest, SetNetworkRequest, SetPolicyRequest, SetVmAvailabilityRequest, SetVmMemoryRequest,
-    ShutdownVmRequest, StartVmRequest, StepDownRequest, StopVmRequest, UncordonHostRequest, Vm, VmSpec,
-    WatchMigrationRequest, WhoAmIRequest, WriteConsoleRequest,
-};
+use drover_proto::rpc::{self, Rpc};
+use drover_proto::v1::{Role, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 use drover_state::limits::{DISKS_MAX, NICS_MAX};
 use drover_state::{State, changed_labels, labels_of_snapshot};
@@ -46,92 +29,42 @@ pub(super) struct Target<'a> {
     pub(super) hidden: ApiError,
 }
 
-/// A request of the service `Controller`.
-pub(super) trait Scoped {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a>;
+/// A method of the service `Controller`. Only those with the scope `CUSTOM` implement this by hand.
+pub(super) trait Scoped: Rpc {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a>;
 
-    /// The role that what it asks for needs, if that is more than its method does.
-    fn needs(&self) -> Role {
+    /// The role that this request needs, if it is higher than the method's.
+    fn needs(_: &Self::Request) -> Role {
         Role::Unspecified
     }
 }
 
-macro_rules! scoped {
-    ($scope:ident: $($request:ident)*) => {
-        $(impl Scoped for $request {
-            fn scope<'a>(&'a self, _: &'a State) -> Scope<'a> {
-                Scope::$scope
+macro_rules! scopes {
+    (@of $request:ident $state:ident cluster) => { Scope::Cluster };
+    (@of $request:ident $state:ident visible) => { Scope::Visible };
+    (@of $request:ident $state:ident migration) => { Scope::Vms(vec![migration($state, &$request.id)]) };
+    (@of $request:ident $state:ident vm $field:ident) => {
+        Scope::Vms(vec![vm($state, stringify!($field), &$request.$field)])
+    };
+    ($($method:ident ($($scope:tt)*))*) => {
+        $(impl Scoped for rpc::$method {
+            fn scope<'a>(_request: &'a Self::Request, _state: &'a State) -> Scope<'a> {
+                scopes!(@of _request _state $($scope)*)
             }
         })*
     };
 }
 
-scoped! { Cluster:
-    AbortDrainRequest AddControllerRequest ChangeUserRequest CheckHostRequest ConfirmHostOffRequest CordonHostRequest
-    CreateJoinTokenRequest CreateNetworkRequest CreateUserRequest CreateVolumeRequest DeleteImageRequest
-    DeleteNetworkRequest DeleteUserRequest DeleteVolumeRequest DrainHostRequest EndRecoveryRequest
-    GetBackupRequest GetClusterRequest GetHostRequest ImportImageRequest JoinClusterRequest
-    ListAuditRequest ListHostsRequest NoteImportRequest
-    ListNetworksRequest ListUsersRequest MoveControllerRequest PlanBalanceRequest ReleaseHostRequest
-    RemoveControllerRequest RemoveHostRequest RestoreClusterRequest RestoreHostRequest SetAuthorityRequest
-    SetHostBmcRequest SetHostLabelsRequest SetNetworkRequest SetPolicyRequest StepDownRequest
-    UncordonHostRequest IssueAdminCertificateRequest
-}
+drover_proto::method_scopes!(scopes);
 
-scoped! { Visible:
-    CreateTokenRequest ListEventsRequest ListMigrationsRequest ListSnapshotsRequest ListTokensRequest
-    ListVmsRequest ListVolumesRequest LogInRequest RevokeTokenRequest WhoAmIRequest
-}
-
-macro_rules! about_vm {
-    ($($request:ident $field:ident,)*) => {
-        $(impl Scoped for $request {
-            fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-                Scope::Vms(vec![vm(state, stringify!($field), &self.$field)])
-            }
-        })*
-    };
-}
-
-about_vm! {
-    ConnectPortRequest vm,
-    CreateSnapshotRequest vm,
-    DeleteVmRequest name,
-    DetachDiskFromVmRequest vm,
-    DetachNicFromVmRequest vm,
-    ExplainPlacementRequest vm,
-    MigrateVmRequest vm,
-    ReadConsoleRequest vm,
-    SetVmAvailabilityRequest vm,
-    SetVmMemoryRequest vm,
-    ShutdownVmRequest name,
-    StartVmRequest name,
-    StopVmRequest name,
-    WriteConsoleRequest vm,
-}
-
-macro_rules! about_migration {
-    ($($request:ident)*) => {
-        $(impl Scoped for $request {
-            fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-                let known = state.migration(&self.id);
-                let vm = known.and_then(|migration| state.vm_since(&migration.vm, migration.created_ms));
-                Scope::Vms(vec![target(vm, Code::MigrationNotFound, "id", &self.id)])
-            }
-        })*
-    };
-}
-
-about_migration! { CancelMigrationRequest GetMigrationRequest PostcopyMigrationRequest WatchMigrationRequest }
-
-impl Scoped for GetVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        Scope::Vms(vec![vm(state, "name", &self.name)])
+impl Scoped for rpc::GetVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![vm(state, "name", &request.name)])
     }
 
-    fn needs(&self) -> Role {
+    fn needs(request: &Self::Request) -> Role {
         // User data may hold secrets.
-        if self.with_user_data {
+        if request.with_user_data {
             Role::Operator
         } else {
             Role::Unspecified
@@ -139,9 +72,9 @@ impl Scoped for GetVmRequest {
     }
 }
 
-impl Scoped for CreateVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        let Some(spec) = &self.spec else {
+impl Scoped for rpc::CreateVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let Some(spec) = &request.spec else {
             return Scope::Cluster;
         };
         // `apply` refuses it. Until then each device would cost a list of all VMs that have the same one.
@@ -161,13 +94,13 @@ impl Scoped for CreateVmRequest {
     }
 }
 
-impl Scoped for ChangeVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        let mut targets = vec![vm(state, "vm", &self.vm)];
-        let known = state.vm(&self.vm).map(labels_of).unwrap_or_default();
+impl Scoped for rpc::ChangeVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let mut targets = vec![vm(state, "vm", &request.vm)];
+        let known = state.vm(&request.vm).map(labels_of).unwrap_or_default();
         let changes = [
-            ("set_labels", &self.set_labels),
-            ("remove_labels", &self.remove_labels),
+            ("set_labels", &request.set_labels),
+            ("remove_labels", &request.remove_labels),
         ];
         let [set, remove] = changes.map(|(field, labels)| (field, labels.as_slice()));
         // What cannot be changed is refused later.
@@ -180,50 +113,50 @@ impl Scoped for ChangeVmRequest {
     }
 }
 
-impl Scoped for AttachDiskToVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        let name = self.disk.as_ref().map_or("", |disk| &disk.volume);
+impl Scoped for rpc::AttachDisk {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let name = request.disk.as_ref().map_or("", |disk| &disk.volume);
         Scope::Vms(vec![
-            vm(state, "vm", &self.vm),
+            vm(state, "vm", &request.vm),
             volume(state, "disk.volume", name),
         ])
     }
 }
 
-impl Scoped for AttachNicToVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        let name = self.nic.as_ref().map_or("", |nic| &nic.network);
+impl Scoped for rpc::AttachNic {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let name = request.nic.as_ref().map_or("", |nic| &nic.network);
         Scope::Vms(vec![
-            vm(state, "vm", &self.vm),
+            vm(state, "vm", &request.vm),
             network(state, "nic.network", name),
         ])
     }
 }
 
-impl Scoped for ResizeVolumeRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        Scope::Vms(vec![volume(state, "name", &self.name)])
+impl Scoped for rpc::ResizeVolume {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![volume(state, "name", &request.name)])
     }
 }
 
-impl Scoped for GetSnapshotRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        Scope::Vms(vec![snapshot(state, &self.vm, "name", &self.name)])
+impl Scoped for rpc::GetSnapshot {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![snapshot(state, &request.vm, "name", &request.name)])
     }
 }
 
-impl Scoped for DeleteSnapshotRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        Scope::Vms(vec![snapshot(state, &self.vm, "name", &self.name)])
+impl Scoped for rpc::DeleteSnapshot {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![snapshot(state, &request.vm, "name", &request.name)])
     }
 }
 
-impl Scoped for RestoreVmRequest {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
-        let mut targets = vec![snapshot(state, &self.vm, "snapshot", &self.snapshot)];
-        if self.clone.is_empty() {
-            targets.push(vm(state, "vm", &self.vm));
-        } else if let Ok(source) = state.snapshot_of(&self.vm, &self.snapshot, "snapshot") {
+impl Scoped for rpc::RestoreVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let mut targets = vec![snapshot(state, &request.vm, "snapshot", &request.snapshot)];
+        if request.clone.is_empty() {
+            targets.push(vm(state, "vm", &request.vm));
+        } else if let Ok(source) = state.snapshot_of(&request.vm, &request.snapshot, "snapshot") {
             targets.push(new_vm("clone", Cow::Borrowed(labels_of_snapshot(state, source))));
         }
         Scope::Vms(targets)
@@ -240,6 +173,12 @@ fn target<'a>(vms: impl IntoIterator<Item = &'a Vm>, missing: Code, field: &str,
 
 fn vm<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
     target(state.vm(name), Code::VmNotFound, field, name)
+}
+
+fn migration<'a>(state: &'a State, id: &str) -> Target<'a> {
+    let known = state.migration(id);
+    let vm = known.and_then(|migration| state.vm_since(&migration.vm, migration.created_ms));
+    target(vm, Code::MigrationNotFound, "id", id)
 }
 
 fn volume<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
@@ -274,7 +213,7 @@ fn new_vm<'a>(field: &str, labels: Cow<'a, [String]>) -> Target<'a> {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{VmDisk, VmNic};
+    use drover_proto::v1::{CreateVmRequest, VmDisk, VmNic};
 
     use super::*;
 
@@ -290,7 +229,7 @@ mod tests {
                 spec: Some(spec),
                 ..CreateVmRequest::default()
             };
-            match request.scope(&State::default()) {
+            match rpc::CreateVm::scope(&request, &State::default()) {
                 Scope::Vms(targets) => Some(targets.len()),
                 Scope::Cluster | Scope::Visible => None,
             }

@@ -35,12 +35,6 @@ pub const EXCHANGES: u32 = 1;
 /// Restoring a cluster from a backup, and lineages that identify it.
 pub const RECOVERY: u32 = 1;
 
-/// Controllers hold the certificate authority and renew certificates.
-pub const AUTHORITY: u32 = 1;
-
-/// BMCs switch lost hosts off.
-pub const BMCS: u32 = 1;
-
 /// Address ranges, name servers and VLANs of networks, and reserved addresses of hosts and controllers.
 pub const NETWORKS: u32 = 1;
 
@@ -99,15 +93,10 @@ pub const CLUSTER_CPUS: u32 = 2;
 /// Guests in networks with NAT are configured by DHCP, and a host without tunnels is refused with the remedy.
 pub const NAT_DEFAULTS: u32 = 2;
 
-/// The level that a controller needs to apply the command.
+/// The level that a controller needs to apply the command: the one in state.proto, unless it uses a later field.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
-        Kind::FailOverVm(_) | Kind::SetVmAvailability(_) | Kind::ConfirmHostOff(_) | Kind::ReleaseHost(_) => {
-            FAILOVER
-        }
-        Kind::Batch(_) => BATCHES,
-        Kind::SetClock(_) => CLUSTER_TIME,
         Kind::ChangeVm(change) if !change.cpu_profile.is_empty() => CLUSTER_CPUS,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
@@ -115,29 +104,8 @@ pub fn level_of(kind: &Kind) -> u32 {
             CLUSTER_CPUS
         }
         Kind::RegisterHost(spec) if !spec.cpu_extensions.is_empty() => CLUSTER_CPUS,
-        Kind::CordonHost(_)
-        | Kind::UncordonHost(_)
-        | Kind::DrainHost(_)
-        | Kind::AbortDrain(_)
-        | Kind::RestoreHost(_)
-        | Kind::NoteDrain(_)
-        | Kind::EndDrain(_) => DRAINS,
-        Kind::ChangeVm(change) if !change.set_labels.is_empty() || !change.remove_labels.is_empty() => {
-            ACCESS.max(PLACEMENT_RULES)
-        }
-        Kind::SetPolicy(set) if set.change.is_some() => ACCESS.max(PLACEMENT_RULES),
-        Kind::SetHostLabels(_) | Kind::RemoveHost(_) | Kind::SetPolicy(_) | Kind::ChangeVm(_) => {
-            PLACEMENT_RULES
-        }
-        Kind::AddController(_) | Kind::AdmitController(_) | Kind::ForgetController(_) => EXCHANGES,
-        Kind::SetAuthority(_) => AUTHORITY,
-        Kind::SetHostBmc(_) | Kind::OrderSwitchOff(_) | Kind::EndSwitchOff(_) => BMCS,
-        Kind::EndSwitchOn(_) => SWITCH_ONS,
-        Kind::BeginGracePeriod(_) | Kind::EndGracePeriod(_) => GRACE_PERIODS,
         Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
-        Kind::UpdateHost(_) => HOST_UPDATES,
         Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,
-        Kind::SetNetwork(_) | Kind::NoteControllers(_) => NETWORKS,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,
         Kind::AdoptHost(report)
             if (report.runs.as_ref())
@@ -145,15 +113,6 @@ pub fn level_of(kind: &Kind) -> u32 {
         {
             SAFE_RESTORES
         }
-        Kind::RestoreCluster(_) | Kind::AdoptHost(_) | Kind::EndRecovery(_) => RECOVERY,
-        Kind::CreateUser(_)
-        | Kind::ChangeUser(_)
-        | Kind::DeleteUser(_)
-        | Kind::CreateToken(_)
-        | Kind::RevokeToken(_)
-        | Kind::CreateJoinToken(_)
-        | Kind::UseJoinToken(_)
-        | Kind::NoteAction(_) => ACCESS,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| !spec.labels.is_empty()) => {
             ACCESS.max(FAILOVER).max(PLACEMENT_RULES)
         }
@@ -177,7 +136,7 @@ pub fn level_of(kind: &Kind) -> u32 {
         {
             NETWORKS
         }
-        _ => 0,
+        _ => kind.first_level(),
     }
 }
 

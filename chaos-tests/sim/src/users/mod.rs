@@ -122,10 +122,7 @@ mod tests {
 
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
-        let proto = include_str!("../../../../proto/proto/drover/v1/controller.proto");
-        let declared = proto
-            .lines()
-            .filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+        let declared = drover_proto::rpc::METHODS.iter().map(|method| method.name);
         let changing: BTreeSet<_> = declared.filter(|method| !needs_no_command(method)).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),

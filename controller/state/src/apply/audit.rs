@@ -3,7 +3,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{AuditRecord, Command, CommandResponse, ImageOnHost, NoteAction, Reason};
 
-use super::{Effect, Tx, bounded};
+use super::{Applied, Effect, Tx, bounded};
 use crate::fields::truncate;
 use crate::levels::ACCESS;
 use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
@@ -74,16 +74,18 @@ fn failure_of(response: &CommandResponse) -> Option<Reason> {
     refusal.or_else(|| response.image_hosts.iter().find_map(of_host))
 }
 
-/// The result of an action outside the state, as the response that is audited and stored for a repeated request.
-pub(super) fn noted_result(note: &NoteAction) -> CommandResponse {
-    let on_host = |on: &ImageOnHost| ImageOnHost {
-        failure: on.failure.as_ref().map(bounded),
-        ..on.clone()
-    };
-    CommandResponse {
-        error: note.error.as_ref().map(bounded),
-        field: note.field.clone(),
-        image_hosts: note.hosts.iter().take(HOSTS_MAX).map(on_host).collect(),
-        ..CommandResponse::default()
+impl Tx<'_> {
+    /// Returns the result of an action outside the state as the response, which is audited and stored for a repeated request.
+    pub(super) fn note_action(&mut self, note: &NoteAction) -> Applied {
+        let on_host = |on: &ImageOnHost| ImageOnHost {
+            failure: on.failure.as_ref().map(bounded),
+            ..on.clone()
+        };
+        Ok(CommandResponse {
+            error: note.error.as_ref().map(bounded),
+            field: note.field.clone(),
+            image_hosts: note.hosts.iter().take(HOSTS_MAX).map(on_host).collect(),
+            ..CommandResponse::default()
+        })
     }
 }

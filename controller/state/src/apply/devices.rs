@@ -349,7 +349,13 @@ impl Tx<'_> {
         }
     }
 
+    /// A user's shutdown counts even if a drain has stopped the VM already.
     pub(super) fn shutdown_vm(&mut self, asked: &ShutdownVm) -> Applied {
+        self.shut_down(asked)
+            .inspect(|_| self.cancel_restart_after_drain(&asked.name))
+    }
+
+    pub(super) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {
         let name = asked.name.as_str();
         let vm = self.known_vm("name", name)?;
         if vm.deleting {
@@ -357,7 +363,7 @@ impl Tx<'_> {
         }
         let is_ending = vm.state() == VmState::Stopping && self.state.feature_level >= LOST_SHUTDOWNS;
         if !occupies(vm) || is_ending {
-            return self.stop_vm(name);
+            return self.stop(name);
         }
         if vm.state() != VmState::Stopping {
             let vm = self.vm_mut(name);
@@ -382,7 +388,7 @@ impl Tx<'_> {
             let message = format!("the shutdown of {} is no longer requested", force.vm);
             return Err(ApiError::new(Code::VmState, message).field("vm"));
         }
-        self.stop_vm(&force.vm)
+        self.stop(&force.vm)
     }
 }
 

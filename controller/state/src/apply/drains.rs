@@ -13,7 +13,7 @@
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, DrainHostRequest, DrainPhase, DrainedVm, EndDrain, Host,
-    HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, UncordonHostRequest, Vm,
+    HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm, UncordonHostRequest, Vm,
 };
 use drover_proto::{ApiError, Code};
 
@@ -240,7 +240,7 @@ impl Tx<'_> {
             if phase != DrainPhase::Moving || !self.state.vm(&note.vm).is_some_and(is_due) {
                 return Ok(self.host_response(name));
             }
-            self.shutdown_vm(&ShutdownVm {
+            self.shut_down(&ShutdownVm {
                 name: note.vm.clone(),
                 force_after_ms: SHUTDOWN_MS,
             })?;
@@ -316,15 +316,8 @@ impl Tx<'_> {
         let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
         for vm in stopped {
             // It may be being deleted.
-            let _ = self.start_vm(&vm);
+            let _ = self.start_vm(&StartVm { name: vm });
         }
-    }
-
-    /// Applies a user's `stop` of a VM. It counts even if a drain has stopped the VM already.
-    pub(super) fn stop_for_user(&mut self, vm: &str, stop: impl FnOnce(&mut Self) -> Applied) -> Applied {
-        let response = stop(self)?;
-        self.cancel_restart_after_drain(vm);
-        Ok(response)
     }
 
     /// The VM stays stopped when a drain ends that had shut it down.

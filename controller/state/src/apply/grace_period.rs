@@ -13,7 +13,7 @@
 use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, HostState, MassLoss, Vm, VmState};
 
-use super::{Tx, reason};
+use super::{Applied, Tx, reason};
 use crate::state::{State, host_of};
 use crate::vm_checks::is_highly_available;
 
@@ -44,10 +44,10 @@ impl State {
 }
 
 impl Tx<'_> {
-    pub(super) fn begin_grace_period(&mut self, begin: BeginGracePeriod) -> CommandResponse {
+    pub(super) fn begin_grace_period(&mut self, begin: &BeginGracePeriod) -> Applied {
         let cause = format!("{} of {} hosts were lost together", begin.lost, begin.hosts);
         self.start_grace_period(&cause, false);
-        applied()
+        Ok(applied())
     }
 
     /// The first host that returns starts the period again, because the others are likely to follow.
@@ -77,9 +77,9 @@ impl Tx<'_> {
         self.explain_waiting_vms();
     }
 
-    pub(super) fn end_grace_period(&mut self, end: EndGracePeriod) -> CommandResponse {
+    pub(super) fn end_grace_period(&mut self, end: &EndGracePeriod) -> Applied {
         if self.state.grace_period() != Some(end.id) {
-            return CommandResponse::default();
+            return Ok(CommandResponse::default());
         }
         let (down, all) = (self.state.hosts_down(), self.state.hosts.len());
         let none_returned = self.state.mass_loss.is_some_and(|loss| !loss.host_returned);
@@ -88,7 +88,7 @@ impl Tx<'_> {
         let subject = format!("cluster/{}", self.state.cluster_id);
         self.event("cluster.failover_resumed", subject, message);
         self.explain_waiting_vms();
-        applied()
+        Ok(applied())
     }
 
     fn explain_waiting_vms(&mut self) {

@@ -5,7 +5,8 @@
 //! never returns, so a message that names an earlier one was sent before the reboot and is refused.
 
 use drover_proto::v1::{
-    CommandResponse, Host, HostDown, HostSpec, HostState, HostUp, InitCluster, UpdateHost, VmState,
+    CommandResponse, Host, HostDown, HostSpec, HostState, HostUp, InitCluster, RaiseFeatureLevel, UpdateHost,
+    VmState,
 };
 use drover_proto::{ApiError, Code};
 
@@ -50,7 +51,10 @@ impl Tx<'_> {
     }
 
     /// The leader proposes this once every controller has reported support.
-    pub(super) fn raise_feature_level(&mut self, level: u32) -> Applied {
+    pub(super) fn raise_feature_level(
+        &mut self,
+        &RaiseFeatureLevel { level }: &RaiseFeatureLevel,
+    ) -> Applied {
         if level > self.state.feature_level {
             self.state.feature_level = level;
             if self.state.lineage.formed_ms == 0 && level >= RECOVERY {

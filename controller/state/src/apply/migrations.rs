@@ -117,7 +117,7 @@ impl Tx<'_> {
 
     /// Requests post-copy. The source switches when its agent passes this on; until the commit only the request
     /// changes.
-    pub(super) fn want_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
+    pub(super) fn request_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
         self.request_post_copy(want).map_err(|fault| fault.field("id"))
     }
 

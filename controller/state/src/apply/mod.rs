@@ -37,7 +37,7 @@ pub use bmc::{PowerChange, PowerOrder, power_orders};
 pub use devices::has_disk_problem;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{AuditRecord, Command, CommandResponse, Event, Reason, RequestRecord};
+use drover_proto::v1::{AuditRecord, Command, CommandBatch, CommandResponse, Event, Reason, RequestRecord};
 use drover_proto::{ApiError, Code};
 use prost::Message;
 
@@ -223,95 +223,25 @@ impl Tx<'_> {
 
     fn kind(&mut self, kind: Option<&Kind>) -> Applied {
         self.refuse_in_recovery(kind)?;
-        match kind {
-            Some(Kind::InitCluster(init)) => self.init_cluster(init),
-            Some(Kind::RegisterHost(spec)) => self.register_host(spec),
-            Some(Kind::UpdateHost(update)) => self.update_host(update),
-            Some(Kind::SetClock(set)) => self.set_clock(set),
-            Some(Kind::HostDown(down)) => self.host_down(down),
-            Some(Kind::HostUp(up)) => self.host_up(up),
-            Some(Kind::RaiseFeatureLevel(raise)) => self.raise_feature_level(raise.level),
-            Some(Kind::ConfirmHostOff(confirm)) => self.confirm_host_off(confirm),
-            Some(Kind::ReleaseHost(release)) => self.release_host(release),
-            Some(Kind::CordonHost(cordon)) => self.cordon_host(cordon),
-            Some(Kind::UncordonHost(uncordon)) => self.uncordon_host(uncordon),
-            Some(Kind::DrainHost(drain)) => self.drain_host(drain),
-            Some(Kind::AbortDrain(abort)) => self.abort_drain(abort),
-            Some(Kind::RestoreHost(restore)) => self.restore_host(restore),
-            Some(Kind::NoteDrain(note)) => self.note_drain(note),
-            Some(Kind::EndDrain(end)) => self.end_drain(end),
-            Some(Kind::SetHostLabels(set)) => self.set_host_labels(set),
-            Some(Kind::RemoveHost(remove)) => self.remove_host(remove),
-            Some(Kind::SetPolicy(set)) => self.set_policy(set),
-            Some(Kind::SetAuthority(set)) => self.set_authority(set),
-            Some(Kind::SetHostBmc(set)) => self.set_host_bmc(set),
-            Some(Kind::OrderSwitchOff(order)) => self.order_switch_off(order),
-            Some(Kind::EndSwitchOff(end)) => self.end_switch_off(end),
-            Some(Kind::EndSwitchOn(end)) => self.end_switch_on(end),
-            Some(Kind::BeginGracePeriod(begin)) => Ok(self.begin_grace_period(*begin)),
-            Some(Kind::EndGracePeriod(end)) => Ok(self.end_grace_period(*end)),
-            Some(Kind::RestoreCluster(piece)) => self.restore_cluster(piece),
-            Some(Kind::AdoptHost(report)) => self.adopt_host(report),
-            Some(Kind::EndRecovery(end)) => self.end_recovery(end),
-            Some(Kind::AddController(add)) => self.add_controller(add),
-            Some(Kind::AdmitController(admit)) => self.admit_controller(admit),
-            Some(Kind::ForgetController(forget)) => self.forget_controller(forget),
-            Some(Kind::Batch(_)) => Err(ApiError::new(
-                Code::InvalidArgument,
-                "a batch must not contain another batch",
-            )),
-            Some(Kind::CreateVm(create)) => self.create_vm(create),
-            Some(Kind::StartVm(start)) => self.start_vm(&start.name),
-            Some(Kind::StopVm(stop)) => self.stop_for_user(&stop.name, |tx| tx.stop_vm(&stop.name)),
-            Some(Kind::DeleteVm(delete)) => self.delete_vm(&delete.name),
-            Some(Kind::PlaceVm(place)) => self.place_vm(place),
-            Some(Kind::VmPending(pending)) => self.vm_pending(pending),
-            Some(Kind::ReportVm(report)) => self.report_vm(report),
-            Some(Kind::FailOverVm(fail_over)) => self.fail_over_vm(fail_over),
-            Some(Kind::SetVmAvailability(set)) => self.set_vm_availability(set),
-            Some(Kind::ChangeVm(change)) => self.change_vm(change),
-            Some(Kind::PlanMigration(plan)) => self.plan_migration(plan),
-            Some(Kind::AdvanceMigration(advance)) => self.advance_migration(advance),
-            Some(Kind::CommitHandover(commit)) => self.commit_handover(commit),
-            Some(Kind::AbortMigration(abort)) => self.abort_migration(abort),
-            Some(Kind::FinishMigration(finish)) => self.finish_migration(finish),
-            Some(Kind::RequestPostCopy(want)) => self.want_post_copy(want),
-            Some(Kind::CreateVolume(create)) => self.create_volume(create),
-            Some(Kind::DeleteVolume(delete)) => self.delete_volume(delete),
-            Some(Kind::CreateNetwork(create)) => self.create_network(create),
-            Some(Kind::DeleteNetwork(delete)) => self.delete_network(&delete.name),
-            Some(Kind::SetNetwork(set)) => self.set_network(set),
-            Some(Kind::NoteControllers(note)) => self.note_controllers(note),
-            Some(Kind::ResizeVolume(resize)) => self.resize_volume(resize),
-            Some(Kind::AttachDisk(attach)) => self.attach_disk(attach),
-            Some(Kind::DetachDisk(detach)) => self.detach_disk(detach),
-            Some(Kind::AttachNic(attach)) => self.attach_nic(attach),
-            Some(Kind::DetachNic(detach)) => self.detach_nic(detach),
-            Some(Kind::ShutdownVm(shutdown)) => {
-                self.stop_for_user(&shutdown.name, |tx| tx.shutdown_vm(shutdown))
-            }
-            Some(Kind::ForceOffVm(force)) => self.force_off_vm(force),
-            Some(Kind::SetVmMemory(set)) => self.set_vm_memory(set),
-            Some(Kind::CreateSnapshot(create)) => self.create_snapshot(create),
-            Some(Kind::DeleteSnapshot(delete)) => self.delete_snapshot(delete),
-            Some(Kind::RestoreVm(restore)) => self.restore_vm(restore),
-            Some(Kind::ReportSnapshot(report)) => self.report_snapshot(report),
-            Some(Kind::BeginRestore(begin)) => self.begin_restore(begin),
-            Some(Kind::ReportVolume(report)) => self.report_volume(report),
-            Some(Kind::CreateUser(create)) => self.create_user(create),
-            Some(Kind::ChangeUser(change)) => self.change_user(change),
-            Some(Kind::DeleteUser(delete)) => self.delete_user(delete),
-            Some(Kind::CreateToken(create)) => self.create_token(create),
-            Some(Kind::RevokeToken(revoke)) => self.revoke_token(revoke),
-            Some(Kind::CreateJoinToken(create)) => self.create_join_token(create),
-            Some(Kind::UseJoinToken(used)) => self.use_join_token(used),
-            Some(Kind::NoteAction(note)) => Ok(audit::noted_result(note)),
-            // An entry of a newer version: all controllers of this version refuse it in the same way.
-            None => Err(ApiError::new(
-                Code::Internal,
-                "the entry has no command that this version knows",
-            )),
+        // An entry of a newer version: all controllers of this version refuse it in the same way.
+        let unknown = || ApiError::new(Code::Internal, "the entry has no command that this version knows");
+        // Each command is applied by the method that is named like its field in `Command`.
+        macro_rules! dispatch {
+            ($($variant:ident $method:ident,)*) => {
+                match kind.ok_or_else(unknown)? {
+                    $(Kind::$variant(command) => self.$method(command),)*
+                }
+            };
         }
+        drover_proto::command_kinds!(dispatch)
+    }
+
+    /// Only a batch inside a batch arrives here.
+    fn batch(&mut self, _: &CommandBatch) -> Applied {
+        Err(ApiError::new(
+            Code::InvalidArgument,
+            "a batch must not contain another batch",
+        ))
     }
 
     fn event(&mut self, kind: &str, subject: String, message: String) {

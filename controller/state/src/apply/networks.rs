@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CommandResponse, CreateNetwork, Network, NetworkKind, NoteControllers, SetNetworkRequest,
+    CommandResponse, CreateNetwork, DeleteNetwork, Network, NetworkKind, NoteControllers, SetNetworkRequest,
 };
 use drover_proto::{ApiError, Code};
 
@@ -138,8 +138,8 @@ impl Tx<'_> {
         })
     }
 
-    pub(super) fn delete_network(&mut self, name: &str) -> Applied {
-        if let Some((vm, _)) = self.state.nics().find(|(_, nic)| nic.network == name) {
+    pub(super) fn delete_network(&mut self, DeleteNetwork { name }: &DeleteNetwork) -> Applied {
+        if let Some((vm, _)) = self.state.nics().find(|(_, nic)| nic.network == *name) {
             let message = format!("VM {vm} has a NIC in {name}; detach it or delete the VM first");
             return Err(ApiError::new(Code::NetworkInUse, message).field("name"));
         }

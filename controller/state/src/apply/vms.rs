@@ -14,7 +14,8 @@
 //! hand-over to the next epoch. The same entry ends its migration: aborted if it was not committed, else finished.
 
 use drover_proto::v1::{
-    CommandResponse, CreateVm, PlaceVm, Placement, Reason, ReportVmRequest, Vm, VmPending, VmSpec, VmState,
+    CommandResponse, CreateVm, DeleteVm, PlaceVm, Placement, Reason, ReportVmRequest, StartVm, StopVm, Vm,
+    VmPending, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
 
@@ -95,7 +96,7 @@ impl Tx<'_> {
         self.vm_event("vm.created", &name, format!("{caller} created {name}"));
     }
 
-    pub(super) fn start_vm(&mut self, name: &str) -> Applied {
+    pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
         if vm.deleting {
             return Err(ApiError::new(Code::VmState, format!("{name} is being deleted")).field("name"));
@@ -119,7 +120,12 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    pub(super) fn stop_vm(&mut self, name: &str) -> Applied {
+    /// A user's stop counts even if a drain has stopped the VM already.
+    pub(super) fn stop_vm(&mut self, StopVm { name }: &StopVm) -> Applied {
+        self.stop(name).inspect(|_| self.cancel_restart_after_drain(name))
+    }
+
+    pub(super) fn stop(&mut self, name: &str) -> Applied {
         let vm = self.known_vm("name", name)?;
         if !vm.desired_running && matches!(vm.state(), VmState::Stopped | VmState::Stopping) {
             return Ok(self.vm_response(name, true));
@@ -130,7 +136,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    pub(super) fn delete_vm(&mut self, name: &str) -> Applied {
+    pub(super) fn delete_vm(&mut self, DeleteVm { name }: &DeleteVm) -> Applied {
         let vm = self.known_vm("name", name)?;
         if vm.deleting {
             return Ok(self.vm_response(name, true));

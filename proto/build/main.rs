@@ -1,6 +1,15 @@
-//! Compiles the .proto files with protox: no protoc is needed.
+//! Compiles the .proto files with protox, so no protoc is needed, and generates the code for their options.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+mod commands;
+mod methods;
+mod options;
+
+use std::path::PathBuf;
+use std::{env, fs};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=proto");
     let files = [
         "access",
@@ -13,7 +22,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "raft",
     ]
     .map(|name| format!("proto/drover/v1/{name}.proto"));
-    let descriptors = protox::compile(files, ["proto"])?;
+    let mut compiler = protox::Compiler::new(["proto"])?;
+    compiler
+        .include_source_info(true)
+        .include_imports(true)
+        .open_files(files)?;
+    let (pool, out) = (compiler.descriptor_pool(), PathBuf::from(env::var("OUT_DIR")?));
+    fs::write(out.join("methods.rs"), methods::generate(&pool)?)?;
+    fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
     // What may hold secrets has a `Debug` of its own: see src/secrets.rs.
     tonic_prost_build::configure()
         .skip_debug([
@@ -37,6 +53,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "drover.v1.Token",
             "drover.v1.User",
         ])
-        .compile_fds(descriptors)?;
+        .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
 }

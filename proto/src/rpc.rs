@@ -1,0 +1,56 @@
+//! A type for each method of the service `Controller`, generated from its definition in controller.proto.
+
+use prost::Message;
+
+use crate::v1;
+
+/// The callers that may use a method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Who {
+    /// Every user; the handler refuses requests about other users.
+    Anybody,
+    /// Users with at least this role.
+    Role(v1::Role),
+    /// Controllers, for a caller who is not identified yet, or for root on their machine.
+    Controllers,
+}
+
+/// The properties of a method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Method {
+    /// Such as `StartVm`.
+    pub name: &'static str,
+    /// The path of its HTTP/2 requests.
+    pub path: &'static str,
+    /// The callers that may use it.
+    pub who: Who,
+    /// Whether it changes the cluster.
+    pub is_change: bool,
+}
+
+/// A method of the service `Controller`.
+pub trait Rpc: Send + Sync + 'static {
+    /// Its properties.
+    const METHOD: Method;
+    /// Its request, or one message of a stream.
+    type Request: Message + Clone + 'static;
+    /// Its response, or one message of a stream.
+    type Response: Message + Default + 'static;
+
+    /// The id of a change, by which a repeated request is recognized.
+    fn request_id(_: &mut Self::Request) -> Option<&mut String> {
+        None
+    }
+
+    /// Whether any controller may answer from its own state.
+    fn allows_stale(_: &Self::Request) -> bool {
+        false
+    }
+
+    /// How long a long poll asks to wait, in milliseconds.
+    fn wait_ms(_: &Self::Request) -> u32 {
+        0
+    }
+}
+
+include!(concat!(env!("OUT_DIR"), "/methods.rs"));
