@@ -4,22 +4,37 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
 
-/// What somebody may do.
+view_enum! {
+    /// A set of allowed actions. Each role includes the roles before it.
+    Role from Role {
+        /// Reads everything except secrets.
+        Viewer = "viewer",
+        /// Starts, stops and uses VMs: consoles, ports, snapshots.
+        VmUser = "vm-user",
+        /// Creates, changes, migrates and deletes VMs, volumes and networks; drains hosts.
+        Operator = "operator",
+        /// Does everything, and manages users, certificates, controllers and backups.
+        Admin = "admin",
+    } else Unspecified = "unspecified"
+}
+
+/// A role binding: a role for the whole cluster, or for the VMs with a label.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct RoleView {
-    /// `viewer`, `vm-user`, `operator` or `admin`: each may do all that those before it may.
-    pub role: &'static str,
-    /// The label of the VMs that it is for, `team=web`; null: it is for everything.
+    /// The role that is granted.
+    pub role: Role,
+    /// Label of the VMs to which the role is limited, such as `team=web`; null if it applies to the whole cluster.
     pub vms: Option<String>,
 }
 
 impl From<v1::RoleBinding> for RoleView {
     fn from(binding: v1::RoleBinding) -> Self {
         Self {
-            role: role_word(binding.role()),
+            role: binding.role().into(),
             vms: some(binding.vms),
         }
     }
@@ -27,13 +42,7 @@ impl From<v1::RoleBinding> for RoleView {
 
 /// The word for a role.
 pub fn role_word(role: v1::Role) -> &'static str {
-    match role {
-        v1::Role::Unspecified => "unspecified",
-        v1::Role::Viewer => "viewer",
-        v1::Role::VmUser => "vm-user",
-        v1::Role::Operator => "operator",
-        v1::Role::Admin => "admin",
-    }
+    Role::from(role).as_str()
 }
 
 fn roles(bindings: Vec<v1::RoleBinding>) -> Vec<RoleView> {
@@ -43,15 +52,15 @@ fn roles(bindings: Vec<v1::RoleBinding>) -> Vec<RoleView> {
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct UserView {
-    /// Its name.
+    /// Name of the user.
     pub name: String,
-    /// What it may do.
+    /// Role bindings of the user.
     pub roles: Vec<RoleView>,
-    /// Whether it can log in with a password.
+    /// Whether the user has a password to log in with.
     pub has_password: bool,
-    /// Whether neither its password nor its tokens are taken.
+    /// Whether the user is disabled. The password and the tokens of a disabled user are rejected.
     pub disabled: bool,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
 }
 
@@ -67,22 +76,23 @@ impl From<v1::User> for UserView {
     }
 }
 
-/// A token, without its secret: what a program shows, or a browser that has logged in.
+/// An API token or a browser session, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct TokenView {
-    /// Its id, which is not secret.
+    /// ID of the token. It is not secret.
     pub id: String,
-    /// Whose it is.
+    /// Name of the user who owns the token.
     pub user: String,
-    /// What it is for.
+    /// Purpose of the token; null if none was given.
     pub description: Option<String>,
-    /// It may do only what both these and its user's roles allow; empty: all that its user may.
+    /// Role bindings that restrict the token: it may do only what both these and the user's roles allow. Empty if the
+    /// token has all roles of its user.
     pub roles: Vec<RoleView>,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
-    /// It is not taken from then on, Unix milliseconds.
+    /// Time at which the token expires, in Unix milliseconds.
     pub expires_ms: u64,
-    /// Whether it is that of a browser.
+    /// Whether the token is a browser session.
     pub session: bool,
 }
 
@@ -100,12 +110,12 @@ impl From<v1::Token> for TokenView {
     }
 }
 
-/// A new token with its secret, which only this answer has.
+/// A new token with its secret. The secret cannot be retrieved again.
 #[derive(Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct CreatedTokenView {
-    /// The token.
+    /// Properties of the token.
     pub token: TokenView,
-    /// What the program shows: secret.
+    /// The secret text to send in the header `Authorization: Bearer TEXT`.
     pub text: String,
 }
 
@@ -121,13 +131,13 @@ impl From<v1::CreatedToken> for CreatedTokenView {
 /// A token with which new machines join the cluster, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct JoinTokenView {
-    /// Its id, which is not secret.
+    /// ID of the join token. It is not secret.
     pub id: String,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
-    /// It is not taken from then on, Unix milliseconds.
+    /// Time at which the join token expires, in Unix milliseconds.
     pub expires_ms: u64,
-    /// How many machines may still join with it.
+    /// Number of machines that can still join with the token.
     pub uses_left: u32,
 }
 
@@ -142,12 +152,12 @@ impl From<v1::JoinToken> for JoinTokenView {
     }
 }
 
-/// A new join token with its secret, which only this answer has.
+/// A new join token with its secret. The secret cannot be retrieved again.
 #[derive(Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct CreatedJoinTokenView {
-    /// The token.
+    /// Properties of the join token.
     pub token: JoinTokenView,
-    /// What to type after `ctl join`: secret.
+    /// The secret argument for `ctl join`.
     pub text: String,
 }
 
@@ -160,16 +170,16 @@ impl From<v1::CreatedJoinToken> for CreatedJoinTokenView {
     }
 }
 
-/// Who makes a request, and what it may do.
+/// The identity and the roles of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct WhoAmIView {
-    /// `user/admin`.
+    /// Identity of the caller, such as `user/admin`.
     pub caller: String,
-    /// The user's name; null: it is no user, but a host, a controller or a monitor.
+    /// Name of the user; null if the caller is a host, a controller or a monitor.
     pub user: Option<String>,
-    /// What it may do.
+    /// Role bindings of the caller, as restricted by its token.
     pub roles: Vec<RoleView>,
-    /// The token that it has shown; null: it has shown a certificate.
+    /// Token or session of the request; null if the caller used a certificate.
     pub token: Option<TokenView>,
 }
 
@@ -184,26 +194,26 @@ impl From<v1::WhoAmI> for WhoAmIView {
     }
 }
 
-/// A change that somebody asked for, and what came of it.
+/// A record of the audit log: a requested change and its result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct AuditView {
-    /// Rises by one, cluster-wide.
+    /// Sequence number; increases by one with each record in the cluster.
     pub seq: u64,
-    /// Unix milliseconds.
+    /// Time of the request, in Unix milliseconds.
     pub time_ms: u64,
-    /// `user/admin`.
+    /// Identity of the caller, such as `user/admin`.
     pub caller: String,
-    /// The address that the request came from; null: not known.
+    /// Address that the request came from; null if unknown.
     pub from: Option<String>,
-    /// The id of the token that it was made with; null: it was made with a certificate.
+    /// ID of the token used for the request; null if no token was used.
     pub token: Option<String>,
-    /// `StartVm`, `CreateVolume`, …
+    /// Name of the change, such as `StartVm` or `CreateVolume`.
     pub action: String,
-    /// `vm/web`, `host/host1`; null: the cluster.
+    /// Object of the change, such as `vm/web` or `host/host1`; null for the cluster as a whole.
     pub subject: Option<String>,
-    /// The request's id.
+    /// ID of the request. It is the `Idempotency-Key`, if the request had one.
     pub request_id: String,
-    /// Why it was refused; null: it was done.
+    /// Reason why the change was refused; null if it was accepted.
     pub error: Option<ReasonView>,
 }
 

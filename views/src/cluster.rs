@@ -4,48 +4,51 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
 
-/// The controllers and the cluster's settings.
+/// The cluster with its controllers, settings and placement policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ClusterView {
-    /// The cluster's id.
+    /// ID of the cluster.
     pub id: String,
-    /// The controller that leads.
+    /// Name of the leading controller; null if no leader is known.
     pub leader: Option<String>,
-    /// The Raft term.
+    /// Current Raft term.
     pub term: u64,
-    /// The log index that the answer includes.
+    /// Index of the last Raft log entry that the answering controller has applied.
     pub applied: u64,
-    /// The controller that answered.
+    /// Name of the controller that answered.
     pub answered_by: String,
-    /// The controllers.
+    /// Controllers of the cluster.
     pub members: Vec<MemberView>,
-    /// What the cluster was formed with.
+    /// Settings with which the cluster was formed.
     pub settings: SettingsView,
-    /// What it keeps to in placing VMs.
+    /// Placement policy.
     pub policy: PolicyView,
-    /// What would find no host if as many were lost as the policy says, at least one; null: all VMs would, if it is known.
+    /// Reason why some VMs could not restart after `policy.failures_to_tolerate` host failures (at least one); null if
+    /// all could, or if `spare_known` is false.
     pub no_spare: Option<ReasonView>,
-    /// Whether that was looked at.
+    /// Whether `no_spare` was computed.
     pub spare_known: bool,
-    /// When the authority's certificate ends, and all others with it, Unix seconds; null: not known.
+    /// Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
     pub ca_until_s: Option<u64>,
-    /// Whether the controllers renew the certificates of hosts and their own.
+    /// Whether the controllers renew their own certificates and those of the hosts.
     pub renews_certificates: bool,
-    /// While it recovers from a restore: the hosts that have not said yet what runs there; else null.
+    /// Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
+    /// cluster is not recovering.
     pub awaited_hosts: Option<Vec<String>>,
 }
 
-/// What the cluster keeps to in placing VMs.
+/// The placement policy of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct PolicyView {
-    /// Hosts that it is to be able to lose.
+    /// Number of host failures after which all VMs should be able to restart.
     pub failures_to_tolerate: u32,
-    /// Whether it refuses what would keep it from that.
+    /// Whether the cluster refuses starts, resizes and drains that would violate `failures_to_tolerate`.
     pub enforce: bool,
-    /// Whether it evens the hosts' load out by itself.
+    /// Whether the cluster balances the load of the hosts automatically.
     pub balance: bool,
 }
 
@@ -63,41 +66,59 @@ impl ClusterView {
     }
 }
 
+view_enum! {
+    /// Role of a controller in the cluster.
+    MemberRole {
+        /// The controller is the leader.
+        Leader = "leader",
+        /// The controller votes, and replicates the log.
+        Follower = "follower",
+        /// The leader has no contact with the controller.
+        Unreachable = "unreachable",
+        /// The controller copies the log and does not vote yet.
+        Joining = "joining",
+        /// The controller was added, but has not connected yet.
+        Awaited = "awaited",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
+    }
+}
+
 /// A controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct MemberView {
-    /// Its number.
+    /// Raft ID of the controller; 0 while its role is `awaited`.
     pub id: u64,
-    /// Its name.
+    /// Name of the controller.
     pub name: String,
-    /// `ip:port`.
+    /// Address of the controller, as `ip:port`.
     pub addr: String,
-    /// `leader`, `follower`, `unreachable`, `joining` or `awaited`.
-    pub role: String,
-    /// Replicated up to this log index, as the leader knows it.
+    /// Current role of the controller.
+    pub role: MemberRole,
+    /// Index of the last Raft log entry known to be replicated to the controller; 0 if unknown.
     pub matched: u64,
-    /// When its certificate ends, Unix seconds; null: not known.
+    /// Time at which the controller's certificate expires, in Unix seconds; null if unknown.
     pub certificate_until_s: Option<u64>,
 }
 
-/// The cluster's settings.
+/// The settings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SettingsView {
-    /// A host's right to run.
+    /// Time for which a host may run its VMs without a new heartbeat, in milliseconds.
     pub lease_ms: u64,
-    /// The controllers wait this much longer.
+    /// Time that the leader waits after a lease has expired before it declares the host down, in milliseconds.
     pub drift_margin_ms: u64,
-    /// How often a host renews.
+    /// Interval between the heartbeats of a host, in milliseconds.
     pub heartbeat_ms: u64,
-    /// The default intent of a migration.
+    /// Default limit of a migration's blackout, in milliseconds.
     pub max_downtime_ms: u32,
-    /// A migration's target must listen by then.
+    /// Time within which the target VMM of a migration must listen, in milliseconds.
     pub prepare_timeout_ms: u64,
-    /// A migration without any progress for so long is aborted.
+    /// Time without progress after which a migration is aborted, in milliseconds.
     pub stall_timeout_ms: u64,
-    /// From the source's pause to the commit.
+    /// Time allowed from the pause of a migration's source to the hand-over, in milliseconds.
     pub switchover_timeout_ms: u64,
-    /// Whether migrations may ask for unencrypted pages.
+    /// Whether migrations may send pages unencrypted.
     pub allow_plaintext: bool,
 }
 
@@ -150,7 +171,7 @@ impl From<v1::Member> for MemberView {
             id,
             name,
             addr,
-            role,
+            role: MemberRole::parse(&role).unwrap_or(MemberRole::Unspecified),
             matched,
             certificate_until_s: some(certificate_until_s),
         }

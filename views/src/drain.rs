@@ -4,17 +4,18 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
 
-/// Why a host gets no VMs.
+/// A cordon: no new VMs are placed on the host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct CordonView {
-    /// As it was given.
+    /// Reason given for the cordon; null if none was given.
     pub reason: Option<String>,
-    /// Who wants it.
+    /// Identity that requested the cordon, such as `user/admin`.
     pub requested_by: String,
-    /// Unix milliseconds.
+    /// Time at which the host was cordoned, in Unix milliseconds.
     pub since_ms: u64,
 }
 
@@ -28,35 +29,65 @@ impl From<v1::Cordon> for CordonView {
     }
 }
 
-/// How far a host's drain is, or the return of its VMs.
+view_enum! {
+    /// Phase of a drain.
+    DrainPhase from DrainPhase {
+        /// VMs are being migrated away from the host.
+        Moving = "moving",
+        /// The host has no VMs and is safe to reboot.
+        Empty = "empty",
+        /// The drain failed; migrated VMs stay on their new hosts.
+        Failed = "failed",
+        /// A user aborted the drain; migrated VMs stay on their new hosts.
+        Aborted = "aborted",
+        /// The host accepts VMs again, and its VMs are being migrated back.
+        Returning = "returning",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
+    }
+}
+
+view_enum! {
+    /// Action of a drain for a VM that cannot be migrated.
+    OnStuck from OnStuck {
+        /// Migrate the other VMs, then fail the drain.
+        Fail | Unspecified = "fail",
+        /// Retry until the deadline.
+        Wait = "wait",
+        /// Shut the guest down and start the VM on another host.
+        Stop = "stop",
+    }
+}
+
+/// The progress of a drain, or of the return of the VMs after it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DrainView {
-    /// `moving`, `empty`, `failed`, `aborted` or `returning`.
-    pub phase: &'static str,
-    /// `fail`, `wait` or `stop`.
-    pub on_stuck: &'static str,
-    /// Unix milliseconds.
+    /// Current phase of the drain.
+    pub phase: DrainPhase,
+    /// Action for a VM that cannot be migrated.
+    pub on_stuck: OnStuck,
+    /// Time at which the drain fails unless it has finished, in Unix milliseconds.
     pub deadline_ms: u64,
-    /// Unix milliseconds.
+    /// Time at which the drain or the return of the VMs began, in Unix milliseconds.
     pub started_ms: u64,
-    /// Who wants it.
+    /// Identity that requested the drain, such as `user/admin`.
     pub requested_by: String,
-    /// Why it failed.
+    /// Reason why the drain failed; null if it did not fail.
     pub reason: Option<ReasonView>,
-    /// VMs that have moved, were shut down, or cannot be moved.
+    /// VMs that were migrated, were shut down, or cannot be migrated, sorted by name.
     pub vms: Vec<DrainedVmView>,
 }
 
-/// One VM of a drain.
+/// The result of a drain for one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DrainedVmView {
-    /// Its name.
+    /// Name of the VM.
     pub vm: String,
-    /// Where it has moved.
+    /// Name of the host to which the VM was migrated; null if it was not migrated.
     pub to: Option<String>,
-    /// Whether its guest was shut down for the drain.
+    /// Whether the guest was shut down for the drain.
     pub stopped: bool,
-    /// Why it cannot be moved.
+    /// Reason why the VM cannot be migrated; null if there is no obstacle.
     pub reason: Option<ReasonView>,
 }
 
@@ -85,22 +116,9 @@ impl From<v1::DrainedVm> for DrainedVmView {
 
 impl From<v1::Drain> for DrainView {
     fn from(drain: v1::Drain) -> Self {
-        let phase = match drain.phase() {
-            v1::DrainPhase::Unspecified => "unspecified",
-            v1::DrainPhase::Moving => "moving",
-            v1::DrainPhase::Empty => "empty",
-            v1::DrainPhase::Failed => "failed",
-            v1::DrainPhase::Aborted => "aborted",
-            v1::DrainPhase::Returning => "returning",
-        };
-        let on_stuck = match drain.on_stuck() {
-            v1::OnStuck::Unspecified | v1::OnStuck::Fail => "fail",
-            v1::OnStuck::Wait => "wait",
-            v1::OnStuck::Stop => "stop",
-        };
         Self {
-            phase,
-            on_stuck,
+            phase: drain.phase().into(),
+            on_stuck: drain.on_stuck().into(),
             deadline_ms: drain.deadline_ms,
             started_ms: drain.started_ms,
             requested_by: drain.requested_by,
@@ -110,33 +128,33 @@ impl From<v1::Drain> for DrainView {
     }
 }
 
-/// What a drain would do.
+/// The migrations that a drain would perform now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DrainPlanView {
-    /// The host.
+    /// Name of the host to drain.
     pub host: String,
-    /// Its VMs, in the order in which they would leave it.
+    /// VMs of the host, in the order in which they would be migrated.
     pub moves: Vec<PlannedMoveView>,
-    /// Of all moves; null: no VM can move.
+    /// Estimated duration of the whole drain, in milliseconds; null if no VM would be migrated.
     pub expected_ms: Option<u64>,
-    /// What the cluster could not bear after that.
+    /// Reason why some VMs could not restart if further hosts failed after the drain; null if all could.
     pub no_spare: Option<ReasonView>,
-    /// Whether the times are assumed, because no migration has been measured yet.
+    /// Whether the estimates use default values, because no migration has been measured yet.
     pub times_assumed: bool,
 }
 
-/// One VM of a plan.
+/// The planned migration of one VM in a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct PlannedMoveView {
-    /// Its name.
+    /// Name of the VM.
     pub vm: String,
-    /// Where it would go.
+    /// Name of the target host; null if the VM cannot be migrated.
     pub to: Option<String>,
-    /// How long that would take.
+    /// Estimated duration of the migration, in milliseconds; null if the VM cannot be migrated.
     pub expected_ms: Option<u64>,
-    /// How long its guest would stand still.
+    /// Estimated blackout, in microseconds; null if the VM cannot be migrated.
     pub expected_blackout_us: Option<u64>,
-    /// Why it cannot be moved.
+    /// Reason why the VM cannot be migrated; null if it can.
     pub obstacle: Option<ReasonView>,
 }
 

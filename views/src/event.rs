@@ -4,18 +4,18 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// Something that happened.
+/// An event in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct EventView {
-    /// Rises by one, cluster-wide.
+    /// Sequence number; increases by one with each event in the cluster.
     pub seq: u64,
-    /// Unix milliseconds.
+    /// Time of the event, in Unix milliseconds.
     pub time_ms: u64,
-    /// `vm.running`, `migration.planned`, …
+    /// Kind of the event, such as `vm.running` or `migration.planned`. New kinds may be added.
     pub kind: String,
-    /// `vm/vm1`, `host/host1`, `migration/m1`.
+    /// Object of the event, such as `vm/vm1`, `host/host1` or `migration/m1`.
     pub subject: String,
-    /// For people.
+    /// Human-readable description of the event.
     pub message: String,
 }
 

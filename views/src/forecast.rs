@@ -4,111 +4,124 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
 use crate::units::{bytes, micros, millis};
 use crate::wire::some;
 
-/// A dry run.
+/// The result of a migration's dry run: the preflight checks and the forecast.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DryRunView {
-    /// The VM that would move.
+    /// Name of the VM.
     pub vm: String,
-    /// The host it would leave.
+    /// Name of the source host; null if the VM has no host.
     pub from: Option<String>,
-    /// The host it would go to; null: none fits.
+    /// Name of the target host; null if no host is suitable.
     pub to: Option<String>,
-    /// Whether nothing speaks against it and it would converge.
+    /// Whether the migration would be accepted and is predicted to converge.
     pub feasible: bool,
-    /// The old name of `feasible`, for scripts that read it.
+    /// Old name of `feasible`, with the same value.
     pub works: bool,
-    /// All that was looked at.
+    /// Results of the preflight checks.
     pub findings: Vec<FindingView>,
-    /// What the migration would be refused with.
+    /// Error with which the migration would be refused; null if it would be accepted.
     pub refusal: Option<ReasonView>,
-    /// The request's field at fault, for a refusal.
+    /// Field of the request that causes `refusal`; null if there is no refusal, or it names no field.
     pub refusal_field: Option<String>,
-    /// How it would go; null when it would be refused, and when that is not known.
+    /// Predicted course of the migration; null if it would be refused, is a VMM upgrade, or could not be predicted.
     pub forecast: Option<ForecastView>,
-    /// Why it is not known how it would go.
+    /// Reason why the course could not be predicted; null if the prediction succeeded or was not attempted.
     pub unknown: Option<ReasonView>,
-    /// What was asked, the cluster's defaults filled in.
+    /// Options of the migration, with the cluster's defaults filled in.
     pub options: OptionsView,
-    /// For how long after the move the guest has no network; null: it keeps it.
+    /// Time after the migration during which the guest has no network, because a bridge on the target uses a spanning
+    /// tree, in seconds; null if there is no delay.
     pub network_delay_s: Option<u32>,
 }
 
-/// One thing that was looked at.
+/// The result of one preflight check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct FindingView {
-    /// Its name: `options`, `migration`, `state`, `target`, ….
+    /// Name of the check, such as `options`, `state`, `target` or `memory`.
     pub check: String,
-    /// Whether it speaks for the migration.
+    /// Whether the check passed.
     pub passed: bool,
-    /// What was found.
+    /// Human-readable result of the check.
     pub message: String,
-    /// The stable code of what speaks against it.
+    /// Stable error code; null if the check passed.
     pub code: Option<String>,
 }
 
-/// How a migration would go, or was thought to go.
+/// The predicted course of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ForecastView {
-    /// Whether it would end within what is allowed.
+    /// Whether the migration is predicted to finish within its limits.
     pub converges: bool,
-    /// What it would be given up with.
+    /// Predicted abort reason; null if the migration converges.
     pub reason: Option<ReasonView>,
-    /// Until the guest runs at the target, or until it is given up.
+    /// Predicted time until the guest runs on the target or the migration is aborted, in milliseconds.
     pub total_ms: u64,
-    /// On the wire.
+    /// Predicted amount of data sent, in bytes.
     pub bytes: u64,
-    /// Rounds over the dirty pages.
+    /// Predicted number of rounds, including the last pass during the blackout.
     pub rounds: u32,
-    /// How long the guest would stand still; of one that is given up, if it were paused then.
+    /// Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
+    /// after the last round.
     pub blackout_us: u64,
-    /// The blackout that is allowed.
+    /// Limit of the blackout used for the forecast, in milliseconds.
     pub max_downtime_ms: u32,
-    /// The most that each vCPU would be held back, percent of its time.
+    /// Predicted maximum throttle, in percent of each vCPU's time.
     pub throttle_percent: u32,
-    /// The guest's memory.
+    /// Memory size of the VM, in bytes.
     pub memory_bytes: u64,
-    /// What of it was ever written.
+    /// Guest memory that is backed by pages on the source, in bytes. The rest is sent as runs of zeros.
     pub populated_bytes: u64,
-    /// Distinct pages that the guest writes a second.
+    /// Rate at which the guest wrote distinct pages in the shortest window, in bytes per second.
     pub dirty_bytes_per_s: u64,
-    /// Distinct pages that it wrote while it was watched.
+    /// Size of the distinct pages that the guest wrote during the whole measurement, in bytes.
     pub working_set_bytes: u64,
-    /// What it wrote within each length of time.
+    /// Measurements of the guest's writes, shortest window first.
     pub windows: Vec<WindowView>,
-    /// What the link is thought to carry.
+    /// Bandwidth assumed between the hosts, in bytes per second.
     pub bandwidth_bytes_per_s: u64,
-    /// Why: `receipts` of the last migrations between the two hosts, or `default`.
-    pub bandwidth_source: String,
-    /// What would do where it does not converge, each by itself; null: nothing.
+    /// Source of the assumed bandwidth.
+    pub bandwidth_source: BandwidthSource,
+    /// Changes that would make the migration converge.
     pub needed: NeededView,
-    /// It converges only by post-copy: so long the guest would run at the target before all its pages are there.
+    /// Predicted duration of post-copy, in milliseconds; null if post-copy would not be used.
     pub post_copy_ms: Option<u64>,
-    /// Unix milliseconds.
+    /// Time at which the forecast was made, in Unix milliseconds.
     pub made_ms: u64,
 }
 
-/// Distinct pages written within a length of time.
+view_enum! {
+    /// Source of the bandwidth that a forecast assumes.
+    BandwidthSource {
+        /// Measured in recent migrations between the two hosts.
+        Measured = "receipts",
+        /// A default value, because no such migration was measured.
+        Assumed = "default",
+    }
+}
+
+/// The guest's writes within one measurement window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct WindowView {
-    /// The length.
+    /// Length of the window, in microseconds.
     pub us: u64,
-    /// The pages.
+    /// Size of the distinct pages written within the window, in bytes.
     pub bytes: u64,
 }
 
-/// What would make a migration converge.
+/// Changes that would each be enough to make a migration converge. All are null if it converges already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NeededView {
-    /// So long a blackout.
+    /// Sufficient limit of the blackout, in milliseconds; null if no allowed limit is enough.
     pub max_downtime_ms: Option<u32>,
-    /// So fast a link.
+    /// Sufficient bandwidth, in bytes per second; null if no possible bandwidth is enough.
     pub bandwidth_bytes_per_s: Option<u64>,
-    /// Such a throttle.
+    /// Sufficient throttle, in percent of each vCPU's time; null if no allowed throttle is enough.
     pub throttle_percent: Option<u32>,
 }
 
@@ -168,7 +181,8 @@ impl From<v1::Forecast> for ForecastView {
                 })
                 .collect(),
             bandwidth_bytes_per_s: reported.bandwidth_bytes_per_s,
-            bandwidth_source: reported.bandwidth_source,
+            bandwidth_source: BandwidthSource::parse(&reported.bandwidth_source)
+                .unwrap_or(BandwidthSource::Assumed),
             needed: NeededView {
                 max_downtime_ms: some(reported.max_downtime_ms_needed),
                 bandwidth_bytes_per_s: some(reported.bandwidth_bytes_per_s_needed),

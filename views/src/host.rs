@@ -5,6 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::drain::{CordonView, DrainView};
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::upgrade::VmmView;
 use crate::volume::PoolView;
@@ -13,108 +14,116 @@ use crate::wire::some;
 /// A host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct HostView {
-    /// Its name.
+    /// Name of the host.
     pub name: String,
-    /// `up` or `down`.
-    pub state: &'static str,
-    /// `rack=a`, by key.
+    /// Current state of the host.
+    pub state: HostState,
+    /// Labels of the host, such as `rack=a`, sorted by key.
     pub labels: Vec<String>,
-    /// VMs placed on it.
+    /// Number of VMs placed on the host.
     pub vms: u32,
-    /// CPUs of the host.
+    /// Number of CPUs of the host.
     pub cpus: u32,
-    /// Virtual CPUs of the VMs placed on it.
+    /// Number of vCPUs of the VMs on the host, including reservations for migrations.
     pub used_vcpus: u32,
-    /// What guests may use.
+    /// Memory that the host offers to guests, in MiB.
     pub memory_mib: u64,
-    /// What the VMs placed on it use.
+    /// Memory of the VMs on the host, including reservations for migrations, in MiB.
     pub used_memory_mib: u64,
-    /// `ip:port` of its agent.
+    /// Address of the host's agent, as `ip:port`.
     pub agent_addr: String,
-    /// Migrations to it come to this address.
+    /// IP address at which the host receives migrations.
     pub migration_ip: String,
-    /// Of its agent.
+    /// Version of the host's agent.
     pub version: String,
-    /// The VMM that is installed; null: it could not be asked.
+    /// VMM installed on the host; null if the agent could not query it.
     pub vmm: Option<VmmView>,
-    /// Version of the save-state it writes.
+    /// Newest device model that the host supports. The host cannot run a VM with a higher one.
     pub device_model: u32,
-    /// Of its kernel.
+    /// Boot ID of the host's kernel; changes with each reboot.
     pub boot_id: String,
-    /// When its agent's certificate ends, Unix seconds; null: not known.
+    /// Time at which the agent's certificate expires, in Unix seconds; null if unknown.
     pub certificate_until_s: Option<u64>,
-    /// The images it has.
+    /// Images on the host, sorted by name.
     pub images: Vec<HostImageView>,
-    /// Storage for volumes that it reaches.
+    /// Names of the pools that the host offers.
     pub pools: Vec<String>,
-    /// Space and problems of the pools that it is configured with; empty: not known.
+    /// Space and problems of the pools configured on the host; empty if unknown to the answering controller.
     pub pool_status: Vec<PoolView>,
-    /// Networks of kind `bridge` that it offers.
+    /// Names of the networks of kind `bridge` that the host offers.
     pub networks: Vec<String>,
-    /// Its address in tunnels; null: it offers no network of kind `vxlan`.
+    /// IP address of the host's VXLAN tunnels; null if the host offers no networks of kind `vxlan`.
     pub vxlan: Option<String>,
-    /// `ok`, or why it offers less than it is configured to; null: nothing is configured.
+    /// `ok`, or the reason why the host does not offer all configured networks; null if none are configured.
     pub networking: Option<String>,
-    /// `ok`, or why it cannot be the gateway host of networks with NAT; null: it offers no tunnels.
+    /// `ok`, or the reason why the host cannot be the gateway host of networks with NAT; null if the host offers no
+    /// tunnels.
     pub nat: Option<String>,
-    /// `ok`, or what its VMMs' sandbox lacks; null: it did not say.
+    /// `ok`, or the protections that the VMM sandbox lacks on the host; null if not reported.
     pub sandbox: Option<String>,
-    /// `ok`, or why its VMs have no volumes on exports of NBD servers; null: its agent knows none.
+    /// `ok`, or the reason why VMs on the host cannot use volumes on NBD exports; null if not reported.
     pub exports: Option<String>,
-    /// What KVM offers.
+    /// Names of the KVM capabilities of the host.
     pub kvm_caps: Vec<String>,
-    /// The CPU's features.
+    /// Names of the CPU features of the host.
     pub cpu_features: Vec<String>,
-    /// What it has of the CPU features that guests see only if all hosts have them.
+    /// CPU features of the host that guests see only if all hosts have them.
     pub optional_cpu_features: Vec<String>,
-    /// The same for the instructions that only guests of the CPU profile `cluster` see.
+    /// Instruction set extensions of the host that guests see only with the CPU profile `cluster`, and only if all
+    /// hosts have them.
     pub cpu_extensions: Vec<String>,
-    /// What switches it off when it is lost; null: nothing does.
+    /// URL of the BMC that powers the host off when it is lost; null if none is configured.
     pub bmc: Option<String>,
-    /// Why it could not be switched off when it was lost last; null: it could.
+    /// Reason why the last power-off through the BMC failed; null if it did not fail.
     pub bmc_problem: Option<ReasonView>,
-    /// Since when it gets no VMs, because it was lost too often; null: it does. Unix milliseconds.
+    /// Time at which the host was quarantined for being lost too often, in Unix milliseconds; null if it is not
+    /// quarantined.
     pub quarantined_ms: Option<u64>,
-    /// Why it gets no VMs, since a person wants that; null: it does.
+    /// Cordon of the host; null if the host is not cordoned.
     pub cordon: Option<CordonView>,
-    /// Its last drain, until its VMs are back.
+    /// Latest drain of the host; null if there was none, or the host is back in service.
     pub drain: Option<DrainView>,
-    /// Unix milliseconds.
+    /// Time at which the host registered, in Unix milliseconds.
     pub registered_ms: u64,
-    /// Unix milliseconds.
+    /// Time of the last change of the host's state or configuration, in Unix milliseconds.
     pub changed_ms: u64,
 }
 
-/// An image as one host has it.
+/// An image file on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct HostImageView {
-    /// Its name.
+    /// Name of the image.
     pub name: String,
-    /// `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or another format, e.g. `vmdk`.
+    /// Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
+    /// unsupported one such as `vmdk`.
     pub kind: String,
-    /// Its length.
+    /// Size of the file, in bytes.
     pub bytes: u64,
-    /// The size of the disk that it is the content of.
+    /// Size of the disk that the image contains, in bytes; null if it is not a disk image.
     pub disk_bytes: Option<u64>,
-    /// Its BLAKE3 digest; empty until the host has computed it.
+    /// BLAKE3 digest of the file, in hexadecimal; empty until the host has computed it.
     pub blake3: String,
-    /// Why it cannot be used.
+    /// Reason why the image cannot be used; null if it can.
     pub problem: Option<String>,
-    /// The command that makes a usable image of it.
+    /// Command that converts the image into a usable one; null if none is needed or known.
     pub remedy: Option<String>,
 }
 
-fn host_state_word(state: v1::HostState) -> &'static str {
-    match state {
-        v1::HostState::Unspecified => "unspecified",
-        v1::HostState::Up => "up",
-        v1::HostState::Down => "down",
+view_enum! {
+    /// State of a host.
+    HostState from HostState {
+        /// The host renews its lease.
+        Up = "up",
+        /// The lease of the host has expired.
+        Down = "down",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
     }
 }
 
 impl From<v1::Host> for HostView {
     fn from(host: v1::Host) -> Self {
-        let state = host_state_word(host.state());
+        let state = HostState::from(host.state());
         let spec = host.spec.unwrap_or_default();
         let capacity = spec.capacity.unwrap_or_default();
         Self {

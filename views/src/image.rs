@@ -9,13 +9,13 @@ use utoipa::ToSchema;
 use crate::host::{HostImageView, HostView};
 use crate::reason::ReasonView;
 
-/// An image and the hosts that have it.
+/// An image and the hosts that have it. Different files with the same name are listed separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ImageView {
-    /// The image.
+    /// Properties of the image file.
     #[serde(flatten)]
     pub image: HostImageView,
-    /// Names of hosts.
+    /// Names of the hosts that have the file.
     pub hosts: Vec<String>,
 }
 
@@ -39,25 +39,25 @@ impl ImageView {
     }
 }
 
-/// An import or a deletion.
+/// The result of importing or deleting an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ImageChangeView {
-    /// The image's name.
+    /// Name of the image.
     pub name: String,
-    /// The hosts that took part, by name.
+    /// Result on each host that took part, sorted by host name.
     pub hosts: Vec<ImageOnHostView>,
-    /// Hosts that are down and were left out.
+    /// Names of the hosts that an import skipped because they are down.
     pub down: Vec<String>,
 }
 
-/// The result on one host.
+/// The result of an image import or deletion on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ImageOnHostView {
-    /// The host.
+    /// Name of the host.
     pub host: String,
-    /// Whether it had the same file before.
+    /// Whether the host already had the same file.
     pub unchanged: bool,
-    /// Why it failed there; null: it did not.
+    /// Reason why the change failed on the host; null if it succeeded.
     pub reason: Option<ReasonView>,
 }
 

@@ -6,6 +6,7 @@
 mod access;
 mod cluster;
 mod drain;
+mod enums;
 mod event;
 mod forecast;
 mod host;
@@ -25,25 +26,29 @@ mod volume;
 mod wire;
 
 pub use access::{
-    AuditView, CreatedJoinTokenView, CreatedTokenView, JoinTokenView, RoleView, TokenView, UserView,
+    AuditView, CreatedJoinTokenView, CreatedTokenView, JoinTokenView, Role, RoleView, TokenView, UserView,
     WhoAmIView, role_word,
 };
-pub use cluster::{ClusterView, MemberView, PolicyView, SettingsView};
-pub use drain::{CordonView, DrainPlanView, DrainView, DrainedVmView, PlannedMoveView};
+pub use cluster::{ClusterView, MemberRole, MemberView, PolicyView, SettingsView};
+pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
 pub use event::EventView;
-pub use forecast::{DryRunView, FindingView, ForecastView, NeededView, WindowView};
-pub use host::{HostImageView, HostView};
-pub use host_check::{HostCheckView, HostChecksView};
+pub use forecast::{BandwidthSource, DryRunView, FindingView, ForecastView, NeededView, WindowView};
+pub use host::{HostImageView, HostState, HostView};
+pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use migration::{
-    BlackoutView, EncodingView, MigrationView, PostCopyView, ProgressView, ReceiptView, StreamView,
+    BlackoutView, EncodingView, MigrationPhase, MigrationView, PostCopyView, ProgressView, ReceiptView,
+    StreamView,
 };
-pub use network::NetworkView;
+pub use network::{NetworkKind, NetworkView};
 pub use openapi::require_all_keys;
-pub use options::OptionsView;
-pub use placement::{BalanceMoveView, ExplanationView, HostFitView};
+pub use options::{Compression, OptionsView};
+pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRuleKind, PlacementRuleView};
 pub use reason::ReasonView;
-pub use snapshot::{BytesView, SnapshotView, SnapshotVolumeView};
-pub use upgrade::{UpgradeView, VmmView};
-pub use vm::{CloudView, DiskView, MemoryView, NicView, PlacementView, SpecView, VmView, vm_state_word};
-pub use volume::{PoolSpace, PoolView, VolumeView};
+pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
+pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};
+pub use vm::{
+    CloudView, DiskView, MemoryView, NicView, PlacementView, Priority, RestartPolicy, SpecView, VmState,
+    VmView, vm_state_word,
+};
+pub use volume::{PoolSpace, PoolView, VolumeState, VolumeView};

@@ -4,180 +4,191 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::forecast::ForecastView;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
 use crate::units::{bytes, micros, millis};
 use crate::wire::some;
 
-/// A migration.
+/// A live migration, or a VMM upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct MigrationView {
-    /// `m1`, `m2`, …
+    /// ID of the migration, such as `m1`.
     pub id: String,
-    /// The VM that moves.
+    /// Name of the VM.
     pub vm: String,
-    /// The host it leaves.
+    /// Name of the source host.
     pub from: String,
-    /// The host it goes to.
+    /// Name of the target host. It equals `from` for a VMM upgrade.
     pub to: String,
-    /// `planned`, `preparing`, `pre-copy`, `switchover`, `ready`, `committed`, `post-copy`, `done` or `aborted`.
-    pub phase: &'static str,
-    /// For an aborted one: the phase it was in.
-    pub ended_in: Option<&'static str>,
-    /// For an aborted one: why.
+    /// Current phase of the migration.
+    pub phase: MigrationPhase,
+    /// Phase in which the migration was aborted, or `post-copy` if it ended there without a receipt; otherwise null.
+    pub ended_in: Option<MigrationPhase>,
+    /// Reason why the migration was aborted, or why the VM was lost during post-copy; otherwise null.
     pub reason: Option<ReasonView>,
-    /// How it went, once it is done.
+    /// Measurements of the finished migration; null until it is done, and if the target did not report them.
     pub receipt: Option<ReceiptView>,
-    /// How far it is, while it is under way.
+    /// Current progress; null before the first report and after the migration has ended.
     pub progress: Option<ProgressView>,
-    /// What was asked of it.
+    /// Options of the migration.
     pub options: OptionsView,
-    /// What a dry run shortly before expected.
+    /// Forecast of a dry run made shortly before the migration; null if there was none.
     pub forecast: Option<ForecastView>,
-    /// The epoch that the target gets.
+    /// Run epoch that the VM gets on the target.
     pub epoch: u64,
-    /// Who asked for it.
+    /// Identity that requested the migration, such as `user/admin`; null if unknown.
     pub requested_by: Option<String>,
-    /// Unix milliseconds.
+    /// Time at which the migration was requested, in Unix milliseconds.
     pub created_ms: u64,
-    /// Unix milliseconds.
+    /// Time of the last stored change of the migration, in Unix milliseconds. Progress does not count.
     pub changed_ms: u64,
 }
 
-/// How a migration went.
+/// The measurements of a finished migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ReceiptView {
-    /// From the source's connect to the target's resume.
+    /// Time from the source's connection to the target until the guest resumed, in milliseconds.
     pub total_ms: u64,
-    /// On the wire, headers included.
+    /// Data sent from the source to the target, including headers, in bytes.
     pub bytes: u64,
-    /// Rounds over the dirty pages.
+    /// Number of rounds over the dirty pages.
     pub rounds: u32,
-    /// The time the guest stood still, in parts.
+    /// The blackout and its parts, in microseconds.
     pub blackout_us: BlackoutView,
-    /// Pages sent with content.
+    /// Number of pages sent with content.
     pub pages: u64,
-    /// Pages sent as runs of zeros.
+    /// Number of pages sent as runs of zeros.
     pub zero_pages: u64,
-    /// How dirty pages were found.
+    /// Method of dirty page tracking as reported by the source, such as `bitmap` or `ring`.
     pub tracker: String,
-    /// TCP streams that carried pages.
+    /// Number of TCP streams that carried pages.
     pub streams: u32,
-    /// Whether they were unencrypted.
+    /// Whether the pages were sent unencrypted.
     pub plaintext: bool,
-    /// The most that each vCPU was held back, percent of its time.
+    /// Highest throttle applied, in percent of each vCPU's time.
     pub throttle_percent: u32,
-    /// How pages with content travelled; null: by a VMM that did not count.
+    /// Compression statistics; null if the VMM did not report them.
     pub encoding: Option<EncodingView>,
-    /// What happened after the hand-over; null: all pages were there before it.
+    /// Statistics of post-copy; null if all pages arrived before the hand-over.
     pub post_copy: Option<PostCopyView>,
-    /// Why post-copy, which was allowed, could not have been done; null: it could, or was not allowed.
+    /// Reason why post-copy was allowed but not available; null if it was available or not allowed.
     pub post_copy_unavailable: Option<String>,
 }
 
-/// How pages with content travelled.
+/// Compression statistics of the pages that were sent with content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct EncodingView {
-    /// Pages compressed with LZ4.
+    /// Number of pages compressed with LZ4.
     pub lz4_pages: u64,
-    /// Pages compressed with Zstandard.
+    /// Number of pages compressed with Zstandard.
     pub zstd_pages: u64,
-    /// Pages as what had changed in them.
+    /// Number of pages sent as the difference from an earlier copy.
     pub delta_pages: u64,
-    /// All of them as the guest has them.
+    /// Size of all pages with content before encoding, in bytes.
     pub content_bytes: u64,
-    /// The frames that carried them.
+    /// Size of the frames that carried these pages, in bytes.
     pub sent_bytes: u64,
 }
 
-/// The phase in which the guest ran at the target while its pages came.
+/// Statistics of post-copy, in which the guest ran on the target while pages were still arriving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct PostCopyView {
-    /// That the target lacked when the guest began to run there.
+    /// Number of pages that the target lacked when the guest resumed.
     pub pages: u64,
-    /// From then until it had them.
+    /// Time from the resume until the last page arrived, in microseconds.
     pub duration_us: u64,
-    /// Pages that the guest had to wait for.
+    /// Number of pages for which the guest had to wait.
     pub faults: u64,
-    /// How long, on average.
+    /// Mean wait for a page, in microseconds.
     pub fault_mean_us: u64,
-    /// And at most.
+    /// Longest wait for a page, in microseconds.
     pub fault_longest_us: u64,
 }
 
-/// The time the guest stood still, in parts, in microseconds.
+/// The blackout of a migration, during which the guest did not run, and its parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct BlackoutView {
-    /// Stopping the vCPUs.
+    /// Time to stop the vCPUs, including `flush`, in microseconds.
     pub pause: u64,
-    /// The last dirty pages.
+    /// Time to send the last dirty pages, in microseconds.
     pub last_pages: u64,
-    /// Saving, sending, restoring and checking the state.
+    /// Time to save, send, restore and verify the device state, in microseconds.
     pub state: u64,
-    /// From Ready until the grant arrived.
+    /// Time from when the target was ready until it received its grant, in microseconds.
     pub commit: u64,
-    /// From the grant until the vCPUs ran.
+    /// Time from the grant until the vCPUs ran, in microseconds.
     pub resume: u64,
-    /// All of it.
+    /// The whole blackout, in microseconds.
     pub total: u64,
-    /// Of the pause: what the guest had written last to its disks.
+    /// Part of `pause` spent flushing the guest's last disk writes, in microseconds.
     pub flush: u64,
 }
 
-/// How far a migration is.
+/// The progress of a running migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ProgressView {
-    /// The round over the dirty pages.
+    /// Number of the current round over the dirty pages.
     pub round: u32,
-    /// On the wire so far.
+    /// Data sent so far, in bytes.
     pub bytes_sent: u64,
-    /// The guest's memory.
+    /// Memory size of the VM, in bytes.
     pub bytes_total: u64,
-    /// Known to be dirty or unsent.
+    /// Memory that is known to be dirty or not sent yet, in bytes.
     pub bytes_remaining: u64,
-    /// How fast the guest writes.
+    /// Rate at which the guest dirties memory, in bytes per second; 0 until it is measured.
     pub dirty_bytes_per_s: u64,
-    /// How fast the link carries.
+    /// Measured bandwidth, in bytes per second; 0 until it is measured.
     pub bandwidth_bytes_per_s: u64,
-    /// Expected until the end.
+    /// Estimated remaining time, in milliseconds; null if unknown.
     pub eta_ms: Option<u64>,
-    /// How much each vCPU is held back now, percent of its time.
+    /// Current throttle, in percent of each vCPU's time.
     pub throttle_percent: u32,
-    /// TCP streams in use.
+    /// Number of TCP streams in use.
     pub streams: u32,
-    /// What each of them does, in pre-copy.
+    /// Progress of each TCP stream; empty outside pre-copy.
     pub by_stream: Vec<StreamView>,
 }
 
-/// One TCP stream of a migration under way.
+/// The progress of one TCP stream of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct StreamView {
-    /// From 0 on.
+    /// Number of the stream, starting at 0.
     pub number: u32,
-    /// On the wire so far.
+    /// Data sent on the stream so far, in bytes.
     pub bytes: u64,
-    /// Of late.
+    /// Recent throughput of the stream, in bytes per second.
     pub bytes_per_s: u64,
-    /// Pages taken on and not written yet.
+    /// Number of pages that wait to be written to the stream.
     pub pages_queued: u64,
-    /// So long nothing went out although there was something to write; null: it is not stalled.
+    /// Time for which the stream has had data but sent nothing, in milliseconds; null if that is less than a second.
     pub stalled_ms: Option<u64>,
 }
 
-/// The word for a migration's phase.
-fn phase_word(phase: v1::MigrationPhase) -> &'static str {
-    match phase {
-        v1::MigrationPhase::Unspecified => "unspecified",
-        v1::MigrationPhase::Planned => "planned",
-        v1::MigrationPhase::Preparing => "preparing",
-        v1::MigrationPhase::PreCopy => "pre-copy",
-        v1::MigrationPhase::Switchover => "switchover",
-        v1::MigrationPhase::Ready => "ready",
-        v1::MigrationPhase::Committed => "committed",
-        v1::MigrationPhase::PostCopy => "post-copy",
-        v1::MigrationPhase::Done => "done",
-        v1::MigrationPhase::Aborted => "aborted",
+view_enum! {
+    /// Phase of a migration.
+    MigrationPhase from MigrationPhase {
+        /// The migration was accepted and waits to begin.
+        Planned = "planned",
+        /// The target host starts a VMM.
+        Preparing = "preparing",
+        /// Memory is copied while the guest runs on the source.
+        PreCopy = "pre-copy",
+        /// The guest is paused; the last pages and the device state are copied.
+        Switchover = "switchover",
+        /// The target has verified the VM and waits for the hand-over.
+        Ready = "ready",
+        /// The VM belongs to the target; the migration can no longer be cancelled.
+        Committed = "committed",
+        /// The guest runs on the target, which fetches the missing pages from the source.
+        PostCopy = "post-copy",
+        /// The migration ended after the hand-over.
+        Done = "done",
+        /// The migration ended without a hand-over.
+        Aborted = "aborted",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
     }
 }
 
@@ -192,8 +203,8 @@ impl From<v1::Migration> for MigrationView {
             vm: migration.vm,
             from: migration.from,
             to: migration.to,
-            phase: phase_word(phase),
-            ended_in: ended_in.map(phase_word),
+            phase: phase.into(),
+            ended_in: ended_in.map(MigrationPhase::from),
             reason: ReasonView::from_proto(migration.reason),
             receipt: migration.receipt.map(ReceiptView::from),
             progress: migration.progress.filter(|_| !ended).map(ProgressView::from),
@@ -298,7 +309,7 @@ impl StreamView {
 impl MigrationView {
     /// Whether nothing more will happen.
     pub fn ended(&self) -> bool {
-        matches!(self.phase, "done" | "aborted")
+        matches!(self.phase, MigrationPhase::Done | MigrationPhase::Aborted)
     }
 
     /// The outcome in a sentence.
@@ -312,19 +323,19 @@ impl MigrationView {
             ..
         } = self;
         match (*phase, &self.receipt, &self.reason) {
-            ("done", Some(receipt), _) if from == to => {
+            (MigrationPhase::Done, Some(receipt), _) if from == to => {
                 format!(
                     "{id}: {vm} upgraded to another VMM on {to}, blackout {}",
                     micros(receipt.blackout_us.total)
                 )
             }
-            ("done", Some(receipt), _) => {
+            (MigrationPhase::Done, Some(receipt), _) => {
                 format!(
                     "{id}: {vm} migrated {from} -> {to}, blackout {}",
                     micros(receipt.blackout_us.total)
                 )
             }
-            ("aborted", _, reason) => {
+            (MigrationPhase::Aborted, _, reason) => {
                 let during = self
                     .ended_in
                     .map(|phase| format!(" during {phase}"))
@@ -451,19 +462,5 @@ mod tests {
             ..running
         };
         assert_eq!(MigrationView::from(ended).progress, None);
-    }
-
-    #[test]
-    fn every_phase_has_its_own_lower_case_word() {
-        let words: std::collections::BTreeSet<_> = (0..=8)
-            .map(|n| phase_word(v1::MigrationPhase::try_from(n).unwrap()))
-            .inspect(|word| {
-                assert!(
-                    word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-'),
-                    "{word}"
-                )
-            })
-            .collect();
-        assert_eq!(words.len(), 9);
     }
 }

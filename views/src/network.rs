@@ -6,62 +6,74 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::wire::some;
 
-/// A network.
+/// A network: an Ethernet segment to which the NICs of VMs are attached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NetworkView {
-    /// Its name.
+    /// Name of the network.
     pub name: String,
-    /// `bridge` or `vxlan`.
-    pub kind: &'static str,
-    /// VXLAN: its number.
+    /// Kind of the network.
+    pub kind: NetworkKind,
+    /// VXLAN network identifier; null for the kind `bridge`.
     pub vni: Option<u32>,
-    /// VXLAN: the UDP port of its tunnels.
+    /// UDP port of the VXLAN tunnels; null for the kind `bridge`.
     pub port: Option<u32>,
-    /// What VMs' addresses are taken from.
+    /// IPv4 subnet from which VMs get addresses, such as `10.1.0.0/24`; null if the cluster assigns no addresses.
     pub subnet: Option<String>,
-    /// The address in it that no VM gets.
+    /// IPv4 address of the gateway, which is never assigned to a VM; null if the network has no subnet.
     pub gateway: Option<String>,
-    /// Bytes of a packet.
+    /// Maximum transmission unit, in bytes.
     pub mtu: u32,
     /// Whether VMs may send with any source address.
     pub allow_spoofing: bool,
-    /// What VMs' addresses are chosen from; null: all of the subnet.
+    /// Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`; null for the whole subnet.
     pub range: Option<String>,
-    /// Addresses and ranges that no VM gets.
+    /// Addresses and address ranges that are never assigned to a VM.
     pub excluded: Vec<String>,
-    /// Name servers that VMs are told of.
+    /// IP addresses of the DNS servers for VMs.
     pub dns: Vec<String>,
-    /// The hosts' network that it is a VLAN of.
+    /// Name of the host network that carries this VLAN; null if the network is not a VLAN.
     pub trunk: Option<String>,
-    /// Its number there.
+    /// VLAN ID; null if the network is not a VLAN.
     pub vlan: Option<u32>,
-    /// Whether VMs may send VLAN tags.
+    /// Whether VMs may send frames with VLAN tags.
     pub allow_vlan_tags: bool,
     /// Whether VMs may answer DHCP requests.
     pub allow_dhcp_server: bool,
-    /// Whether its VMs reach the outside by one of the hosts, and get their addresses by DHCP.
+    /// Whether VMs reach external networks through NAT on the gateway host, and get their addresses by DHCP.
     pub nat: bool,
-    /// That host; null: none that is up can be it.
+    /// Name of the host that performs NAT; null if the network has no NAT, or no suitable host is up.
     pub gateway_host: Option<String>,
-    /// The VMs that have a NIC in it.
+    /// Names of the VMs that have a NIC in the network.
     pub vms: Vec<String>,
-    /// The hosts that offer it.
+    /// Names of the hosts that offer the network.
     pub hosts: Vec<String>,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
-    /// What hosts say is wrong with it there, and what mends it.
+    /// Problems that hosts report for the network, with remedies. Empty in the answer to a change.
     pub problems: Vec<String>,
+}
+
+view_enum! {
+    /// Kind of a network.
+    NetworkKind from NetworkKind {
+        /// A bridge on each host that offers the network.
+        Bridge | Unspecified = "bridge",
+        /// VXLAN tunnels between the hosts.
+        Vxlan = "vxlan",
+    }
 }
 
 impl From<v1::Network> for NetworkView {
     fn from(network: v1::Network) -> Self {
-        let is_vxlan = network.kind() == v1::NetworkKind::Vxlan;
+        let kind = NetworkKind::from(network.kind());
+        let is_vxlan = kind == NetworkKind::Vxlan;
         let has_subnet = !network.subnet.is_empty();
         Self {
             name: network.name,
-            kind: if is_vxlan { "vxlan" } else { "bridge" },
+            kind,
             vni: is_vxlan.then_some(network.vni),
             port: is_vxlan.then_some(network.port),
             subnet: some(network.subnet),
@@ -98,8 +110,8 @@ impl NetworkView {
     /// Adds what `host` says of this network in its `networking`: each part begins with what it is about, one of `known`, or is about all.
     pub fn note(&mut self, host: &str, networking: &str, known: &BTreeSet<String>) {
         let own = match self.kind {
-            "vxlan" => "vxlan",
-            _ => self.trunk.as_deref().unwrap_or(&self.name),
+            NetworkKind::Vxlan => "vxlan",
+            NetworkKind::Bridge => self.trunk.as_deref().unwrap_or(&self.name),
         };
         let is_of_another = |part: &&str| {
             let about = part.split_once(": ").map(|(about, _)| about);
@@ -125,7 +137,7 @@ impl NetworkView {
             _ if self.nat => "nat".to_owned(),
             (Some(vni), ..) => format!("{} {vni}", self.kind),
             (None, Some(trunk), Some(vlan)) => format!("vlan {vlan} of {trunk}"),
-            _ => self.kind.to_owned(),
+            _ => self.kind.to_string(),
         }
     }
 

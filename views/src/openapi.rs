@@ -1,7 +1,6 @@
 //! What the views' schemas in an OpenAPI document cannot learn from their types.
 
-use utoipa::openapi::schema::ArrayItems;
-use utoipa::openapi::{Object, OpenApi, RefOr, Schema};
+use utoipa::openapi::{OpenApi, RefOr, Schema};
 
 /// Says of every view in `api` that it has all its keys. A missing thing is `null`, but utoipa takes an `Option` for a
 /// key that may be absent too, which clients made from the document would have to ask for.
@@ -9,19 +8,8 @@ pub fn require_all_keys(api: &mut OpenApi) {
     let schemas = api.components.iter_mut().flat_map(|parts| &mut parts.schemas);
     for (_, schema) in schemas.filter(|(name, _)| name.ends_with("View")) {
         if let RefOr::T(Schema::Object(view)) = schema {
-            require_keys(view);
+            view.required = view.properties.keys().cloned().collect();
         }
-    }
-}
-
-fn require_keys(view: &mut Object) {
-    view.required = view.properties.keys().cloned().collect();
-    // A page of views has their schema in place, not by reference.
-    if let Some(RefOr::T(Schema::Array(list))) = view.properties.get_mut("items")
-        && let ArrayItems::RefOrSchema(entry) = &mut list.items
-        && let RefOr::T(Schema::Object(entry)) = entry.as_mut()
-    {
-        require_keys(entry);
     }
 }
 

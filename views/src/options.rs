@@ -4,27 +4,49 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::wire::some;
 
-/// What was asked of a migration.
+/// The options of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct OptionsView {
-    /// The longest the guest may stand still; null: the cluster's default.
+    /// Limit of the blackout, in milliseconds; null if the cluster's default applies.
     pub max_downtime_ms: Option<u32>,
-    /// Abort when it has not ended by then.
+    /// Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds;
+    /// null if there is no limit.
     pub deadline_ms: Option<u64>,
-    /// Cap of the network used.
+    /// Bandwidth limit, in MiB per second; null if there is no limit.
     pub bandwidth_mib_s: Option<u64>,
-    /// TCP streams; null: as many as suit.
+    /// Number of TCP streams for pages; null if the source chooses it.
     pub streams: Option<u32>,
-    /// Whether pages may go unencrypted.
+    /// Whether pages are sent unencrypted.
     pub plaintext: bool,
-    /// How pages are made smaller: "auto", "off", "lz4" or "zstd".
-    pub compression: &'static str,
-    /// The most that each vCPU may be held back; null: not at all.
+    /// Compression of the pages.
+    pub compression: Compression,
+    /// Maximum throttle, in percent of each vCPU's time; null if the vCPUs are not throttled.
     pub max_throttle_percent: Option<u32>,
-    /// Whether the VM may run at the target before all its pages are there.
+    /// Whether the VM may run on the target before all of its pages have arrived.
     pub allow_postcopy: bool,
+}
+
+view_enum! {
+    /// Compression of the pages that a migration sends.
+    Compression from Compression {
+        /// Chosen from measurements of the network, the CPUs and the pages.
+        Auto = "auto",
+        /// No compression.
+        Off = "off",
+        /// LZ4.
+        Lz4 = "lz4",
+        /// Zstandard.
+        Zstd = "zstd",
+    }
+}
+
+impl Default for Compression {
+    fn default() -> Self {
+        v1::Compression::default().into()
+    }
 }
 
 impl From<v1::MigrationOptions> for OptionsView {
@@ -35,13 +57,7 @@ impl From<v1::MigrationOptions> for OptionsView {
             bandwidth_mib_s: some(options.bandwidth_mib_s),
             streams: some(options.streams),
             plaintext: options.plaintext,
-            compression: match v1::Compression::try_from(options.compression) {
-                Ok(v1::Compression::Auto) => "auto",
-                Ok(v1::Compression::Off) => "off",
-                Ok(v1::Compression::Lz4) => "lz4",
-                Ok(v1::Compression::Zstd) => "zstd",
-                Err(_) => "unknown",
-            },
+            compression: options.compression().into(),
             max_throttle_percent: some(options.max_throttle_percent),
             allow_postcopy: options.allow_postcopy,
         }

@@ -1,51 +1,85 @@
 //! Why VMs are where they are, and where they would be better.
 
-use drover_proto::v1::{self, PlacementRuleKind};
+use std::fmt;
+
+use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
 
-/// A placement rule as a person would say it: `apart db (preferred)`.
-pub(crate) fn rule_line(rule: &v1::PlacementRule) -> String {
-    let kind = match rule.kind() {
-        PlacementRuleKind::Unspecified => "unspecified",
-        PlacementRuleKind::Affinity => "together",
-        PlacementRuleKind::AntiAffinity => "apart",
-        PlacementRuleKind::HostLabel => "on",
-    };
-    let preferred = if rule.preferred { " (preferred)" } else { "" };
-    format!("{kind} {}{preferred}", rule.name)
+view_enum! {
+    /// Kind of a placement rule.
+    PlacementRuleKind from PlacementRuleKind {
+        /// Affinity: the VM runs on the same host as the other VMs of the group.
+        Affinity = "together",
+        /// Anti-affinity: the VM shares no host with another VM of the group.
+        AntiAffinity = "apart",
+        /// The VM runs only on hosts with the label.
+        HostLabel = "on",
+    } else Unspecified = "unspecified"
 }
 
-/// Where a VM could be.
+/// A placement rule of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct PlacementRuleView {
+    /// Kind of the rule.
+    pub kind: PlacementRuleKind,
+    /// Name of the group; for the kind `on`, a host label such as `rack=a`.
+    pub name: String,
+    /// Whether the rule is only a preference, which ranks the suitable hosts and excludes none.
+    pub preferred: bool,
+}
+
+impl From<v1::PlacementRule> for PlacementRuleView {
+    fn from(rule: v1::PlacementRule) -> Self {
+        Self {
+            kind: rule.kind().into(),
+            name: rule.name,
+            preferred: rule.preferred,
+        }
+    }
+}
+
+/// The rule as text: `apart db (preferred)`.
+impl fmt::Display for PlacementRuleView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let preferred = if self.preferred { " (preferred)" } else { "" };
+        write!(f, "{} {}{preferred}", self.kind, self.name)
+    }
+}
+
+/// The suitability of each host for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ExplanationView {
-    /// Its name.
+    /// Name of the VM.
     pub vm: String,
-    /// Where it is; null: nowhere.
+    /// Name of the VM's current host; null if it has none.
     pub host: Option<String>,
-    /// All hosts, by name.
+    /// Evaluation of each host, sorted by host name.
     pub hosts: Vec<HostFitView>,
-    /// Which of its placement rules its host does not meet.
+    /// Descriptions of the placement rules that the current host violates.
     pub broken_rules: Vec<String>,
 }
 
-/// One host for one VM.
+/// The suitability of one host for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct HostFitView {
-    /// Its name.
+    /// Name of the host.
     pub host: String,
-    /// Whether the VM would go there now.
+    /// Whether placement would choose this host now.
     pub best: bool,
-    /// What speaks against it; null: it fits.
+    /// Reason why the host is not suitable; null if it is suitable.
     pub obstacle: Option<ReasonView>,
-    /// Preferences that it does not meet.
+    /// Number of preferred rules that the host does not meet; 0 if the host is not suitable.
     pub unmet_preferences: u32,
-    /// Memory that is free there with the VM, in thousandths.
+    /// Memory left on the host with the VM placed there, in thousandths of its capacity; 0 if the host is not suitable,
+    /// or the caller's roles are limited to some VMs.
     pub memory_free_permille: u32,
-    /// vCPUs likewise.
+    /// Number of vCPUs left on the host with the VM placed there; 0 if the host is not suitable, or the caller's roles
+    /// are limited to some VMs.
     pub vcpus_free: u32,
 }
 
@@ -73,16 +107,16 @@ impl From<v1::PlacementExplanation> for ExplanationView {
     }
 }
 
-/// One move that would even the load out.
+/// A migration that balancing would perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct BalanceMoveView {
-    /// The VM.
+    /// Name of the VM.
     pub vm: String,
-    /// Where it is.
+    /// Name of the VM's current host.
     pub from: String,
-    /// Where it would go.
+    /// Name of the target host.
     pub to: String,
-    /// What that is good for.
+    /// Human-readable reason for the migration.
     pub reason: String,
 }
 

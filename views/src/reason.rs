@@ -4,12 +4,12 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// Why something is as it is.
+/// The reason for a state, a failure or a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ReasonView {
-    /// A stable code.
+    /// Stable error code, such as `vmm_died`.
     pub code: String,
-    /// For people.
+    /// Human-readable explanation. Its wording may change.
     pub message: String,
 }
 

@@ -4,67 +4,84 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::units;
 
-/// A snapshot of a VM.
+/// A snapshot: the memory, devices and disks of a VM at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SnapshotView {
-    /// Its id: never given twice.
+    /// ID of the snapshot, such as `s1`. IDs are never reused.
     pub id: String,
-    /// Its name; its id where none was given.
+    /// Name of the snapshot. It equals the ID if no name was given.
     pub name: String,
-    /// The VM that it is of, which may be gone by now.
+    /// Name of the VM of which the snapshot was taken. That VM may have been deleted since.
     pub vm: String,
-    /// `creating`, `ready`, `failed` or `deleting`.
-    pub phase: &'static str,
-    /// Why it failed.
+    /// Current phase of the snapshot.
+    pub phase: SnapshotPhase,
+    /// Reason why the snapshot failed; null if it did not fail.
     pub reason: Option<ReasonView>,
-    /// The storage that it is on.
+    /// Name of the pool that stores the snapshot.
     pub pool: String,
-    /// Memory, and the disks that the VM may write to.
+    /// Size of the VM's memory and writable disks, in bytes.
     pub bytes_total: u64,
-    /// What its files take.
+    /// Space that the snapshot's files occupy, in bytes; 0 until the snapshot is ready.
     pub bytes_stored: u64,
-    /// How long the guest stood still for it, microseconds.
+    /// Time for which the guest was paused, in microseconds; 0 until the snapshot is ready.
     pub paused_us: u64,
-    /// The VM's memory then, MiB.
+    /// Memory size of the VM at the time of the snapshot, in MiB.
     pub memory_mib: u64,
-    /// The VM's volumes then.
+    /// Volumes of the VM at the time of the snapshot.
     pub volumes: Vec<SnapshotVolumeView>,
-    /// The host that took it.
+    /// Name of the host that took the snapshot.
     pub host: String,
-    /// The VM's run epoch then.
+    /// Run epoch of the VM at the time of the snapshot.
     pub epoch: u64,
-    /// Who asked for it.
+    /// Identity that requested the snapshot, such as `user/admin`.
     pub requested_by: String,
-    /// Unix milliseconds.
+    /// Time at which the snapshot was requested, in Unix milliseconds.
     pub created_ms: u64,
-    /// Unix milliseconds.
+    /// Time of the last change of phase, in Unix milliseconds.
     pub changed_ms: u64,
-    /// How far it is, while it is being taken.
+    /// Progress while the snapshot is being written; null otherwise, and before the first report.
     pub progress: Option<BytesView>,
 }
 
-/// A volume as it was.
+view_enum! {
+    /// Phase of a snapshot.
+    SnapshotPhase from SnapshotPhase {
+        /// The snapshot is being written.
+        Creating = "creating",
+        /// The snapshot can be restored.
+        Ready = "ready",
+        /// The snapshot could not be taken.
+        Failed = "failed",
+        /// The snapshot is listed until a host has removed its files.
+        Deleting = "deleting",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
+    }
+}
+
+/// A volume of a VM at the time of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SnapshotVolumeView {
-    /// Its name.
+    /// Name of the volume.
     pub volume: String,
-    /// Its size.
+    /// Size of the volume, in bytes.
     pub size_bytes: u64,
-    /// Whether its content is in the snapshot: not of those that the VM only reads.
+    /// Whether the snapshot contains the volume's data. Read-only disks are not included.
     pub included: bool,
-    /// The old name of `included`, for scripts that read it.
+    /// Old name of `included`, with the same value.
     pub held: bool,
 }
 
-/// How far something is.
+/// The progress of copying data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct BytesView {
-    /// Dealt with by now.
+    /// Data processed so far, in bytes.
     pub bytes_done: u64,
-    /// In all.
+    /// Data to process in total, in bytes.
     pub bytes_total: u64,
 }
 
@@ -79,13 +96,7 @@ impl From<v1::SnapshotProgress> for BytesView {
 
 impl From<v1::Snapshot> for SnapshotView {
     fn from(snapshot: v1::Snapshot) -> Self {
-        let phase = match snapshot.phase() {
-            v1::SnapshotPhase::Unspecified => "unspecified",
-            v1::SnapshotPhase::Creating => "creating",
-            v1::SnapshotPhase::Ready => "ready",
-            v1::SnapshotPhase::Failed => "failed",
-            v1::SnapshotPhase::Deleting => "deleting",
-        };
+        let phase = SnapshotPhase::from(snapshot.phase());
         let spec = snapshot.spec.unwrap_or_default();
         let volumes = spec.disks.iter().zip(&snapshot.volumes);
         let volumes = volumes.map(|(disk, volume)| SnapshotVolumeView {
@@ -121,7 +132,7 @@ impl SnapshotView {
     pub fn sentence(&self) -> String {
         let Self { name, vm, .. } = self;
         match (self.phase, &self.reason) {
-            ("ready", _) => format!(
+            (SnapshotPhase::Ready, _) => format!(
                 "{name} of {vm} is ready: {} in pool {}, the guest was paused for {}",
                 units::bytes(self.bytes_stored),
                 self.pool,

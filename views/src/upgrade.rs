@@ -4,17 +4,18 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::forecast::FindingView;
 use crate::reason::ReasonView;
 use crate::units::micros;
 use crate::wire::some;
 
-/// Which VMM it is.
+/// The version of a VMM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct VmmView {
-    /// Its version.
+    /// Version number, such as `0.1.0`.
     pub version: String,
-    /// The linker's build id; null: it has none.
+    /// Build ID of the executable, in hexadecimal; null if it has none.
     pub build: Option<String>,
 }
 
@@ -38,29 +39,47 @@ impl VmmView {
     }
 }
 
-/// What became of one VM's upgrade.
+/// The result of the VMM upgrade of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct UpgradeView {
-    /// The VM.
+    /// Name of the VM.
     pub vm: String,
-    /// Its host.
+    /// Name of the VM's host; null if the VM was never placed.
     pub host: Option<String>,
-    /// The VMM that ran it; null: it has not said which it is.
+    /// VMM that ran the VM before the upgrade; null if not reported.
     pub before: Option<VmmView>,
-    /// The VMM that is installed on its host; null: it could not be asked.
+    /// VMM installed on the host; null if the agent could not query it.
     pub installed: Option<VmmView>,
-    /// The VMM that runs it now; null: as before.
+    /// VMM that runs the VM after the upgrade; null if the VM was not upgraded, or the VMM is not reported.
     pub now: Option<VmmView>,
-    /// `upgraded`, `up-to-date`, `aborted`, `refused`, `would-upgrade` or `not-tried`.
-    pub outcome: &'static str,
-    /// Why it was aborted or refused.
+    /// Outcome of the upgrade.
+    pub outcome: UpgradeOutcome,
+    /// Reason why the upgrade was aborted or refused; otherwise null.
     pub reason: Option<ReasonView>,
-    /// How long the guest stood still.
+    /// Blackout of the upgrade, in microseconds; null if none was measured.
     pub blackout_us: Option<u64>,
-    /// The migration that it was.
+    /// ID of the migration that performed the upgrade; null if none was started.
     pub migration: Option<String>,
-    /// Of a dry run: what was looked at.
+    /// Results of the preflight checks; empty except in a dry run.
     pub findings: Vec<FindingView>,
+}
+
+view_enum! {
+    /// Outcome of a VMM upgrade.
+    UpgradeOutcome {
+        /// The VM runs in the installed VMM now.
+        Upgraded = "upgraded",
+        /// The VM already ran in the installed VMM.
+        UpToDate = "up-to-date",
+        /// The upgrade began, but was aborted.
+        Aborted = "aborted",
+        /// The cluster refused the upgrade, or would refuse it.
+        Refused = "refused",
+        /// A dry run found that the VM can be upgraded.
+        WouldUpgrade = "would-upgrade",
+        /// The VM was skipped after an earlier failure.
+        NotTried = "not-tried",
+    }
 }
 
 impl UpgradeView {
@@ -74,7 +93,7 @@ impl UpgradeView {
             before: vm.vmm.clone().map(VmmView::from),
             installed: installed.cloned().map(VmmView::from),
             now: None,
-            outcome: "not-tried",
+            outcome: UpgradeOutcome::NotTried,
             reason: None,
             blackout_us: None,
             migration: None,
@@ -94,15 +113,15 @@ impl UpgradeView {
         let why = why.unwrap_or_default();
         let vm = &self.vm;
         match self.outcome {
-            "upgraded" => format!(
+            UpgradeOutcome::Upgraded => format!(
                 "{vm} upgraded: VMM {} -> {}, blackout {}",
                 vmm(&self.before),
                 vmm(&self.now),
                 self.blackout_us.map_or_else(|| "unknown".to_owned(), micros)
             ),
-            "up-to-date" => format!("{vm} is up to date: VMM {}", vmm(&self.before)),
-            "would-upgrade" => format!("{vm} can be upgraded to VMM {}", vmm(&self.installed)),
-            "not-tried" => format!("{vm} was skipped"),
+            UpgradeOutcome::UpToDate => format!("{vm} is up to date: VMM {}", vmm(&self.before)),
+            UpgradeOutcome::WouldUpgrade => format!("{vm} can be upgraded to VMM {}", vmm(&self.installed)),
+            UpgradeOutcome::NotTried => format!("{vm} was skipped"),
             outcome => format!("{vm}: {outcome}{why}"),
         }
     }

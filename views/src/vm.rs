@@ -4,122 +4,175 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::placement::rule_line;
+use crate::enums::view_enum;
+use crate::placement::PlacementRuleView;
 use crate::reason::ReasonView;
 use crate::upgrade::VmmView;
 use crate::wire::some;
 
-/// A VM.
+/// A virtual machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct VmView {
-    /// Its name.
+    /// Name of the VM.
     pub name: String,
-    /// `stopped`, `pending`, `starting`, `running`, `paused`, `stopping`, `failed` or `unknown`.
-    pub state: &'static str,
-    /// Where it runs or ran last.
+    /// Current state of the VM.
+    pub state: VmState,
+    /// Host and run epoch of the current or last run.
     pub placement: PlacementView,
-    /// Whether it ought to run.
+    /// Whether the VM should run: true after a start, false after a stop.
     pub wanted_running: bool,
-    /// Why it is pending or failed.
+    /// Reason for the current state, such as why the VM is pending or failed; null if there is none.
     pub reason: Option<ReasonView>,
-    /// The VMM that runs it; null: it does not run, or has not said which it is.
+    /// VMM that runs the VM; null if the VM is neither running nor paused, or the VMM is not reported.
     pub vmm: Option<VmmView>,
-    /// Whether another VMM is installed on its host, for `ctl vm upgrade`; null: not known, or not looked at.
+    /// Whether the VMM installed on the host differs from the running one; null if either is unknown. Computed only
+    /// when a single VM is shown.
     pub upgrade_due: Option<bool>,
-    /// Its memory; null: it does not run, or not with a balloon.
+    /// Status of the memory balloon; null if the VM is neither running nor paused, or has no balloon.
     pub memory: Option<MemoryView>,
-    /// The migration under way.
+    /// ID of the migration in progress; null if there is none.
     pub migration: Option<String>,
-    /// The id of the snapshot that is being taken of it.
+    /// ID of the snapshot that is being taken; null if there is none.
     pub snapshot: Option<String>,
-    /// The id of the snapshot as which its next run is to begin.
+    /// ID of the snapshot from which the next run starts; null if no restore is pending.
     pub restoring: Option<String>,
-    /// The newest migration, under way or ended.
+    /// ID of the latest migration, in progress or ended; null if there was none.
     pub last_migration: Option<String>,
-    /// What was asked for.
+    /// Configuration of the VM.
     pub spec: SpecView,
-    /// Automatic restarts since the last start.
+    /// Number of automatic restarts in a row. A start by a user resets it, as does a failure after ten minutes of
+    /// running.
     pub restarts: u32,
-    /// Whether it runs on whatever becomes of the controllers and its host: then it starts elsewhere only when somebody says that its host is off.
+    /// Whether the VM runs without a lease. It then keeps running when its host loses the controllers, and cannot start
+    /// elsewhere until the host has answered or is confirmed to be off.
     pub without_lease: bool,
-    /// Which of its placement rules its host does not meet.
+    /// Descriptions of the placement rules that the VM's host violates. Computed only when a single VM is shown.
     pub broken_rules: Vec<String>,
-    /// Whether it is being deleted.
+    /// Whether the VM is being deleted.
     pub deleting: bool,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it was started last; null: never.
+    /// Time of the last start, in Unix milliseconds; null if the VM was never started.
     pub started_ms: Option<u64>,
-    /// Why it was started there, where neither a person nor its policy had it started.
+    /// Reason why a failover started the VM on its current host; null after other starts, and after a migration.
     pub started_because: Option<String>,
-    /// When it is tried again, if it has failed and is.
+    /// Time of the next automatic restart of a failed VM, in Unix milliseconds; null if none is scheduled.
     pub next_start_ms: Option<u64>,
-    /// Unix milliseconds.
+    /// Time of the last change of the VM's state or configuration, in Unix milliseconds.
     pub changed_ms: u64,
-    /// The CPU features that its guest sees beyond its profile: all hosts had them when it started.
+    /// CPU features that the guest sees in addition to its CPU profile, because all hosts had them when it booted.
     pub optional_cpu_features: Vec<String>,
 }
 
-/// Where a VM runs or ran last.
+view_enum! {
+    /// State of a VM.
+    VmState from VmState {
+        /// The VM does not run.
+        Stopped = "stopped",
+        /// The VM should run and waits for a suitable host.
+        Pending = "pending",
+        /// The VM is placed, and its host has not reported it running yet.
+        Starting = "starting",
+        /// The guest runs.
+        Running = "running",
+        /// The vCPUs are stopped, for example because the lease of the host has expired.
+        Paused = "paused",
+        /// The VM should stop, and its host has not reported it stopped yet.
+        Stopping = "stopping",
+        /// The VM could not start, or ended unexpectedly.
+        Failed = "failed",
+        /// The host of the VM is down.
+        Unknown = "unknown",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
+    }
+}
+
+/// The host and run epoch of a VM's current or last run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct PlacementView {
-    /// The host.
+    /// Name of the host; null if the VM was never placed.
     pub host: Option<String>,
-    /// The run epoch: rises by one with each start and hand-over; 0 before the first.
+    /// Run epoch, which increases with each start and hand-over; 0 if no VM of this name was ever started.
     pub epoch: u64,
 }
 
-/// What was asked for.
+/// The configuration of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SpecView {
-    /// Virtual CPUs.
+    /// Number of vCPUs.
     pub vcpus: u32,
-    /// Memory in MiB.
+    /// Memory size, in MiB.
     pub memory_mib: u64,
-    /// An image's name; null: it boots from the first of its disks.
+    /// Name of the kernel image; null if the VM boots from its first disk.
     pub kernel: Option<String>,
-    /// An image's name.
+    /// Name of the initrd image; null if there is none, or the VM boots from its disk.
     pub initrd: Option<String>,
-    /// The kernel's command line.
+    /// Kernel command line. If the VM boots from its disk, this is appended to the command line configured there.
     pub cmdline: String,
-    /// The CPU features that the guest sees.
+    /// CPU profile, which selects the CPU features that the guest sees: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3`
+    /// or `host`.
     pub cpu_profile: String,
-    /// `never` or `on-failure`.
-    pub restart: &'static str,
-    /// `low`, `normal` or `high`.
-    pub priority: &'static str,
-    /// The only host it starts on.
+    /// Restart policy.
+    pub restart: RestartPolicy,
+    /// Priority for placement when capacity is short.
+    pub priority: Priority,
+    /// Name of the only host on which the VM starts; null if placement chooses the host.
     pub host: Option<String>,
-    /// Where it may be: `together web`, `apart db (preferred)`, `on rack=a`.
+    /// The rules of `placement_rules` as text, such as `together web`, `apart db (preferred)` or `on rack=a`.
     pub rules: Vec<String>,
-    /// `team=web`, by key: roles may be bound to them.
+    /// Placement rules of the VM.
+    pub placement_rules: Vec<PlacementRuleView>,
+    /// Labels of the VM, such as `team=web`, sorted by key. Roles can be limited to the VMs with a label.
     pub labels: Vec<String>,
-    /// Its disks, in the order of their slots.
+    /// Disks of the VM, in the order of their slots.
     pub disks: Vec<DiskView>,
-    /// Its NICs, in the order of their slots.
+    /// NICs of the VM, in the order of their slots.
     pub nics: Vec<NicView>,
-    /// Whether its guest can be asked to give memory up.
+    /// Whether the VM has a memory balloon, through which the guest can be asked to release memory.
     pub balloon: bool,
-    /// Of `memory_mib`, what its guest is to have, MiB.
+    /// Memory that the guest should keep, in MiB. It equals `memory_mib` unless a lower balloon target is set.
     pub memory_target_mib: u64,
-    /// Whether its console has a virtio device beside the serial port.
+    /// Whether the VM has a virtio console in addition to the serial port.
     pub virtio_console: bool,
-    /// Whether its guest's vsock ports can be connected to.
+    /// Whether the VM has a vsock device, through which users can connect to ports of the guest.
     pub vsock: bool,
-    /// Whether its guest has a source of random numbers.
+    /// Whether the VM has a random number device.
     pub rng: bool,
-    /// What its cloud-init is told; null: it has no seed disk.
+    /// Configuration for cloud-init; null if the VM has no seed disk.
     pub cloud_init: Option<CloudView>,
 }
 
-/// Memory of a VM that runs with a balloon.
+view_enum! {
+    /// Action of the cluster when a VM fails or its host is lost.
+    RestartPolicy from RestartPolicy {
+        /// Do not restart the VM.
+        Never | Unspecified = "never",
+        /// Restart the VM on any suitable host.
+        OnFailure = "on-failure",
+    }
+}
+
+view_enum! {
+    /// Order in which VMs that wait for capacity are placed.
+    Priority from VmPriority {
+        /// After all other VMs.
+        Low = "low",
+        /// The default.
+        Normal | Unspecified = "normal",
+        /// Before all other VMs.
+        High = "high",
+    }
+}
+
+/// The balloon status of a running VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct MemoryView {
-    /// What its guest was asked to have, MiB.
+    /// Memory that the guest was asked to keep, in MiB.
     pub target_mib: u64,
-    /// What it has, it says.
+    /// Memory reported by the guest, in MiB. Meaningful only if `driver` is true.
     pub actual_mib: u64,
-    /// Whether it has a driver that does as it is asked.
+    /// Whether the guest has a balloon driver.
     pub driver: bool,
 }
 
@@ -133,16 +186,16 @@ impl From<v1::VmMemory> for MemoryView {
     }
 }
 
-/// What a guest's cloud-init is told, but what may be secret.
+/// The cloud-init configuration of a VM, without the user data, which may contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct CloudView {
-    /// The size of its user data, which `--user-data` prints.
+    /// Size of the user data, in bytes.
     pub user_data_bytes: u32,
-    /// The guest's name; null: the VM's.
+    /// Host name of the guest; null if it is the name of the VM.
     pub hostname: Option<String>,
-    /// Public keys that may log in.
+    /// Public SSH keys that may log in to the guest.
     pub ssh_keys: Vec<String>,
-    /// Whether it has a network-config of its own.
+    /// Whether a custom network configuration replaces the generated one.
     pub own_network_config: bool,
 }
 
@@ -160,15 +213,16 @@ impl From<v1::CloudInit> for CloudView {
 /// A NIC of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NicView {
-    /// The network's name.
+    /// Name of the network.
     pub network: String,
-    /// Its MAC.
+    /// MAC address; null only if none has been assigned.
     pub mac: Option<String>,
-    /// The address that the VM has in the network; null: the network has no subnet.
+    /// IPv4 address assigned to the NIC; null if the network has no subnet.
     pub ip: Option<String>,
-    /// Addresses that its guest was seen to use.
+    /// IP addresses that the guest was observed to use; empty if the VM is neither running nor paused.
     pub seen: Vec<String>,
-    /// Whether it leads nowhere: a clone's guest remembers it, and is asked to give it up.
+    /// Whether the NIC is disconnected. A clone keeps the NICs of its original in this state until the guest releases
+    /// them.
     pub unplugged: bool,
 }
 
@@ -187,15 +241,16 @@ impl From<v1::VmNic> for NicView {
 /// A disk of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DiskView {
-    /// The volume's name.
+    /// Name of the volume.
     pub volume: String,
-    /// Whether the guest cannot write to it.
+    /// Whether the disk is read-only for the guest.
     pub read_only: bool,
-    /// What the guest is told as its serial number; null: the beginning of the volume's name.
+    /// Serial number that the guest sees; null if it is the beginning of the volume's name.
     pub serial: Option<String>,
-    /// Why the guest does not have it, or waits for it.
+    /// Reason why the disk could not be attached or resized, or why the guest waits for it; null if there is no
+    /// problem.
     pub error: Option<String>,
-    /// The old name of `error`, for scripts that read it.
+    /// Old name of `error`, with the same value.
     pub trouble: Option<String>,
 }
 
@@ -213,23 +268,13 @@ impl From<v1::VmDisk> for DiskView {
 
 /// The word for a VM's state.
 pub fn vm_state_word(state: v1::VmState) -> &'static str {
-    match state {
-        v1::VmState::Unspecified => "unspecified",
-        v1::VmState::Stopped => "stopped",
-        v1::VmState::Pending => "pending",
-        v1::VmState::Starting => "starting",
-        v1::VmState::Running => "running",
-        v1::VmState::Paused => "paused",
-        v1::VmState::Stopping => "stopping",
-        v1::VmState::Failed => "failed",
-        v1::VmState::Unknown => "unknown",
-    }
+    VmState::from(state).as_str()
 }
 
 impl From<v1::Vm> for VmView {
     fn from(vm: v1::Vm) -> Self {
-        let state = vm_state_word(vm.state());
-        let runs = matches!(vm.state(), v1::VmState::Running | v1::VmState::Paused);
+        let state = VmState::from(vm.state());
+        let runs = matches!(state, VmState::Running | VmState::Paused);
         let devices = vm.devices.filter(|_| runs).unwrap_or_default();
         let disk = |disk: v1::VmDisk| {
             let mut reported = devices.devices.iter();
@@ -252,15 +297,9 @@ impl From<v1::Vm> for VmView {
         let spec = vm.spec.unwrap_or_default();
         let (balloon, all) = (spec.balloon() == v1::Balloon::On, spec.memory_mib);
         let placement = vm.placement.unwrap_or_default();
-        let restart = match spec.restart() {
-            v1::RestartPolicy::OnFailure => "on-failure",
-            v1::RestartPolicy::Never | v1::RestartPolicy::Unspecified => "never",
-        };
-        let priority = match spec.priority() {
-            v1::VmPriority::Low => "low",
-            v1::VmPriority::High => "high",
-            v1::VmPriority::Normal | v1::VmPriority::Unspecified => "normal",
-        };
+        let restart = RestartPolicy::from(spec.restart());
+        let priority = Priority::from(spec.priority());
+        let rules: Vec<_> = spec.rules.into_iter().map(PlacementRuleView::from).collect();
         Self {
             name: spec.name,
             state,
@@ -287,7 +326,8 @@ impl From<v1::Vm> for VmView {
                 restart,
                 priority,
                 host: some(spec.host),
-                rules: spec.rules.iter().map(rule_line).collect(),
+                rules: rules.iter().map(ToString::to_string).collect(),
+                placement_rules: rules,
                 labels: spec.labels,
                 disks: spec.disks.into_iter().map(disk).collect(),
                 nics: spec.nics.into_iter().map(nic).collect(),
@@ -371,8 +411,9 @@ impl VmView {
 
     /// State and placement in a sentence: `vm1 is running on host1 (epoch 3)`.
     pub fn sentence(&self) -> String {
+        use VmState::{Paused, Running, Starting, Stopping, Unknown};
         let place = match (&self.placement.host, self.state) {
-            (Some(host), "starting" | "running" | "paused" | "stopping" | "unknown") => {
+            (Some(host), Starting | Running | Paused | Stopping | Unknown) => {
                 format!(" on {host} (epoch {})", self.placement.epoch)
             }
             _ => String::new(),

@@ -6,21 +6,22 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::snapshot::BytesView;
 use crate::units;
 use crate::wire::some;
 
-/// A pool as one host reports it.
+/// The status of a pool as reported by one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct PoolView {
-    /// Its name.
+    /// Name of the pool.
     pub name: String,
-    /// Size of its file system.
+    /// Size of the pool's file system, in bytes.
     pub size_bytes: u64,
-    /// What the host may still write to it.
+    /// Space that the host can still write to, in bytes.
     pub free_bytes: u64,
-    /// Why the host does not offer it, and what to do.
+    /// Reason why the host does not offer the pool, with a remedy; null if the host offers it.
     pub problem: Option<String>,
 }
 
@@ -108,43 +109,55 @@ impl PoolSpace {
     }
 }
 
-/// A volume.
+/// A volume: disk data that outlives the VMs that use it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct VolumeView {
-    /// Its name.
+    /// Name of the volume.
     pub name: String,
-    /// The storage that it is on.
+    /// Name of the pool that stores the volume; empty for a volume on an NBD export.
     pub pool: String,
-    /// Size of the pool, in lists; null: not known.
+    /// Size of the pool, in bytes; null outside lists, and if unknown.
     pub pool_size_bytes: Option<u64>,
-    /// Free space of the pool, in lists; null: not known.
+    /// Free space of the pool, in bytes; null outside lists, and if unknown.
     pub pool_free_bytes: Option<u64>,
-    /// The export of an NBD server that it is on, instead.
+    /// URI of the NBD export that stores the volume; null for a volume in a pool.
     pub export: Option<String>,
-    /// It can only be read.
+    /// Whether the volume is on a read-only NBD export.
     pub read_only: bool,
-    /// What a guest sees as the disk's size.
+    /// Size of the disk that a guest sees, in bytes.
     pub size_bytes: u64,
-    /// `ready`; `filling` from its image; `failed`, which it stays.
-    pub state: &'static str,
-    /// Why it failed.
+    /// Current state of the volume.
+    pub state: VolumeState,
+    /// Reason why the import failed; null if it did not fail.
     pub reason: Option<ReasonView>,
-    /// Why no host imports the image now.
+    /// Reason why no host is importing the image at the moment; null if no import is waiting.
     pub pending_reason: Option<String>,
-    /// The old name of `pending_reason`, for scripts that read it.
+    /// Old name of `pending_reason`, with the same value.
     pub waits: Option<String>,
-    /// How far a filling one is, bytes of its size.
+    /// Progress of the import; null if no import is running, or its progress is unknown.
     pub progress: Option<BytesView>,
-    /// The image that it was made of.
+    /// Name of the image from which the volume was created; null if there was none.
     pub image: Option<String>,
-    /// Whether a VM with it has run: its file is there.
+    /// Whether a VM has run with the volume, so that its file exists.
     pub used: bool,
-    /// The number in its file's name: of an image's content, or a restore's.
+    /// Number in the name of the volume's file, `data-N.raw`; a restore changes it. Null if the file is `data.raw`.
     pub content: Option<u64>,
-    /// The VMs that have it.
+    /// Names of the VMs that have the volume as a disk.
     pub vms: Vec<String>,
-    /// Unix milliseconds.
+    /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
+}
+
+view_enum! {
+    /// State of a volume.
+    VolumeState {
+        /// VMs can use the volume.
+        Ready = "ready",
+        /// A host has yet to finish copying the image into the volume.
+        Importing = "filling",
+        /// The import failed and is not retried.
+        Failed = "failed",
+    }
 }
 
 impl From<v1::Volume> for VolumeView {
@@ -169,9 +182,9 @@ impl From<v1::Volume> for VolumeView {
             read_only,
         } = volume;
         let state = match (filling, &reason) {
-            (false, _) => "ready",
-            (true, None) => "filling",
-            (true, Some(_)) => "failed",
+            (false, _) => VolumeState::Ready,
+            (true, None) => VolumeState::Importing,
+            (true, Some(_)) => VolumeState::Failed,
         };
         let pending_reason = some(pending_reason);
         Self {
@@ -226,7 +239,7 @@ impl VolumeView {
             .map(|image| format!(", from image {image}"))
             .unwrap_or_default();
         match (*state, &self.reason) {
-            ("ready", _) => format!("{name} created: {size} in pool {pool}{of}"),
+            (VolumeState::Ready, _) => format!("{name} created: {size} in pool {pool}{of}"),
             (_, Some(reason)) => format!("import of {name} failed{of}: {}", reason.message),
             _ => format!("importing {name}: {size} in pool {pool}{of}"),
         }

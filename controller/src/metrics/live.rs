@@ -5,10 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::{
-    HostCapacity, HostState, Migration, MigrationPhase, Progress, StreamProgress, VmState,
-};
+use drover_proto::v1::{HostCapacity, Migration, Progress, StreamProgress};
 use drover_state::{State, Usage};
+use drover_views::{HostState, MigrationPhase, VmState};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -189,7 +188,8 @@ impl LeaderView {
     fn of(state: &State, memory: &LeaderMemory, term: Option<u64>) -> Self {
         let mut view = Self::default();
         for vm in state.vms() {
-            *view.vms.entry(memory.freezes.state_of(term, vm)).or_default() += 1;
+            let vm_state = memory.freezes.state_of(term, vm);
+            *view.vms.entry(vm_state.into()).or_default() += 1;
             let devices = vm.devices.iter().flat_map(|devices| &devices.devices);
             view.troubled_disks += devices
                 .filter(|device| drover_state::has_disk_problem(device))
@@ -197,14 +197,14 @@ impl LeaderView {
         }
         let usages = state.usages();
         for host in state.hosts() {
-            *view.hosts.entry(host.state()).or_default() += 1;
+            *view.hosts.entry(host.state().into()).or_default() += 1;
             if let Some(spec) = &host.spec {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
                 let vmm_version = spec.vmm.as_ref().map(|vmm| label_value(&vmm.version));
                 view.host_infos.push(vec![
                     ("host", spec.name.clone()),
-                    ("state", word(host.state().as_str_name())),
+                    ("state", HostState::from(host.state()).to_string()),
                     ("version", label_value(&spec.version)),
                     ("vmm_version", vmm_version.unwrap_or_default()),
                 ]);
@@ -222,7 +222,7 @@ impl LeaderView {
             .filter(|migration| !drover_state::is_ended(migration))
         {
             let phase = memory.progress.phase(migration);
-            *view.phases.entry(phase).or_default() += 1;
+            *view.phases.entry(phase.into()).or_default() += 1;
             if view.migrations.len() < MIGRATIONS_MAX {
                 view.migrations.push(memory.progress.merge(migration.clone()));
             }
@@ -231,9 +231,9 @@ impl LeaderView {
     }
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let vms = counted("state", &self.vms, VmState::as_str_name);
+        let vms = counted("state", &self.vms);
         gauges(encoder, "vms", "VMs by state", vms)?;
-        let hosts = counted("state", &self.hosts, HostState::as_str_name);
+        let hosts = counted("state", &self.hosts);
         gauges(encoder, "hosts", "Hosts by state", hosts)?;
         self.encode_hosts(encoder)?;
         gauges(
@@ -253,13 +253,13 @@ impl LeaderView {
             encoder,
             "migrations_under_way",
             "Migrations that have not ended, by phase",
-            counted("phase", &self.phases, MigrationPhase::as_str_name),
+            counted("phase", &self.phases),
         )?;
         let info = self.migrations.iter().map(|migration| {
             let mut labels = labels(migration);
             labels.push(("source", migration.from.clone()));
             labels.push(("target", migration.to.clone()));
-            labels.push(("phase", word(migration.phase().as_str_name())));
+            labels.push(("phase", MigrationPhase::from(migration.phase()).to_string()));
             (labels, 1.0)
         });
         gauges(encoder, "migration_info", "A running migration; always 1", info)?;
@@ -312,21 +312,13 @@ fn labels(migration: &Migration) -> Labels {
     vec![("vm", migration.vm.clone()), ("migration", migration.id.clone())]
 }
 
-fn counted<K>(
+fn counted<K: fmt::Display>(
     label: &'static str,
     counts: &BTreeMap<K, u64>,
-    name: fn(&K) -> &'static str,
 ) -> impl Iterator<Item = (Labels, f64)> {
     counts
         .iter()
-        .map(move |(key, &count)| (vec![(label, word(name(key)))], count as f64))
-}
-
-/// "MIGRATION_PHASE_PRE_COPY" → "pre-copy".
-fn word(name: &str) -> String {
-    let prefixes = ["VM_STATE_", "HOST_STATE_", "MIGRATION_PHASE_"];
-    let rest = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
-    rest.unwrap_or(name).to_ascii_lowercase().replace('_', "-")
+        .map(move |(key, &count)| (vec![(label, key.to_string())], count as f64))
 }
 
 fn seconds(ms: u64) -> f64 {

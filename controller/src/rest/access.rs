@@ -44,19 +44,21 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(list_audit))
 }
 
-/// A user and its password.
+/// The credentials of a user.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"user": "ada", "password": "correct horse battery"}))]
 struct LogIn {
+    /// Name of the user.
     user: String,
+    /// Password of the user.
     password: String,
 }
 
 /// Log in as a browser
 ///
-/// The answer sets the session's cookie. Programs use a token instead.
-#[utoipa::path(post, path = "/session", request_body = LogIn, responses((status = 200, body = WhoAmIView, headers(("Set-Cookie" = String)))))]
+/// The answer sets the session cookie. Programs use a token instead.
+#[utoipa::path(post, path = "/session", request_body = LogIn, responses((status = 200, body = WhoAmIView, headers(("Set-Cookie" = String, description = "Session cookie")))))]
 async fn log_in(
     State(rest): State<Rest>,
     Extension(Peer(from)): Extension<Peer>,
@@ -118,13 +120,13 @@ async fn known(
     })
 }
 
-/// Show who you are and what you may do
+/// Show the identity and the roles of the caller
 #[utoipa::path(get, path = "/session", responses((status = 200, body = WhoAmIView)))]
 async fn get_session(call: Call) -> Answer<WhoAmIView> {
     answer(call.api.who_am_i(call.with(WhoAmIRequest { allow_stale: false }))).await
 }
 
-/// Log out; the token is not taken any more
+/// Log out, and revoke the session or token of the request
 #[utoipa::path(delete, path = "/session", responses((status = 200, body = TokenView)))]
 async fn log_out(call: Call, _: Input<Nothing>) -> Result<impl IntoResponse, RestError> {
     let who = message(call.api.who_am_i(call.with(WhoAmIRequest { allow_stale: false }))).await?;
@@ -161,10 +163,11 @@ async fn list_users(call: Call, Params(query): Params<UserQuery>) -> Answer<Page
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "ada", "roles": [{"role": "operator"}], "password": "correct horse battery"}))]
 struct NewUser {
-    /// Lower-case letters, digits and `-`.
+    /// Name of the user: 1 to 63 lower-case letters, digits and inner hyphens.
     name: String,
+    /// Role bindings of the user, at most 16.
     roles: Vec<NewRole>,
-    /// 12 to 256 characters; absent: only tokens are taken.
+    /// Password of 12 to 256 characters. If absent, the user cannot log in with a password.
     #[schema(write_only)]
     password: Option<String>,
 }
@@ -186,7 +189,7 @@ async fn create_user(call: Call, Input(new): Input<NewUser>) -> Answer<UserView>
 }
 
 /// Show a user
-#[utoipa::path(get, path = "/users/{user}", responses((status = 200, body = UserView, headers(("ETag" = String)))))]
+#[utoipa::path(get, path = "/users/{user}", responses((status = 200, body = UserView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_user(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
     let request = ListUsersRequest { allow_stale: false };
     let users = message(call.api.list_users(call.with(request))).await?.users;
@@ -196,22 +199,22 @@ async fn get_user(call: Call, At(name): At<String>) -> Result<impl IntoResponse,
     Ok(tagged(&user.revision(), UserView::from(user)))
 }
 
-/// What to change of a user; the rest stays.
+/// Changes to a user. Absent fields stay unchanged.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"roles": [{"role": "viewer"}, {"role": "operator", "vms": "team=web"}]}))]
 struct UserChange {
-    /// All roles that it is to have.
+    /// Role bindings that replace all current ones.
     roles: Option<Vec<NewRole>>,
-    /// Ends all sessions; null: no password is taken any more.
+    /// New password of 12 to 256 characters; null removes the password. Either ends all sessions of the user.
     #[serde(default, deserialize_with = "super::request::present")]
     #[schema(value_type = Option<String>, write_only)]
     password: Option<Option<String>>,
-    /// Neither its password nor its tokens are taken.
+    /// Whether the user is disabled. The password and the tokens of a disabled user are rejected.
     disabled: Option<bool>,
 }
 
-/// Change a user's roles or password, or disable it
+/// Change a user's roles or password, or disable the user
 #[utoipa::path(patch, path = "/users/{user}", request_body = UserChange, responses((status = 200, body = UserView)))]
 async fn change_user(call: Call, At(name): At<String>, Input(change): Input<UserChange>) -> Answer<UserView> {
     let request = ChangeUserRequest {
@@ -226,7 +229,7 @@ async fn change_user(call: Call, At(name): At<String>, Input(change): Input<User
     answer(call.api.change_user(call.with(request))).await
 }
 
-/// Delete a user with its tokens
+/// Delete a user and the user's tokens
 #[utoipa::path(delete, path = "/users/{user}", responses((status = 200, body = UserView)))]
 async fn delete_user(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<UserView> {
     let request_id = call.id();
@@ -238,11 +241,11 @@ async fn delete_user(call: Call, At(name): At<String>, _: Input<Nothing>) -> Ans
 }
 
 list_query! { TokenQuery of "tokens" {
-    /// Only those of this user.
+    /// List only the tokens of this user.
     user: Option<String>,
 } }
 
-/// List tokens and sessions, the newest first
+/// List tokens and sessions, newest first
 #[utoipa::path(get, path = "/tokens", params(TokenQuery), responses((status = 200, body = Page<TokenView>)))]
 async fn list_tokens(call: Call, Params(query): Params<TokenQuery>) -> Answer<Page<TokenView>> {
     let request = ListTokensRequest {
@@ -254,25 +257,26 @@ async fn list_tokens(call: Call, Params(query): Params<TokenQuery>) -> Answer<Pa
     Ok(Json(query.part().of(tokens, key, TokenView::from)?))
 }
 
-/// A new token.
+/// A new API token.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"description": "backup script", "roles": [{"role": "viewer"}]}))]
 struct NewToken {
-    /// Whose it is; absent: yours.
+    /// Name of the user who owns the token. Default: the caller.
     user: Option<String>,
-    /// What it is for.
+    /// Purpose of the token, at most 128 bytes.
     description: Option<String>,
-    /// It may do only what both these and its user's roles allow; empty: all that its user may.
+    /// Role bindings that restrict the token: it may do only what both these and the user's roles allow. Default: all
+    /// roles of the user.
     #[serde(default)]
     roles: Vec<NewRole>,
-    /// How long it is valid, at most two years; absent: 90 days.
+    /// Lifetime of the token, in milliseconds; at most two years. Default: 90 days.
     valid_ms: Option<u64>,
 }
 
 /// Create a token for a program
 ///
-/// Only this answer has its `text`, which the program sends in the header `Authorization: Bearer TEXT`.
+/// The secret `text` is returned only once. The program sends it in the header `Authorization: Bearer TEXT`.
 #[utoipa::path(post, path = "/tokens", request_body = NewToken, responses((status = 200, body = CreatedTokenView)))]
 async fn create_token(call: Call, Input(new): Input<NewToken>) -> Answer<CreatedTokenView> {
     let token = Token {
@@ -305,17 +309,17 @@ async fn revoke_token(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answ
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 struct NewJoinToken {
-    /// How long it is valid, at most a week; absent: an hour.
+    /// Lifetime of the join token, in milliseconds; at most a week. Default: one hour.
     valid_ms: Option<u64>,
-    /// How many machines can join with it, at most 1000; absent: one.
+    /// Number of machines that can join with the token, at most 1000. Default: 1.
     uses: Option<u32>,
-    /// The machines become controllers too, not only hosts.
+    /// Let the machines join as controllers too, not only as hosts.
     controller: bool,
 }
 
 /// Create a token with which a new machine joins the cluster
 ///
-/// Only this answer has its `text`, which is typed after `ctl join` on the machine.
+/// The secret `text` is returned only once. Pass it to `ctl join` on the new machine.
 #[utoipa::path(post, path = "/join-tokens", request_body = Option<NewJoinToken>, responses((status = 200, body = CreatedJoinTokenView)))]
 async fn create_join_token(call: Call, Input(new): Input<NewJoinToken>) -> Answer<CreatedJoinTokenView> {
     let request = CreateJoinTokenRequest {
@@ -332,27 +336,27 @@ async fn create_join_token(call: Call, Input(new): Input<NewJoinToken>) -> Answe
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct AuditQuery {
-    /// Only records after this number, the oldest first.
+    /// List only records with a higher sequence number, oldest first.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     after: Option<u64>,
-    /// Only records before this number, the newest first.
+    /// List only records with a lower sequence number, newest first. Ignored if `after` is given.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     before: Option<u64>,
-    /// Only changes by this caller, `user/ada`.
+    /// List only changes by this caller, such as `user/ada`.
     caller: Option<String>,
-    /// Only changes of this object, `vm/web`.
+    /// List only changes of this object, such as `vm/web`.
     subject: Option<String>,
-    /// Records of a page, 1 to 1000; 100 if it is absent.
+    /// Maximum number of records in a page, 1 to 1000. Default: 100.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000)]
     limit: Option<u64>,
-    /// `next_page` of the page before.
+    /// Value of `next_page` from the previous page.
     page_token: Option<String>,
 }
 
-/// List who changed what, the newest first
+/// List the audit log, newest first
 #[utoipa::path(get, path = "/audit", params(AuditQuery), responses((status = 200, body = Page<AuditView>)))]
 async fn list_audit(call: Call, Params(query): Params<AuditQuery>) -> Answer<Page<AuditView>> {
     let part = Part {

@@ -25,7 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct ClusterQuery {
-    /// Also check whether the VMs could restart after the loss of hosts, which takes longer: `no_spare`.
+    /// Also compute `no_spare`: whether all VMs could restart after host failures. This takes longer.
     #[serde(default)]
     #[param(required = false)]
     spare: bool,
@@ -48,28 +48,28 @@ async fn step_down(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
     answer(call.api.step_down(call.with(StepDownRequest { request_id }))).await
 }
 
-/// Show how the cluster places VMs
-#[utoipa::path(get, path = "/cluster/policy", responses((status = 200, body = PolicyView, headers(("ETag" = String)))))]
+/// Show the placement policy
+#[utoipa::path(get, path = "/cluster/policy", responses((status = 200, body = PolicyView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_policy(call: Call) -> Result<impl IntoResponse, RestError> {
     let cluster = message(call.api.get_cluster(call.with(GetClusterRequest::default()))).await?;
     let revision = cluster.policy.unwrap_or_default().revision();
     Ok(tagged(&revision, ClusterView::from(cluster).policy))
 }
 
-/// What to change of the policy; the rest stays.
+/// Changes to the placement policy. Absent fields stay unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"failures_to_tolerate": 1, "enforce": true}))]
 struct PolicyChange {
-    /// Host failures after which all VMs must be able to restart, at most 16.
+    /// Number of host failures after which all VMs should be able to restart, at most 16.
     failures_to_tolerate: Option<u32>,
-    /// Refuse starts and drains that would violate this.
+    /// Refuse starts, resizes and drains that would violate `failures_to_tolerate`.
     enforce: Option<bool>,
-    /// Balance the hosts' load automatically.
+    /// Balance the load of the hosts automatically.
     balance: Option<bool>,
 }
 
-/// Change how the cluster places VMs
+/// Change the placement policy
 #[utoipa::path(patch, path = "/cluster/policy", request_body = PolicyChange, responses((status = 200, body = ClusterView)))]
 async fn change_policy(call: Call, Input(change): Input<PolicyChange>) -> Answer<ClusterView> {
     let change = v1::PolicyChange {

@@ -21,7 +21,7 @@ use drover_proto::v1::{
     GetVmRequest, ListMigrationsRequest, ReadConsoleRequest, ReadConsoleResponse, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_views::vm_state_word;
+use drover_views::VmState;
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
@@ -60,7 +60,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct ConsoleQuery {
-    /// Begin with this byte of the output; absent: with the last 64 KiB.
+    /// Offset in the output at which to begin, in bytes. Default: 64 KiB before the end.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     offset: Option<u64>,
@@ -68,10 +68,10 @@ struct ConsoleQuery {
 
 /// Open the serial console of a VM
 ///
-/// A WebSocket. Binary frames are output and input. Text frames `{"offset": N}` say which byte of the output comes next: first
-/// of all, after a gap, and after a restart of the VM. To go on after an interruption, connect with the `offset` that you
-/// have reached.
-#[utoipa::path(get, path = "/vms/{vm}/console", params(ConsoleQuery), responses((status = 101, description = "The connection is a WebSocket now")))]
+/// The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N}` gives the
+/// offset of the next output byte; it is sent at the beginning, after a gap, and after a restart of the VM. To resume
+/// after an interruption, connect with the `offset` that you have reached.
+#[utoipa::path(get, path = "/vms/{vm}/console", params(ConsoleQuery), responses((status = 101, description = "The connection was upgraded to a WebSocket")))]
 async fn open_console(
     State(rest): State<Rest>,
     call: Call,
@@ -255,7 +255,7 @@ impl Console {
         match self.call.api.get_vm(self.call.with(request)).await {
             Ok(vm) => {
                 let vm = vm.into_inner();
-                let state = vm_state_word(vm.state());
+                let state = VmState::from(vm.state());
                 let reason = format!("{} is {state}", self.vm);
                 has_ended(&vm).then(|| End::new(close_code::NORMAL, &reason))
             }

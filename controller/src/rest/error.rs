@@ -17,26 +17,27 @@ use crate::request_id;
 /// What a request's messages are called on the wire. The bodies here have their fields directly.
 const MESSAGES: [&str; 5] = ["spec.", "volume.", "network.", "user.", "token."];
 
-/// Why a request was refused.
+/// The body of an error response.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Refusal {
+    /// Details of the error.
     error: RefusalReason,
 }
 
-/// Why a request was refused.
+/// The reason why a request was refused.
 #[derive(Debug, Serialize, ToSchema)]
 struct RefusalReason {
-    /// A stable code.
+    /// Stable error code.
     #[schema(example = "invalid_argument")]
     code: Cow<'static, str>,
-    /// For people: what is wrong, and what would be right.
+    /// Human-readable description of the problem and its remedy. Its wording may change.
     #[schema(example = "vcpus must be between 1 and 32, got 40")]
     message: String,
-    /// The field at fault.
+    /// Name of the field, parameter or header that caused the error; absent if there is none.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[schema(required = false, example = "vcpus")]
     field: String,
-    /// The id under which the logs of the controllers have the request, as in the header `X-Request-Id`.
+    /// ID of the request in the logs of the controllers, as in the header `X-Request-Id`.
     #[schema(example = "c1-18c7a1f0e2b3d4f5-42-5f3c9a0b7d21e864")]
     request_id: String,
 }
@@ -64,6 +65,14 @@ impl RestError {
     /// A body, query or path that cannot be read.
     pub(super) fn invalid(field: &str, message: impl Into<String>) -> Self {
         ApiError::new(Code::InvalidArgument, message).field(field).into()
+    }
+
+    /// Blames the field `to` instead of `from`, for a value that requests can give in two fields.
+    pub(super) fn rename_field(mut self, from: &str, to: &str) -> Self {
+        if self.field == from {
+            to.clone_into(&mut self.field);
+        }
+        self
     }
 
     /// The status and the message, for a page instead of JSON.

@@ -41,27 +41,28 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct EventQuery {
-    /// Only events after this number, the oldest first; absent: the newest, or of a stream only new ones.
+    /// List only events with a higher sequence number, oldest first. Default: the latest events; for a stream, only new
+    /// events.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     after: Option<u64>,
-    /// Events of a page, 1 to 1000; 100 if it is absent.
+    /// Maximum number of events in a page, 1 to 1000. Default: 100.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000)]
     limit: Option<u64>,
-    /// `next_page` of the page before.
+    /// Value of `next_page` from the previous page.
     page_token: Option<String>,
 }
 
 /// List events, or follow them
 ///
-/// With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its number as `id`. After an
-/// interruption it goes on behind `Last-Event-ID`; if that event is no longer kept, the answer is 410 `gone`: read the
-/// objects anew then.
+/// With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its sequence number as
+/// `id`. After an interruption the stream resumes after `Last-Event-ID`. If events since then are no longer stored, the
+/// answer is 410 `gone`; read the objects again in that case.
 #[utoipa::path(
     get,
     path = "/events",
-    params(EventQuery, ("Last-Event-ID" = Option<u64>, Header, description = "Of a stream: the last event that you have")),
+    params(EventQuery, ("Last-Event-ID" = Option<u64>, Header, description = "Sequence number of the last event received, to resume a stream")),
     responses((status = 200, content((Page<EventView> = "application/json"), (EventView = "text/event-stream")))),
 )]
 async fn list_events(

@@ -4,12 +4,12 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest,
-    GetHostRequest, Host, ListHostsRequest, OnStuck, ReleaseHostRequest, RemoveHostRequest,
-    RestoreHostRequest, SetHostLabelsRequest, UncordonHostRequest,
+    self, AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest,
+    GetHostRequest, Host, ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest,
+    SetHostLabelsRequest, UncordonHostRequest,
 };
 use drover_state::Revised;
-use drover_views::{DrainPlanView, HostChecksView, HostView};
+use drover_views::{DrainPlanView, HostChecksView, HostView, OnStuck};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -37,7 +37,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 list_query! { HostQuery of "hosts" {
-    /// Only hosts with this label, `rack=a`.
+    /// List only hosts with this label, such as `rack=a`.
     label: Option<String>,
 } }
 
@@ -64,7 +64,7 @@ async fn list_hosts(call: Call, Params(query): Params<HostQuery>) -> Answer<Page
 }
 
 /// Show a host
-#[utoipa::path(get, path = "/hosts/{host}", responses((status = 200, body = HostView, headers(("ETag" = String)))))]
+#[utoipa::path(get, path = "/hosts/{host}", responses((status = 200, body = HostView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_host(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
     let request = GetHostRequest {
         name,
@@ -74,19 +74,19 @@ async fn get_host(call: Call, At(name): At<String>) -> Result<impl IntoResponse,
     Ok(tagged(&host.revision(), HostView::from(host)))
 }
 
-/// Check a host for what is wrong or slow
+/// Check a host for configuration and performance problems
 ///
-/// Takes a few seconds if other hosts cannot reach it.
+/// The check takes a few seconds if other hosts cannot reach the host.
 #[utoipa::path(get, path = "/hosts/{host}/checks", responses((status = 200, body = HostChecksView)))]
 async fn check_host(call: Call, At(name): At<String>) -> Answer<HostChecksView> {
     answer(call.api.check_host(call.with(CheckHostRequest { name }))).await
 }
 
-/// What to change of a host.
+/// Changes to a host.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct HostChange {
-    /// Labels to set; null removes one.
+    /// Labels to set or remove. Other labels stay unchanged.
     labels: LabelChange,
 }
 
@@ -103,7 +103,7 @@ async fn change_host(call: Call, At(name): At<String>, Input(change): Input<Host
     answer(call.api.set_host_labels(call.with(request))).await
 }
 
-/// Remove a host without VMs for good
+/// Remove a host that has no VMs from the cluster permanently
 #[utoipa::path(delete, path = "/hosts/{host}", responses((status = 200, body = HostView)))]
 async fn remove_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
@@ -114,14 +114,15 @@ async fn remove_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Ans
     .await
 }
 
-/// Why a host is to get no VMs.
+/// The options of a cordon.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Cordon {
+    /// Reason for the cordon, shown with the host.
     reason: Option<String>,
 }
 
-/// Place no more VMs on a host
+/// Cordon a host: place no new VMs on it
 #[utoipa::path(post, path = "/hosts/{host}/cordon", request_body = Option<Cordon>, responses((status = 200, body = HostView)))]
 async fn cordon_host(call: Call, At(name): At<String>, Input(cordon): Input<Cordon>) -> Answer<HostView> {
     let request = CordonHostRequest {
@@ -132,7 +133,7 @@ async fn cordon_host(call: Call, At(name): At<String>, Input(cordon): Input<Cord
     answer(call.api.cordon_host(call.with(request))).await
 }
 
-/// Place VMs on a host again
+/// Uncordon a host: allow new VMs on it again
 #[utoipa::path(post, path = "/hosts/{host}/uncordon", responses((status = 200, body = HostView)))]
 async fn uncordon_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
@@ -143,43 +144,22 @@ async fn uncordon_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> A
     .await
 }
 
-/// What becomes of a VM that cannot be migrated.
-#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Stuck {
-    /// The drain fails when all others have moved.
-    Fail,
-    /// It is tried again until the deadline.
-    Wait,
-    /// Its guest is shut down.
-    Stop,
-}
-
-impl From<Stuck> for OnStuck {
-    fn from(stuck: Stuck) -> Self {
-        match stuck {
-            Stuck::Fail => Self::Fail,
-            Stuck::Wait => Self::Wait,
-            Stuck::Stop => Self::Stop,
-        }
-    }
-}
-
-/// How to drain a host.
+/// The options of a drain.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"reason": "new disks", "on_stuck": "wait"}))]
 struct Drain {
+    /// Reason for the drain, shown as the reason of the host's cordon.
     reason: Option<String>,
-    /// How long it may take, at most a week; absent: half an hour.
+    /// Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes.
     deadline_ms: Option<u64>,
-    /// Absent: `fail`.
-    on_stuck: Option<Stuck>,
+    /// Action for a VM that cannot be migrated. Default: `fail`.
+    on_stuck: Option<OnStuck>,
 }
 
 /// Migrate all VMs away from a host
 ///
-/// The answer comes at once. The host is safe to reboot when its `drain.phase` is `empty`.
+/// The request returns immediately. The host is safe to reboot when its `drain.phase` is `empty`.
 #[utoipa::path(post, path = "/hosts/{host}/drain", request_body = Option<Drain>, responses((status = 200, body = HostView)))]
 async fn drain_host(call: Call, At(name): At<String>, Input(drain): Input<Drain>) -> Answer<HostView> {
     let request = DrainHostRequest {
@@ -187,12 +167,12 @@ async fn drain_host(call: Call, At(name): At<String>, Input(drain): Input<Drain>
         name,
         reason: drain.reason.unwrap_or_default(),
         within_ms: drain.deadline_ms.unwrap_or_default(),
-        on_stuck: drain.on_stuck.map(OnStuck::from).unwrap_or_default().into(),
+        on_stuck: drain.on_stuck.map(v1::OnStuck::from).unwrap_or_default().into(),
     };
     answer(call.api.drain_host(call.with(request))).await
 }
 
-/// Show what a drain would do
+/// Show the migrations that a drain would perform
 #[utoipa::path(get, path = "/hosts/{host}/drain-plan", responses((status = 200, body = DrainPlanView)))]
 async fn plan_drain(call: Call, At(name): At<String>) -> Answer<DrainPlanView> {
     let request = DrainHostRequest {
@@ -202,7 +182,7 @@ async fn plan_drain(call: Call, At(name): At<String>) -> Answer<DrainPlanView> {
     answer(call.api.plan_drain(call.with(request))).await
 }
 
-/// Stop draining a host; VMs that have moved stay where they are
+/// Abort a drain; migrated VMs stay on their new hosts
 #[utoipa::path(post, path = "/hosts/{host}/abort-drain", responses((status = 200, body = HostView)))]
 async fn abort_drain(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
@@ -213,19 +193,19 @@ async fn abort_drain(call: Call, At(name): At<String>, _: Input<Nothing>) -> Ans
     .await
 }
 
-/// Which VMs come back.
+/// The VMs to migrate back to a drained host.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
-struct Return {
-    /// Only these VMs; empty: all that had moved.
+struct HostRestore {
+    /// Names of the VMs to migrate back. Default: all VMs that the drain migrated away.
     only: Vec<String>,
-    /// No VM.
+    /// Migrate no VM back.
     none: bool,
 }
 
-/// Place VMs on a host again, and migrate back those that a drain moved away
-#[utoipa::path(post, path = "/hosts/{host}/restore", request_body = Option<Return>, responses((status = 200, body = HostView)))]
-async fn restore_host(call: Call, At(name): At<String>, Input(vms): Input<Return>) -> Answer<HostView> {
+/// Uncordon a drained host, and migrate its VMs back
+#[utoipa::path(post, path = "/hosts/{host}/restore", request_body = Option<HostRestore>, responses((status = 200, body = HostView)))]
+async fn restore_host(call: Call, At(name): At<String>, Input(vms): Input<HostRestore>) -> Answer<HostView> {
     let request = RestoreHostRequest {
         request_id: call.id(),
         name,
@@ -237,7 +217,7 @@ async fn restore_host(call: Call, At(name): At<String>, Input(vms): Input<Return
 
 /// Confirm that a lost host is off, so that its VMs may start elsewhere
 ///
-/// If it is not off, they run twice and destroy their disks.
+/// If the host is not off, its VMs run twice and corrupt their disks.
 #[utoipa::path(post, path = "/hosts/{host}/confirm-off", responses((status = 200, body = HostView)))]
 async fn confirm_host_off(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();

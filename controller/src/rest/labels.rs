@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// Labels to set by key; null removes one.
+/// Changes to labels, by key: a string sets the value of the label, null removes the label.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[schema(example = json!({"rack": "a", "old": null}))]
 pub(super) struct LabelChange(BTreeMap<String, Option<String>>);

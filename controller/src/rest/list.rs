@@ -5,6 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Serialize;
 use utoipa::ToSchema;
+use utoipa::openapi::{Array, ArrayBuilder, Ref};
 
 use super::error::RestError;
 
@@ -12,13 +13,22 @@ use super::error::RestError;
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: u64 = 1_000;
 
-/// A part of a list.
+/// One page of a list.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Page<T> {
-    /// In the list's order.
+    #[schema(schema_with = items_schema::<T>)]
     pub(super) items: Vec<T>,
-    /// The `page_token` of the next page; null: there is none.
+    /// Value to pass as `page_token` for the next page; null if this is the last page.
     pub(super) next_page: Option<String>,
+}
+
+/// Refers to the schema of the items by name. utoipa would inline a type parameter, and generators would then make a
+/// second class for each listed type.
+fn items_schema<T: ToSchema>() -> Array {
+    ArrayBuilder::new()
+        .items(Ref::from_schema_name(T::name()))
+        .description(Some("Items of this page, in the order of the list."))
+        .build()
 }
 
 /// Which part of a list is asked for.
@@ -114,13 +124,13 @@ macro_rules! list_query {
         #[into_params(parameter_in = Query)]
         pub(super) struct $query {
             $($(#[$field_meta])* $field: $type,)*
-            /// Items of a page, 1 to 1000; 100 if it is absent.
+            /// Maximum number of items in a page, 1 to 1000. Default: 100.
             #[serde(default, deserialize_with = "crate::rest::request::number")]
             #[param(value_type = Option<u32>, minimum = 1, maximum = 1000)]
             limit: Option<u64>,
-            /// `next_page` of the page before.
+            /// Value of `next_page` from the previous page.
             page_token: Option<String>,
-            /// Wait until the answer has every change that was made before, also at other controllers.
+            /// Include every change accepted before this request. Otherwise the list may lag slightly.
             #[serde(default)]
             #[param(required = false)]
             consistent: bool,

@@ -3,10 +3,10 @@
 use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    CancelMigrationRequest, Compression, ExplainPlacementRequest, GetMigrationRequest, HostFit,
+    self, CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit,
     ListMigrationsRequest, MigrateVmRequest, Migration, MigrationOptions, PostcopyMigrationRequest,
 };
-use drover_views::{DryRunView, MigrationView};
+use drover_views::{Compression, DryRunView, MigrationView};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -30,11 +30,11 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 list_query! { MigrationQuery of "migrations" {
-    /// Only those of this VM.
+    /// List only the migrations of this VM.
     vm: Option<String>,
 } }
 
-/// List the migrations, the newest first
+/// List the migrations, newest first
 #[utoipa::path(get, path = "/migrations", params(MigrationQuery), responses((status = 200, body = Page<MigrationView>)))]
 async fn list_migrations(call: Call, Params(query): Params<MigrationQuery>) -> Answer<Page<MigrationView>> {
     let request = ListMigrationsRequest {
@@ -56,56 +56,36 @@ fn number(id: &str) -> u64 {
         .unwrap_or_default()
 }
 
-/// How pages are made smaller on their way.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Compress {
-    /// By what is measured of network, processors and pages.
-    #[default]
-    Auto,
-    Off,
-    Lz4,
-    Zstd,
-}
-
-impl From<Compress> for Compression {
-    fn from(compress: Compress) -> Self {
-        match compress {
-            Compress::Auto => Self::Auto,
-            Compress::Off => Self::Off,
-            Compress::Lz4 => Self::Lz4,
-            Compress::Zstd => Self::Zstd,
-        }
-    }
-}
-
 /// A new migration.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schema(example = json!({"vm": "web", "to": "host2"}))]
 struct NewMigration {
-    /// The VM to move.
+    /// Name of the VM to migrate.
     #[schema(required = true)]
     vm: String,
-    /// The host to move it to; absent: chosen by placement.
+    /// Name of the target host. Default: chosen by placement.
     to: Option<String>,
-    /// Move it to no other host, but to the VMM that is installed on its own.
+    /// Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
     upgrade: bool,
-    /// The longest blackout; absent: the cluster's setting.
+    /// Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
     max_downtime_ms: Option<u32>,
-    /// Abort if it takes longer.
+    /// Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds.
+    /// Default: no limit.
     deadline_ms: Option<u64>,
-    /// Use no more of the network than this.
+    /// Bandwidth limit, in MiB per second. Default: no limit.
     bandwidth_mib_s: Option<u64>,
-    /// TCP streams; absent: as many as suit.
+    /// Number of TCP streams for pages, at most 16. Default: chosen by the source.
     streams: Option<u32>,
-    /// Send pages unencrypted, if the cluster allows it.
+    /// Send pages unencrypted. Requires the cluster's setting `allow_plaintext`.
     plaintext: bool,
-    compression: Compress,
-    /// Throttle the vCPUs by at most this percentage if the migration does not converge.
+    /// Compression of the pages.
+    compression: Compression,
+    /// Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
+    /// throttle.
     max_throttle_percent: Option<u32>,
-    /// If it does not converge, let the VM run at the target before all its pages are there. If a host or the network
-    /// fails then, the VM fails.
+    /// If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
+    /// if either host or the network fails during post-copy.
     allow_postcopy: bool,
 }
 
@@ -117,7 +97,7 @@ impl NewMigration {
             bandwidth_mib_s: self.bandwidth_mib_s.unwrap_or_default(),
             streams: self.streams.unwrap_or_default(),
             plaintext: self.plaintext,
-            compression: Compression::from(self.compression).into(),
+            compression: v1::Compression::from(self.compression).into(),
             max_throttle_percent: self.max_throttle_percent.unwrap_or_default(),
             allow_postcopy: self.allow_postcopy,
             ..MigrationOptions::default()
@@ -127,7 +107,7 @@ impl NewMigration {
 
 /// Migrate a running VM to another host
 ///
-/// The answer comes at once; `GET /migrations/{id}` says how far it is.
+/// The request returns immediately; `GET /migrations/{id}` shows the progress.
 #[utoipa::path(post, path = "/migrations", request_body = NewMigration, responses((status = 200, body = MigrationView)))]
 async fn migrate_vm(call: Call, Input(new): Input<NewMigration>) -> Answer<MigrationView> {
     let request = MigrateVmRequest {
@@ -140,7 +120,7 @@ async fn migrate_vm(call: Call, Input(new): Input<NewMigration>) -> Answer<Migra
     answer(call.api.migrate_vm(call.with(request))).await
 }
 
-/// Show a migration, its progress or its receipt
+/// Show a migration with its progress or receipt
 #[utoipa::path(get, path = "/migrations/{id}", responses((status = 200, body = MigrationView)))]
 async fn get_migration(call: Call, At(id): At<String>) -> Answer<MigrationView> {
     let request = GetMigrationRequest {
@@ -150,7 +130,7 @@ async fn get_migration(call: Call, At(id): At<String>) -> Answer<MigrationView> 
     answer(call.api.get_migration(call.with(request))).await
 }
 
-/// Cancel a migration; the VM stays where it is
+/// Cancel a migration; the VM stays on the source host
 #[utoipa::path(post, path = "/migrations/{id}/cancel", responses((status = 200, body = MigrationView)))]
 async fn cancel_migration(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<MigrationView> {
     let request_id = call.id();
@@ -161,7 +141,7 @@ async fn cancel_migration(call: Call, At(id): At<String>, _: Input<Nothing>) -> 
     .await
 }
 
-/// Let a migration with `allow_postcopy` continue by post-copy now
+/// Switch a migration that was started with `allow_postcopy` to post-copy now
 #[utoipa::path(post, path = "/migrations/{id}/postcopy", responses((status = 200, body = MigrationView)))]
 async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<MigrationView> {
     let request_id = call.id();
@@ -173,11 +153,11 @@ async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>)
 }
 
 list_query! { ForecastQuery of "forecasts" {
-    /// Only for this host: the answer is one forecast instead of a list.
+    /// Name of the target host. If given, the answer is a single dry run instead of a page.
     to: Option<String>,
 } }
 
-/// One forecast, or one for each host.
+/// A single dry run if the request names a target host; otherwise a page with one for each other host.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
 enum Forecasts {
@@ -185,9 +165,10 @@ enum Forecasts {
     Each(Page<DryRunView>),
 }
 
-/// Estimate how a migration would go, without migrating
+/// Check whether a VM can migrate, and estimate duration and blackout
 ///
-/// The guest is watched for a second. Without `to` the answer has a forecast for each other host, at most five in a page.
+/// The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the answer has a dry run
+/// for each other host, at most five in a page.
 #[utoipa::path(get, path = "/vms/{vm}/forecast", params(ForecastQuery), responses((status = 200, body = Forecasts)))]
 async fn forecast_migration(
     call: Call,

@@ -39,6 +39,7 @@ mod open_requests;
 mod openapi;
 mod port;
 mod request;
+mod rules;
 mod snapshots;
 mod sso;
 mod vm_spec;

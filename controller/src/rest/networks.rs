@@ -6,13 +6,13 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    CreateNetworkRequest, DeleteNetworkRequest, Host, ListHostsRequest, ListNetworksRequest, Network,
-    NetworkKind, SetNetworkRequest, TextList,
+    self, CreateNetworkRequest, DeleteNetworkRequest, Host, ListHostsRequest, ListNetworksRequest, Network,
+    SetNetworkRequest, TextList,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::Revised;
-use drover_views::NetworkView;
-use serde::{Deserialize, Serialize};
+use drover_views::{NetworkKind, NetworkView};
+use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -41,7 +41,7 @@ async fn list_networks(call: Call, Params(query): Params<NetworkQuery>) -> Answe
 }
 
 /// Show a network
-#[utoipa::path(get, path = "/networks/{network}", responses((status = 200, body = NetworkView, headers(("ETag" = String)))))]
+#[utoipa::path(get, path = "/networks/{network}", responses((status = 200, body = NetworkView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_network(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
     let (networks, view) = networks(&call, false).await?;
     let found = networks.into_iter().find(|network| network.name == name);
@@ -80,67 +80,59 @@ fn with_problems(mut view: NetworkView, hosts: &[Host], known: &BTreeSet<String>
     view
 }
 
-/// How a network connects its VMs.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Kind {
-    /// By a bridge that the hosts offer.
-    #[default]
-    Bridge,
-    /// By tunnels between the hosts.
-    Vxlan,
-}
-
 /// A new network.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schema(example = json!({"name": "lan", "nat": true}))]
 struct NewNetwork {
-    /// Lower-case letters, digits and `-`.
+    /// Name of the network: 1 to 63 lower-case letters, digits and inner hyphens.
     #[schema(required = true)]
     name: String,
-    /// Absent: `bridge`, or `vxlan` with `nat`.
-    kind: Option<Kind>,
-    /// VXLAN: its number; absent with `nat`: chosen.
+    /// Kind of the network. Default: `vxlan` with `nat`, otherwise `bridge`.
+    kind: Option<NetworkKind>,
+    /// VXLAN network identifier, 1 to 16777215. Required for the kind `vxlan`, except with `nat`, where the cluster can
+    /// choose one.
     vni: Option<u32>,
-    /// VXLAN: the UDP port of its tunnels; absent: 4789.
+    /// UDP port of the VXLAN tunnels. Default: 4789.
     port: Option<u32>,
-    /// What VMs' addresses are taken from, `10.1.0.0/24`.
+    /// IPv4 subnet from which VMs get addresses, such as `10.1.0.0/24`. Default: a free subnet with `nat`, otherwise
+    /// none.
     subnet: Option<String>,
-    /// An address in the subnet that no VM gets; absent: the first one.
+    /// IPv4 address of the gateway, which is never assigned to a VM. Default: the first host address of the subnet.
     gateway: Option<String>,
-    /// Bytes of a packet.
+    /// Maximum transmission unit, in bytes; 576 to 9000. Default: 1500; for the kind `vxlan`, what the
+    /// tunnels of the hosts carry, typically 1450.
     mtu: Option<u32>,
-    /// VMs may send with any source address.
+    /// Allow VMs to send with any source address.
     allow_spoofing: bool,
-    /// The part of the subnet that VMs get addresses from, `10.1.0.100-10.1.0.199`.
+    /// Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`. Default: the whole subnet.
     range: Option<String>,
-    /// Addresses and ranges that no VM gets.
+    /// Addresses and address ranges that are never assigned to a VM.
     excluded: Vec<String>,
-    /// Name servers for VMs.
+    /// IP addresses of the DNS servers for VMs.
     dns: Vec<String>,
-    /// The hosts' network that it is a VLAN of.
+    /// Name of the host network that carries this network as a VLAN. Requires `vlan`.
     trunk: Option<String>,
-    /// The number of the VLAN.
+    /// VLAN ID, 1 to 4094. Requires `trunk`.
     vlan: Option<u32>,
-    /// VMs may send VLAN tags.
+    /// Allow VMs to send frames with VLAN tags.
     allow_vlan_tags: bool,
-    /// VMs may answer DHCP requests.
+    /// Allow VMs to answer DHCP requests.
     allow_dhcp_server: bool,
-    /// VMs reach the outside by one of the hosts, and get their addresses by DHCP.
+    /// Let VMs reach external networks through NAT on one of the hosts, and get their addresses by DHCP.
     nat: bool,
 }
 
 impl From<NewNetwork> for Network {
     fn from(new: NewNetwork) -> Self {
         let kind = match new.kind {
-            Some(Kind::Vxlan) => NetworkKind::Vxlan,
+            Some(kind) => kind,
             None if new.nat => NetworkKind::Vxlan,
-            Some(Kind::Bridge) | None => NetworkKind::Bridge,
+            None => NetworkKind::Bridge,
         };
         Self {
             name: new.name,
-            kind: kind.into(),
+            kind: v1::NetworkKind::from(kind).into(),
             vni: new.vni.unwrap_or_default(),
             port: new.port.unwrap_or_default(),
             subnet: new.subnet.unwrap_or_default(),
@@ -170,21 +162,21 @@ async fn create_network(call: Call, Input(new): Input<NewNetwork>) -> Answer<Net
     answer(call.api.create_network(call.with(request))).await
 }
 
-/// What to change of the addresses that VMs get; the rest stays.
+/// Changes to the address assignment of a network. Absent fields stay unchanged, and VMs keep their addresses.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NetworkChange {
-    /// The part of the subnet for VMs; null: all of it.
+    /// Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`; null selects the whole subnet.
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<String>)]
     range: Option<Option<String>>,
-    /// Addresses and ranges that no VM gets.
+    /// Addresses and address ranges that are never assigned to a VM. Replaces the current list.
     excluded: Option<Vec<String>>,
-    /// Name servers for VMs that are created later.
+    /// IP addresses of the DNS servers for VMs that are created later. Replaces the current list.
     dns: Option<Vec<String>>,
 }
 
-/// Change which addresses VMs get in a network
+/// Change the address assignment of a network
 #[utoipa::path(patch, path = "/networks/{network}", request_body = NetworkChange, responses((status = 200, body = NetworkView)))]
 async fn change_network(
     call: Call,

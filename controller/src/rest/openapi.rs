@@ -33,10 +33,10 @@ const NAMES: [(&str, &str); 8] = [
     ("image", "Name of the image"),
     (
         "nic",
-        "MAC of the NIC, or the name of its network if the VM has one NIC in it",
+        "MAC address of the NIC, or the name of its network if the VM has only one NIC in that network",
     ),
     ("user", "Name of the user"),
-    ("id", "The object's id"),
+    ("id", "ID of the object"),
 ];
 
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| document().to_pretty_json().unwrap_or_default());
@@ -45,7 +45,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new().routes(routes!(get_description))
 }
 
-/// This description
+/// Get this OpenAPI document
 #[utoipa::path(get, path = "/openapi.json", responses((status = 200, description = "OpenAPI 3.1", content_type = "application/json")))]
 async fn get_description() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
@@ -118,7 +118,7 @@ fn complete(operation: &mut Operation, changes: bool) {
         if let RefOr::T(response) = response
             && response.description.is_empty()
         {
-            "Done".clone_into(&mut response.description);
+            "Success".clone_into(&mut response.description);
         }
     }
     let refusal = Ref::new("#/components/responses/Refusal");
@@ -147,8 +147,8 @@ fn add_common(components: &mut Components) {
             .schema(Some(Object::with_type(Type::String)));
         RefOr::T(parameter.build())
     };
-    let key = "Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer.";
-    let tag = "The ETag with which an answer had the object: the change is refused (412) if its specification has changed since.";
+    let key = "Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer.";
+    let tag = "ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since.";
     components.parameters.extend([
         ("IdempotencyKey".to_owned(), header("Idempotency-Key", key)),
         ("IfMatch".to_owned(), header("If-Match", tag)),
@@ -156,7 +156,7 @@ fn add_common(components: &mut Components) {
     let token = HttpBuilder::new()
         .scheme(HttpAuthScheme::Bearer)
         .bearer_format("drover_ID_SECRET");
-    let session = ApiKeyValue::with_description(SESSION_COOKIE, "Of a browser that has logged in");
+    let session = ApiKeyValue::with_description(SESSION_COOKIE, "Session cookie, set by `POST /session`");
     components.security_schemes.extend([
         ("token".to_owned(), RefOr::T(SecurityScheme::Http(token.build()))),
         (
@@ -169,7 +169,7 @@ fn add_common(components: &mut Components) {
 fn refusal() -> Response {
     let schema = Ref::from_schema_name(Refusal::name());
     ResponseBuilder::new()
-        .description("Refused: the status is that of the code, the message says what is wrong")
+        .description("The request was refused. The error code determines the HTTP status.")
         .content("application/json", Content::new(Some(schema)))
         .build()
 }
@@ -178,6 +178,8 @@ fn refusal() -> Response {
 mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
+
+    use serde_json::{Map, Value};
 
     use super::*;
 
@@ -220,5 +222,56 @@ mod tests {
             }
         }
         assert!(ids.len() > 50, "{ids:?}");
+    }
+
+    fn schemas() -> Map<String, Value> {
+        let document: Value = serde_json::from_str(&DOCUMENT).unwrap();
+        document["components"]["schemas"].as_object().unwrap().clone()
+    }
+
+    #[test]
+    fn lists_refer_to_the_schema_of_their_items() {
+        let schemas = schemas();
+        assert!(schemas.contains_key("Page_VmView"));
+        for (name, page) in &schemas {
+            if let Some(item) = name.strip_prefix("Page_") {
+                let reference = serde_json::json!({"$ref": format!("#/components/schemas/{item}")});
+                assert_eq!(page["properties"]["items"]["items"], reference, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_referenced_schema_exists() {
+        let schemas = schemas();
+        for rest in DOCUMENT.split("#/components/schemas/").skip(1) {
+            let (name, _) = rest.split_once('"').unwrap();
+            assert!(schemas.contains_key(name), "{name}");
+        }
+    }
+
+    /// Generators drop underscores from class names, and some change the case of letters.
+    #[test]
+    fn schema_names_give_distinct_class_names() {
+        let mut classes = BTreeSet::new();
+        for name in schemas().keys() {
+            let class = name.replace('_', "").to_ascii_lowercase();
+            assert!(class.bytes().all(|byte| byte.is_ascii_alphanumeric()), "{name}");
+            assert!(classes.insert(class), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_schema_and_field_has_a_description() {
+        for (name, schema) in &schemas() {
+            assert!(schema["description"].is_string(), "{name}");
+            for (key, field) in schema["properties"].as_object().into_iter().flatten() {
+                // A nullable reference has its description on the first alternative.
+                let described = [field, &field["oneOf"][0]]
+                    .iter()
+                    .any(|part| part["description"].is_string());
+                assert!(described || field["$ref"].is_string(), "{name}.{key}");
+            }
+        }
     }
 }

@@ -26,11 +26,11 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 list_query! { SnapshotQuery of "snapshots" {
-    /// Only those of this VM.
+    /// List only the snapshots of this VM.
     vm: Option<String>,
 } }
 
-/// List the snapshots, the oldest first
+/// List the snapshots, oldest first
 #[utoipa::path(get, path = "/snapshots", params(SnapshotQuery), responses((status = 200, body = Page<SnapshotView>)))]
 async fn list_snapshots(call: Call, Params(query): Params<SnapshotQuery>) -> Answer<Page<SnapshotView>> {
     let request = ListSnapshotsRequest {
@@ -50,13 +50,13 @@ async fn list_snapshots(call: Call, Params(query): Params<SnapshotQuery>) -> Ans
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewSnapshot {
-    /// Absent: its id.
+    /// Name of the snapshot. Default: its ID.
     name: Option<String>,
 }
 
 /// Take a snapshot of a running VM's memory and disks
 ///
-/// The answer comes at once; the snapshot can be used when its phase is `ready`.
+/// The request returns immediately; the snapshot can be restored when its phase is `ready`.
 #[utoipa::path(post, path = "/vms/{vm}/snapshots", request_body = Option<NewSnapshot>, responses((status = 200, body = SnapshotView)))]
 async fn create_snapshot(
     call: Call,
@@ -86,14 +86,14 @@ async fn delete_snapshot(call: Call, At(id): At<String>, _: Input<Nothing>) -> A
     answer(call.api.delete_snapshot(call.with(request))).await
 }
 
-/// How to restore a snapshot.
+/// The options of restoring a snapshot.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schema(example = json!({"clone": "web-test", "new_addresses": true}))]
 struct Restoration {
-    /// The name of a new VM; absent: the VM itself, which must be stopped.
+    /// Name of a new VM to create from the snapshot. If absent, the original VM is restored; it must be stopped.
     clone: Option<String>,
-    /// Of a clone: NICs with addresses of their own.
+    /// Give the clone NICs with new MAC and IP addresses, and ask its guest to release the old NICs.
     new_addresses: bool,
 }
 

@@ -1,66 +1,74 @@
 //! What a request says a VM is to be. The keys are those of `spec` in answers.
 
-use drover_proto::v1::{
-    Balloon, CloudInit, PlacementRule, PlacementRuleKind, RestartPolicy, VmDisk, VmNic, VmPriority, VmSpec,
-};
+use drover_proto::v1::{self, Balloon, CloudInit, VmDisk, VmNic, VmPriority, VmSpec};
 use drover_proto::{ApiError, Code};
+use drover_views::{Priority, RestartPolicy};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::error::RestError;
-
-/// What follows a rule that only decides between hosts that fit.
-const PREFERRED: &str = " (preferred)";
+use super::rules::{NewPlacementRule, placement_rules};
 
 /// A new VM.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "web", "vcpus": 2, "memory_mib": 1024, "disks": [{"volume": "web"}], "nics": [{"network": "lan"}], "restart": "on-failure", "start": true}))]
 pub(super) struct NewVm {
-    /// Lower-case letters, digits and `-`.
+    /// Name of the VM: 1 to 63 lower-case letters, digits and inner hyphens.
     name: String,
-    /// 1 to 32.
+    /// Number of vCPUs, 1 to 32. Default: 1.
     #[serde(default = "one_vcpu")]
     vcpus: u32,
-    /// At least 16.
+    /// Memory size, in MiB; 16 to 1048576. Default: 256.
     #[serde(default = "some_memory")]
     memory_mib: u64,
-    /// An image; absent: the VM boots from the first of its disks.
+    /// Name of the kernel image. If absent, the VM boots from its first disk.
     kernel: Option<String>,
-    /// An image.
+    /// Name of the initrd image. Requires `kernel`.
     initrd: Option<String>,
-    /// The kernel's command line, or an addition to that of the disk.
+    /// Kernel command line, at most 2048 bytes. If the VM boots from its disk, this is appended to the command line
+    /// configured there.
     cmdline: Option<String>,
-    /// `cluster` (the default: what all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
+    /// CPU profile: `cluster` (the features that all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
+    /// Default: `cluster`, or `baseline` until all controllers support `cluster`.
     cpu_profile: Option<String>,
-    restart: Option<Restart>,
+    /// Restart policy. Default: `never`.
+    restart: Option<RestartPolicy>,
+    /// Priority for placement when capacity is short. Default: `normal`.
     priority: Option<Priority>,
-    /// The only host it starts on.
+    /// Name of the only host on which the VM starts. Default: chosen by placement.
     host: Option<String>,
-    /// Where it may be: `together web`, `apart db (preferred)`, `on rack=a`.
-    #[serde(default)]
-    rules: Vec<String>,
-    /// `team=web`; roles can be limited to VMs with a label.
+    /// Placement rules as text, such as `together web`, `apart db (preferred)` or `on rack=a`. Cannot be combined with
+    /// `placement_rules`.
+    rules: Option<Vec<String>>,
+    /// Placement rules, at most 16. Cannot be combined with `rules`.
+    pub(super) placement_rules: Option<Vec<NewPlacementRule>>,
+    /// Labels such as `team=web`, at most 16. Roles can be limited to the VMs with a label.
     #[serde(default)]
     labels: Vec<String>,
+    /// Disks of the VM, at most 24.
     #[serde(default)]
     disks: Vec<NewDisk>,
+    /// NICs of the VM, at most 4.
     #[serde(default)]
     nics: Vec<NewNic>,
-    /// Its guest can be asked to give memory up; absent: if all hosts support it.
+    /// Add a memory balloon, through which the guest can be asked to release memory. Default: true if all hosts support
+    /// it.
     balloon: Option<bool>,
-    /// Its console has a virtio device beside the serial port.
+    /// Add a virtio console in addition to the serial port.
     #[serde(default)]
     virtio_console: bool,
-    /// Its guest's vsock ports can be connected to.
+    /// Add a vsock device, through which users can connect to ports of the guest.
     #[serde(default)]
     vsock: bool,
-    /// Absent: a VM that boots from its disk gets its name and addresses.
+    /// Configuration for cloud-init. If absent, a VM that boots from its disk gets a seed disk with its name and
+    /// addresses.
     cloud_init: Option<NewCloudInit>,
-    /// No seed disk for cloud-init, for a disk whose system is configured already.
+    /// Create no seed disk for cloud-init, for a guest that is already configured. Cannot be combined with
+    /// `cloud_init`.
     #[serde(default)]
     no_cloud_init: bool,
-    /// Start it.
+    /// Start the VM after creating it.
     #[serde(default)]
     pub(super) start: bool,
 }
@@ -73,53 +81,18 @@ fn some_memory() -> u64 {
     256
 }
 
-/// What the cluster does after a failure of the VM or its host.
-#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Restart {
-    Never,
-    OnFailure,
-}
-
-impl From<Restart> for RestartPolicy {
-    fn from(restart: Restart) -> Self {
-        match restart {
-            Restart::Never => Self::Never,
-            Restart::OnFailure => Self::OnFailure,
-        }
-    }
-}
-
-/// Which of several VMs that wait for capacity is placed first.
-#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Priority {
-    Low,
-    Normal,
-    High,
-}
-
-impl From<Priority> for VmPriority {
-    fn from(priority: Priority) -> Self {
-        match priority {
-            Priority::Low => Self::Low,
-            Priority::Normal => Self::Normal,
-            Priority::High => Self::High,
-        }
-    }
-}
-
-/// A disk for a VM.
+/// A disk to attach to a VM.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"volume": "data"}))]
 pub(super) struct NewDisk {
-    /// The volume's name.
+    /// Name of the volume.
     volume: String,
-    /// The guest cannot write to it.
+    /// Make the disk read-only for the guest.
     #[serde(default)]
     read_only: bool,
-    /// What the guest is told as its serial number; absent: the beginning of the volume's name.
+    /// Serial number that the guest sees, at most 20 printable ASCII characters without spaces. Default: the beginning
+    /// of the volume's name.
     serial: Option<String>,
 }
 
@@ -134,16 +107,16 @@ impl From<NewDisk> for VmDisk {
     }
 }
 
-/// A NIC for a VM.
+/// A NIC to attach to a VM.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"network": "lan"}))]
 pub(super) struct NewNic {
-    /// The network's name.
+    /// Name of the network.
     network: String,
-    /// Absent: chosen.
+    /// IPv4 address within the network's subnet. Default: assigned by the cluster, if the network has a subnet.
     ip: Option<String>,
-    /// Absent: chosen.
+    /// MAC address. Default: assigned by the cluster.
     mac: Option<String>,
 }
 
@@ -158,19 +131,19 @@ impl From<NewNic> for VmNic {
     }
 }
 
-/// What the guest's cloud-init is told.
+/// The cloud-init configuration of a new VM.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]
 struct NewCloudInit {
-    /// As cloud-init reads it, at most 16 KiB. It may hold secrets, and no answer has it.
+    /// User data for cloud-init, at most 16 KiB. It may contain secrets, so REST answers never include it.
     #[schema(write_only)]
     user_data: String,
-    /// Absent: the VM's name.
+    /// Host name of the guest. Default: the name of the VM.
     hostname: String,
-    /// Public keys that may log in, as lines of `authorized_keys`.
+    /// Public SSH keys that may log in to the guest, as lines of `authorized_keys`.
     ssh_keys: Vec<String>,
-    /// Absent: the NICs with their addresses.
+    /// Network configuration for cloud-init, at most 8 KiB. Default: generated from the NICs and their addresses.
     network_config: String,
 }
 
@@ -218,10 +191,14 @@ impl TryFrom<NewVm> for VmSpec {
             initrd: new.initrd.unwrap_or_default(),
             cmdline: new.cmdline.unwrap_or_default(),
             cpu_profile: new.cpu_profile.unwrap_or_default(),
-            restart: new.restart.map(RestartPolicy::from).unwrap_or_default().into(),
+            restart: new
+                .restart
+                .map(v1::RestartPolicy::from)
+                .unwrap_or_default()
+                .into(),
             priority: new.priority.map(VmPriority::from).unwrap_or_default().into(),
             host: new.host.unwrap_or_default(),
-            rules: rules(&new.rules)?,
+            rules: placement_rules(new.rules, new.placement_rules)?.unwrap_or_default(),
             labels: new.labels,
             disks: new.disks.into_iter().map(VmDisk::from).collect(),
             nics: new.nics.into_iter().map(VmNic::from).collect(),
@@ -234,55 +211,9 @@ impl TryFrom<NewVm> for VmSpec {
     }
 }
 
-/// Placement rules as answers have them.
-pub(super) fn rules(texts: &[String]) -> Result<Vec<PlacementRule>, RestError> {
-    texts.iter().map(|text| rule(text)).collect()
-}
-
-fn rule(text: &str) -> Result<PlacementRule, RestError> {
-    let (rest, preferred) = match text.strip_suffix(PREFERRED) {
-        Some(rest) => (rest, true),
-        None => (text, false),
-    };
-    let kind = match rest.split_once(' ') {
-        Some(("together", _)) => PlacementRuleKind::Affinity,
-        Some(("apart", _)) => PlacementRuleKind::AntiAffinity,
-        Some(("on", _)) => PlacementRuleKind::HostLabel,
-        _ => {
-            let message = format!(
-                "invalid rule {text:?}, expected \"together GROUP\", \"apart GROUP\" or \"on KEY=VALUE\", perhaps with \"{PREFERRED}\" at the end"
-            );
-            return Err(RestError::invalid("rules", message));
-        }
-    };
-    Ok(PlacementRule {
-        kind: kind.into(),
-        name: rest.split_once(' ').map_or("", |(_, name)| name).to_owned(),
-        preferred,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::Vm;
-    use drover_views::VmView;
-
     use super::*;
-
-    #[test]
-    fn rules_are_taken_as_they_are_shown() {
-        let shown = ["together web", "apart db (preferred)", "on rack=a"].map(str::to_owned);
-        let spec = VmSpec {
-            rules: rules(&shown).unwrap(),
-            ..VmSpec::default()
-        };
-        let vm = Vm {
-            spec: Some(spec),
-            ..Vm::default()
-        };
-        assert_eq!(VmView::from(vm).spec.rules, shown);
-        assert!(rule("near web").is_err());
-    }
 
     #[test]
     fn no_log_has_user_data() {

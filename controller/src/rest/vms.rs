@@ -4,12 +4,12 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    ChangeVmRequest, CreateVmRequest, DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest,
-    ListVmsRequest, RestartPolicy, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest,
+    self, ChangeVmRequest, CreateVmRequest, DeleteVmRequest, ExplainPlacementRequest, GetHostRequest,
+    GetVmRequest, ListVmsRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest,
     StartVmRequest, StopVmRequest, Vm, VmPriority,
 };
 use drover_state::Revised;
-use drover_views::{ExplanationView, VmView};
+use drover_views::{ExplanationView, Priority, RestartPolicy, VmState, VmView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -20,7 +20,8 @@ use super::error::RestError;
 use super::labels::LabelChange;
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, present, tagged};
-use super::vm_spec::{NewVm, Priority, Restart, rules};
+use super::rules::{NewPlacementRule, placement_rules, rules_field};
+use super::vm_spec::NewVm;
 use crate::api::is_asked_for;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
@@ -34,13 +35,14 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 list_query! { VmQuery of "vms" {
-    /// Only VMs in this state: `running`, `stopped`, `failed`, …
+    /// List only VMs in this state.
+    #[param(value_type = Option<VmState>)]
     state: Option<String>,
-    /// Only VMs that are on this host.
+    /// List only VMs whose current or last host is this one.
     host: Option<String>,
-    /// Only VMs with this label, `team=web`.
+    /// List only VMs with this label, such as `team=web`.
     label: Option<String>,
-    /// Only VMs whose name, label or IP address contains this text.
+    /// List only VMs whose name, label or IP address contains this text.
     search: Option<String>,
 } }
 
@@ -65,19 +67,21 @@ async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmV
     Ok(Json(part.of(vms, name, VmView::from)?))
 }
 
-/// Create a VM, and start it with `start`
+/// Create a VM, and optionally start it
 #[utoipa::path(post, path = "/vms", request_body = NewVm, responses((status = 200, body = VmView)))]
 async fn create_vm(call: Call, Input(new): Input<NewVm>) -> Answer<VmView> {
+    let field = rules_field(new.placement_rules.as_deref());
     let request = CreateVmRequest {
         request_id: call.id(),
         start: new.start,
         spec: Some(new.try_into()?),
     };
-    answer(call.api.create_vm(call.with(request))).await
+    let created: Answer<VmView> = answer(call.api.create_vm(call.with(request))).await;
+    created.map_err(|error| error.rename_field("rules", field))
 }
 
 /// Show a VM
-#[utoipa::path(get, path = "/vms/{vm}", responses((status = 200, body = VmView, headers(("ETag" = String, description = "Names its specification, for `If-Match`")))))]
+#[utoipa::path(get, path = "/vms/{vm}", responses((status = 200, body = VmView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
     let request = GetVmRequest {
         name,
@@ -98,28 +102,34 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
     Ok(tagged(&revision, view))
 }
 
-/// What to change of a VM; the rest stays.
+/// Changes to a VM. Absent fields stay unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"restart": "on-failure", "labels": {"team": "web", "old": null}}))]
 struct VmChange {
-    /// Of a stopped VM.
+    /// Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
     vcpus: Option<u32>,
-    /// Of a stopped VM.
+    /// Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
     memory_mib: Option<u64>,
-    /// Of a stopped VM.
+    /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
+    /// stopped.
     cpu_profile: Option<String>,
-    /// What the guest may use of its memory; it needs a balloon.
+    /// Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
     memory_target_mib: Option<u64>,
-    restart: Option<Restart>,
+    /// Restart policy.
+    restart: Option<RestartPolicy>,
+    /// Priority for placement when capacity is short.
     priority: Option<Priority>,
-    /// The only host it starts on, from its next start on; null: any.
+    /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<String>)]
     host: Option<Option<String>>,
-    /// All placement rules that it is to have.
+    /// Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
+    /// `placement_rules`.
     rules: Option<Vec<String>>,
-    /// Labels to set; null removes one.
+    /// Placement rules that replace all current rules. Cannot be combined with `rules`.
+    placement_rules: Option<Vec<NewPlacementRule>>,
+    /// Labels to set or remove. Other labels stay unchanged.
     #[serde(default)]
     #[schema(required = false)]
     labels: LabelChange,
@@ -127,19 +137,21 @@ struct VmChange {
 
 /// Change a VM
 ///
-/// The three parts of the change are made one after the other: first size, host, rules and labels, then `restart` and
-/// `priority`, then `memory_target_mib`. If one is refused, those before it stay. `If-Match` is for the first.
+/// The change is applied in three steps: first size, CPU profile, host, rules and labels, then `restart` and `priority`,
+/// then `memory_target_mib`. If a step is refused, the earlier steps remain applied. `If-Match` guards only the first.
 #[utoipa::path(patch, path = "/vms/{vm}", request_body = VmChange, responses((status = 200, body = VmView)))]
 async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<VmChange>) -> Answer<VmView> {
     let (set_labels, remove_labels) = change.labels.split();
+    let field = rules_field(change.placement_rules.as_deref());
+    let rules = placement_rules(change.rules, change.placement_rules)?;
     let of_vm = ChangeVmRequest {
         vm: name.clone(),
         vcpus: change.vcpus.unwrap_or_default(),
         memory_mib: change.memory_mib.unwrap_or_default(),
         cpu_profile: change.cpu_profile.unwrap_or_default(),
         host: change.host.map(Option::unwrap_or_default),
-        clear_rules: change.rules.is_some(),
-        rules: rules(change.rules.as_deref().unwrap_or_default())?,
+        clear_rules: rules.is_some(),
+        rules: rules.unwrap_or_default(),
         set_labels,
         remove_labels,
         ..ChangeVmRequest::default()
@@ -154,14 +166,19 @@ async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<Vm
             request_id: call.id(),
             ..of_vm
         };
-        changed = Some(message(call.api.change_vm(call.with(request))).await?);
+        let result = message(call.api.change_vm(call.with(request))).await;
+        changed = Some(result.map_err(|error| error.rename_field("rules", field))?);
         call.next_step();
     }
     if change.restart.is_some() || change.priority.is_some() {
         let request = SetVmAvailabilityRequest {
             request_id: call.id(),
             vm: name.clone(),
-            restart: change.restart.map(RestartPolicy::from).unwrap_or_default().into(),
+            restart: change
+                .restart
+                .map(v1::RestartPolicy::from)
+                .unwrap_or_default()
+                .into(),
             priority: change.priority.map(VmPriority::from).unwrap_or_default().into(),
         };
         changed = Some(message(call.api.set_vm_availability(call.with(request))).await?);
@@ -205,22 +222,22 @@ async fn start_vm(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer
     answer(call.api.start_vm(call.with(StartVmRequest { request_id, name }))).await
 }
 
-/// Stop a VM at once, without a shutdown of its guest
+/// Stop a VM immediately, without shutting the guest down
 #[utoipa::path(post, path = "/vms/{vm}/stop", responses((status = 200, body = VmView)))]
 async fn stop_vm(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<VmView> {
     let request_id = call.id();
     answer(call.api.stop_vm(call.with(StopVmRequest { request_id, name }))).await
 }
 
-/// How to shut a VM down.
+/// The options of a shutdown.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Shutdown {
-    /// Stop the VM if its guest takes longer; absent: it takes its time.
+    /// Time after which the VM is stopped if the guest has not shut down, in milliseconds. Default: no limit.
     force_after_ms: Option<u64>,
 }
 
-/// Shut the guest down by its power button
+/// Shut the guest down by pressing its power button
 #[utoipa::path(post, path = "/vms/{vm}/shutdown", request_body = Option<Shutdown>, responses((status = 200, body = VmView)))]
 async fn shutdown_vm(call: Call, At(name): At<String>, Input(how): Input<Shutdown>) -> Answer<VmView> {
     let request = ShutdownVmRequest {

@@ -27,7 +27,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 list_query! { VolumeQuery of "volumes" {
-    /// Only volumes in this pool.
+    /// List only the volumes in this pool.
     pool: Option<String>,
 } }
 
@@ -61,26 +61,28 @@ async fn list_volumes(call: Call, Params(query): Params<VolumeQuery>) -> Answer<
     Ok(Json(page))
 }
 
-/// A new volume. It has no content, that of an image, or is on an export of an NBD server.
+/// A new volume: empty, copied from an image, or on an NBD export.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "data", "size_bytes": 10_737_418_240_u64}))]
 struct NewVolume {
-    /// Lower-case letters, digits and `-`.
+    /// Name of the volume: 1 to 63 lower-case letters, digits and inner hyphens.
     name: String,
-    /// The storage for it; absent: `default`.
+    /// Name of the pool that stores the volume. Default: `default`.
     pool: Option<String>,
-    /// A multiple of 1 MiB; absent: as large as the image.
+    /// Size of the volume, in bytes; a multiple of 1 MiB, at most 64 TiB. Required for an empty volume. With `image`,
+    /// the default is the size of the image's disk.
     size_bytes: Option<u64>,
-    /// The image whose content it gets.
+    /// Name of the image to copy into the volume.
     image: Option<String>,
-    /// Instead of a pool: `nbd://HOST:PORT/NAME`.
+    /// URI of an NBD export that stores the volume, as `nbd://HOST:PORT/NAME`. Cannot be combined with `pool` or
+    /// `image`.
     export: Option<String>,
 }
 
 /// Create a volume
 ///
-/// One with the content of an image is `filling` until a host has copied it.
+/// A volume created from an image has the state `filling` until a host has copied the image.
 #[utoipa::path(post, path = "/volumes", request_body = NewVolume, responses((status = 200, body = VolumeView)))]
 async fn create_volume(call: Call, Input(new): Input<NewVolume>) -> Answer<VolumeView> {
     let volume = Volume {
@@ -99,7 +101,7 @@ async fn create_volume(call: Call, Input(new): Input<NewVolume>) -> Answer<Volum
 }
 
 /// Show a volume
-#[utoipa::path(get, path = "/volumes/{volume}", responses((status = 200, body = VolumeView, headers(("ETag" = String)))))]
+#[utoipa::path(get, path = "/volumes/{volume}", responses((status = 200, body = VolumeView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_volume(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
     let all = message(
         call.api
@@ -114,11 +116,11 @@ async fn get_volume(call: Call, At(name): At<String>) -> Result<impl IntoRespons
     Ok(tagged(&volume.revision(), VolumeView::from(volume)))
 }
 
-/// What to change of a volume.
+/// Changes to a volume.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct VolumeChange {
-    /// More than it has, a multiple of 1 MiB.
+    /// New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink.
     size_bytes: u64,
 }
 
@@ -141,7 +143,7 @@ async fn resize_volume(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct DeleteVolumeQuery {
-    /// Leave its data in the pool.
+    /// Keep the volume's data in the pool.
     #[serde(default)]
     #[param(required = false)]
     keep_data: bool,

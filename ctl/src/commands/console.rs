@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::console::{has_ended, is_passing, is_same_guest};
 use drover_proto::{Code, v1};
-use drover_views::vm_state_word;
+use drover_views::VmState;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -197,9 +197,9 @@ fn passing(failure: &CliError) -> bool {
 }
 
 /// The state of a VM that will say nothing more; `None` when it may.
-async fn ended_state(session: &Session, vm: &str) -> Result<Option<&'static str>> {
+async fn ended_state(session: &Session, vm: &str) -> Result<Option<VmState>> {
     let vm = session.client.vm(vm).await?;
-    Ok(has_ended(&vm).then(|| vm_state_word(vm.state())))
+    Ok(has_ended(&vm).then(|| vm.state().into()))
 }
 
 /// Sends standard input to the guest, until Ctrl-] on a terminal. Elsewhere the end of input ends nothing.

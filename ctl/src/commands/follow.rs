@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use drover_proto::Code;
-use drover_views::MigrationView;
+use drover_views::{MigrationPhase, MigrationView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::Progress;
@@ -119,7 +119,7 @@ pub async fn follow(session: &Session, id: &str) -> Result<()> {
     if session.out.is_verbose() {
         session.out.show(&ended)?;
     }
-    if ended.phase == "done" {
+    if ended.phase == MigrationPhase::Done {
         return Ok(());
     }
     Err(aborted(&ended, false))

@@ -1,6 +1,6 @@
 //! `ctl host check`
 
-use drover_views::HostChecksView;
+use drover_views::{CheckResult, HostChecksView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::Session;
@@ -29,7 +29,7 @@ pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()>
         true => session.out.done(&hosts, "the cluster has no hosts")?,
         false => session.out.done(&hosts, &texts.join("\n"))?,
     }
-    let failed = hosts.iter().filter(|host| count(host, "failed") > 0);
+    let failed = hosts.iter().filter(|host| count(host, CheckResult::Failed) > 0);
     let failed: Vec<&str> = failed.map(|host| host.host.as_str()).collect();
     if failed.is_empty() {
         return Ok(());
@@ -39,22 +39,24 @@ pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()>
 }
 
 /// The number of checks with this result.
-pub fn count(host: &HostChecksView, result: &str) -> usize {
+pub fn count(host: &HostChecksView, result: CheckResult) -> usize {
     host.checks.iter().filter(|check| check.result == result).count()
 }
 
 /// A summary, then each problem with its remedy. Lines are not wrapped, so that commands can be copied.
 pub fn text(host: &HostChecksView, all: bool) -> String {
-    let counts = ["failed", "warning", "ok"].map(|result| (count(host, result), result));
+    let counts = [CheckResult::Failed, CheckResult::Warning, CheckResult::Ok]
+        .map(|result| (count(host, result), result));
     let counts = counts.iter().filter(|(count, _)| *count > 0);
     let counts: Vec<String> = counts
         .map(|counted| match counted {
-            (count @ 2.., "warning") => format!("{count} warnings"),
+            (count @ 2.., CheckResult::Warning) => format!("{count} warnings"),
             (count, result) => format!("{count} {result}"),
         })
         .collect();
     let mut text = format!("{}: {}", host.host, counts.join(", "));
-    for check in host.checks.iter().filter(|check| all || check.result != "ok") {
+    let checks = host.checks.iter();
+    for check in checks.filter(|check| all || check.result != CheckResult::Ok) {
         text += &format!("\n  {:<8} {:<11} {}", check.result, check.check, check.message);
         if let Some(remedy) = &check.remedy {
             text += &format!("\n{:22} fix: {remedy}", "");

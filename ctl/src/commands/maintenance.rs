@@ -17,6 +17,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{self, HostState};
+use drover_views::MemberRole;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
@@ -264,7 +265,7 @@ async fn await_controllers(session: &Session, args: &MaintenanceArgs) -> Result<
     let mut noted = false;
     let status = |cluster: &v1::Cluster| {
         let mut members = cluster.members.iter();
-        let Some(lost) = members.find(|member| member.role == "unreachable") else {
+        let Some(lost) = members.find(|member| member.role == MemberRole::Unreachable.as_str()) else {
             return WaitStatus::Done;
         };
         if !std::mem::replace(&mut noted, true) {

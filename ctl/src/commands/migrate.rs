@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use drover_proto::{Code, v1};
-use drover_views::{MigrationView, ReasonView};
+use drover_views::{MigrationPhase, MigrationView, ReasonView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::follow::{self, MigrationWatcher, aborted, watch_lost};
@@ -38,8 +38,8 @@ pub async fn migrate(session: &Session, args: &MigrateArgs) -> Result<()> {
     let (ended, cancelled) = watch(session, planned).await?;
     receipt(session, &ended)?;
     match &ended.reason {
-        Some(reason) if ended.phase == "done" => Err(lost(&ended, reason)),
-        None if ended.phase == "done" => Ok(()),
+        Some(reason) if ended.phase == MigrationPhase::Done => Err(lost(&ended, reason)),
+        None if ended.phase == MigrationPhase::Done => Ok(()),
         _ => Err(aborted(&ended, cancelled)),
     }
 }
@@ -176,8 +176,8 @@ impl MigrationState {
         match self {
             Self::Active => !view.ended(),
             Self::Ended => view.ended(),
-            Self::Done => view.phase == "done",
-            Self::Aborted => view.phase == "aborted",
+            Self::Done => view.phase == MigrationPhase::Done,
+            Self::Aborted => view.phase == MigrationPhase::Aborted,
         }
     }
 }
@@ -198,7 +198,7 @@ async fn cancel(session: &Session, id: &str, no_wait: bool, timeout: Duration) -
         seen = wait.until(async || refresh(session, id).await, status).await?;
     }
     session.out.done(&seen, &seen.sentence())?;
-    if seen.phase == "done" {
+    if seen.phase == MigrationPhase::Done {
         let message = format!(
             "cannot cancel {id}, it was already committed: {} runs on {}",
             seen.vm, seen.to

@@ -1,7 +1,7 @@
 //! `ctl placement`, `ctl balance` and `ctl cluster set`: where VMs are to be, and why.
 
 use drover_proto::v1;
-use drover_views::{BalanceMoveView, ClusterView, ExplanationView, MigrationView};
+use drover_views::{BalanceMoveView, ClusterView, ExplanationView, MigrationPhase, MigrationView};
 
 use super::{Session, migrate};
 use crate::args::{PlacementCommand, PolicyCommand, Switch};
@@ -43,7 +43,7 @@ pub async fn balance(session: &Session, apply: bool) -> Result<()> {
         let options = v1::MigrationOptions::default();
         let migration = session.client.migrate(&planned.vm, &planned.to, options).await?;
         let (ended, _) = migrate::watch(session, MigrationView::from(migration)).await?;
-        if ended.phase != "done" {
+        if ended.phase != MigrationPhase::Done {
             let message = format!(
                 "{}; the other VMs were not migrated. `ctl migration show {}` shows why",
                 ended.sentence(),

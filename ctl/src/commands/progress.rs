@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use drover_views::units::{bytes, millis};
-use drover_views::{MigrationView, StreamView};
+use drover_views::{MigrationPhase, MigrationView, StreamView};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::output::Output;
@@ -35,7 +35,7 @@ struct Live {
 /// When a line is due.
 #[derive(Default)]
 struct Pace {
-    last: Option<(Instant, &'static str, u32)>,
+    last: Option<(Instant, MigrationPhase, u32)>,
 }
 
 impl Progress {
@@ -162,8 +162,9 @@ fn line(migration: &MigrationView) -> String {
 
 /// How much of the guest's memory the target has, in thousandths.
 fn permille(migration: &MigrationView) -> u64 {
+    use MigrationPhase::{Committed, Done, Ready, Switchover};
     match (&migration.progress, migration.phase) {
-        (_, "switchover" | "ready" | "committed" | "done") => STEPS,
+        (_, Switchover | Ready | Committed | Done) => STEPS,
         (Some(progress), _) if progress.bytes_total > 0 => {
             let remaining = progress.bytes_remaining.min(progress.bytes_total);
             let there = u128::from(progress.bytes_total - remaining) * u128::from(STEPS);
@@ -294,7 +295,7 @@ mod tests {
         }
         assert!(!due(5_900, &view), "rounds may be very short");
         assert!(due(6_000, &view));
-        view.phase = "switchover";
+        view.phase = MigrationPhase::Switchover;
         assert!(due(6_001, &view));
     }
 }

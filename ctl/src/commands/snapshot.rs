@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use drover_proto::{Code, v1};
-use drover_views::{BytesView, SnapshotView, VmView};
+use drover_views::{BytesView, SnapshotPhase, SnapshotView, VmState, VmView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::bar::Bar;
@@ -131,7 +131,7 @@ async fn taken(session: &Session, begun: SnapshotView) -> Result<SnapshotView> {
         };
         tokio::select! {
             polled = poll => match polled.map(SnapshotView::from) {
-                Ok(view) if view.phase == "creating" || cancelled => bar.show(&what, view.progress),
+                Ok(view) if view.phase == SnapshotPhase::Creating || cancelled => bar.show(&what, view.progress),
                 Ok(view) => break Ok(view),
                 Err(failure) => break Err(failure),
             },
@@ -146,7 +146,7 @@ async fn taken(session: &Session, begun: SnapshotView) -> Result<SnapshotView> {
     };
     bar.finish();
     match ended {
-        Ok(view) if view.phase == "ready" => Ok(view),
+        Ok(view) if view.phase == SnapshotPhase::Ready => Ok(view),
         Ok(view) => Err(not_there(&view)),
         Err(failure) if failure.code == Code::SnapshotNotFound.as_str() && cancelled => Err(CliError::new(
             Exit::Interrupted,
@@ -207,9 +207,9 @@ async fn restored(session: &Session, name: &str, timeout: Option<Duration>) -> R
         Some(Err(failure)) => WaitStatus::Failed(failure),
         None => {
             let progress = vm.restore.as_ref().and_then(|restore| restore.progress);
-            let word = drover_views::vm_state_word(vm.state());
-            bar.show(&format!("{name} {word}"), progress.map(BytesView::from));
-            WaitStatus::Pending(format!("timed out, {name} is {word}; the restore continues"))
+            let state = VmState::from(vm.state());
+            bar.show(&format!("{name} {state}"), progress.map(BytesView::from));
+            WaitStatus::Pending(format!("timed out, {name} is {state}; the restore continues"))
         }
     };
     let ended = wait.until(async || session.client.vm(name).await, status).await;

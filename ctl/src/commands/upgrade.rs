@@ -4,7 +4,9 @@
 //! command: what is wrong with the installed VMM is wrong for the next VM too, and those that are left run on as they are.
 
 use drover_proto::v1;
-use drover_views::{DryRunView, MigrationView, ReasonView, UpgradeView, VmmView};
+use drover_views::{
+    DryRunView, MigrationPhase, MigrationView, ReasonView, UpgradeOutcome, UpgradeView, VmmView,
+};
 
 use super::follow::aborted;
 use super::migrate::{length_ms, watch};
@@ -23,9 +25,9 @@ pub async fn run(session: &Session, args: &UpgradeArgs) -> Result<()> {
         let installed = installed_on(&hosts, &vm);
         let mut row = UpgradeView::new(&vm, installed.as_ref());
         if ended.is_err() {
-            row.outcome = "not-tried";
+            row.outcome = UpgradeOutcome::NotTried;
         } else if row.is_up_to_date() && !args.force {
-            row.outcome = "up-to-date";
+            row.outcome = UpgradeOutcome::UpToDate;
         } else if args.dry_run {
             ended = check(session, &mut row, options).await;
         } else {
@@ -99,7 +101,11 @@ fn installed_on(hosts: &[v1::Host], vm: &v1::Vm) -> Option<v1::VmmBuild> {
 
 async fn check(session: &Session, row: &mut UpgradeView, options: v1::MigrationOptions) -> Result<()> {
     let view = DryRunView::from(session.client.check_upgrade(&row.vm, options).await?);
-    row.outcome = if view.feasible { "would-upgrade" } else { "refused" };
+    row.outcome = if view.feasible {
+        UpgradeOutcome::WouldUpgrade
+    } else {
+        UpgradeOutcome::Refused
+    };
     row.reason.clone_from(&view.refusal);
     let verdict = dry_run::verdict(&view);
     row.findings = view.findings;
@@ -110,7 +116,7 @@ async fn upgrade(session: &Session, row: &mut UpgradeView, options: v1::Migratio
     let planned = match session.client.upgrade(&row.vm, options).await {
         Ok(planned) => planned,
         Err(failure) => {
-            row.outcome = "refused";
+            row.outcome = UpgradeOutcome::Refused;
             row.reason = Some(reason_of(&failure));
             return Err(failure);
         }
@@ -119,11 +125,11 @@ async fn upgrade(session: &Session, row: &mut UpgradeView, options: v1::Migratio
     let (ended, cancelled) = watch(session, MigrationView::from(planned)).await?;
     row.blackout_us = ended.receipt.as_ref().map(|receipt| receipt.blackout_us.total);
     row.reason.clone_from(&ended.reason);
-    if ended.phase != "done" {
-        row.outcome = "aborted";
+    if ended.phase != MigrationPhase::Done {
+        row.outcome = UpgradeOutcome::Aborted;
         return Err(aborted(&ended, cancelled));
     }
-    row.outcome = "upgraded";
+    row.outcome = UpgradeOutcome::Upgraded;
     // What it runs in now is a matter of record; that it runs is known already.
     if let Ok(vm) = session.client.vm(&row.vm).await {
         row.now = vm.vmm.map(VmmView::from);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use drover_proto::{Code, v1};
-use drover_views::{VmView, vm_state_word};
+use drover_views::{VmState, VmView};
 
 use super::{POLL_INTERVAL, Session};
 use crate::args::{CreateArgs, Priority, Restart, ShutdownArgs, VmActionArgs, VmCommand};
@@ -272,7 +272,7 @@ fn late(name: &str, timeout: Duration, goal: Goal, vm: &v1::Vm) -> String {
         .unwrap_or_default();
     format!(
         "{name} is still {} after {} s, not {}{why}",
-        vm_state_word(vm.state()),
+        VmState::from(vm.state()),
         timeout.as_secs_f32(),
         goal.word()
     )

@@ -1,7 +1,7 @@
 //! `ctl volume create|resize|list|delete`.
 
 use drover_proto::{Code, v1};
-use drover_views::VolumeView;
+use drover_views::{VolumeState, VolumeView};
 
 use super::bar::Bar;
 use super::{POLL_INTERVAL, Session};
@@ -111,7 +111,7 @@ async fn filled(session: &Session, created: VolumeView) -> Result<VolumeView> {
     let mut bar = Bar::new(session.out, &name);
     let poll = async {
         let mut view = created;
-        while view.state == "filling" {
+        while view.state == VolumeState::Importing {
             let what = match &view.pending_reason {
                 None => format!("{name} importing"),
                 Some(why) => format!("{name} import pending: {why}"),

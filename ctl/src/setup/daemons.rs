@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_pki::ClusterCa;
 use drover_proto::Code;
-use drover_views::HostChecksView;
+use drover_views::{CheckResult, HostChecksView, MemberRole};
 use tokio::net::TcpStream;
 
 use super::files::{Member, admin_client};
@@ -33,8 +33,8 @@ pub async fn start(member: &Member, out: Output) -> Result<()> {
                 .map(|cluster| cluster.members)
                 .unwrap_or_default()
                 .into_iter();
-            Ok(members
-                .any(|other| other.name == member.name && matches!(&*other.role, "leader" | "follower")))
+            let votes = |role| matches!(role, Some(MemberRole::Leader | MemberRole::Follower));
+            Ok(members.any(|other| other.name == member.name && votes(MemberRole::parse(&other.role))))
         })
         .await?;
     }
@@ -72,7 +72,7 @@ pub async fn check(member: &Member, out: Output) -> Result<Option<HostChecksView
     let checks = check_own_host(&member.host_context(), &member.name).await?;
     let checks = checks.map(HostChecksView::from);
     match &checks {
-        Some(found) if host_check::count(found, "ok") == found.checks.len() => {}
+        Some(found) if host_check::count(found, CheckResult::Ok) == found.checks.len() => {}
         Some(found) => out.note(&host_check::text(found, false)),
         None => out.note(&format!(
             "{0} could not be checked; try `ctl host check {0}`",

@@ -10,7 +10,7 @@ use crate::units::instant;
 fn roles_cell(roles: &[RoleView]) -> String {
     let one = |role: &RoleView| match &role.vms {
         Some(label) => format!("{} of {label}", role.role),
-        None => role.role.to_owned(),
+        None => role.role.to_string(),
     };
     joined(&roles.iter().map(one).collect::<Vec<_>>(), ", ")
 }

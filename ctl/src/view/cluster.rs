@@ -20,7 +20,7 @@ impl Tabular for MemberView {
             },
             self.name.clone(),
             self.addr.clone(),
-            self.role.clone(),
+            self.role.to_string(),
             self.matched.to_string(),
         ]
     }

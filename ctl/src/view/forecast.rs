@@ -1,7 +1,7 @@
 //! A dry run of a migration in full.
 
 use drover_views::units::{bytes, micros, millis};
-use drover_views::{DryRunView, ForecastView};
+use drover_views::{BandwidthSource, DryRunView, ForecastView};
 
 use super::cell::dash;
 use crate::output::Detailed;
@@ -46,9 +46,9 @@ fn remedies(forecast: &ForecastView) -> Option<String> {
 /// How it would go, a line a field.
 fn course(forecast: &ForecastView) -> Vec<(&'static str, String)> {
     let watched = forecast.windows.last().map_or(0, |window| window.us);
-    let source = match forecast.bandwidth_source.as_str() {
-        "receipts" => "measured in previous migrations between the hosts",
-        _ => "assumed, no previous migration between the hosts",
+    let source = match forecast.bandwidth_source {
+        BandwidthSource::Measured => "measured in previous migrations between the hosts",
+        BandwidthSource::Assumed => "assumed, no previous migration between the hosts",
     };
     let mut fields = vec![
         (

@@ -24,7 +24,7 @@ impl Tabular for HostView {
             self.name.clone(),
             match self.cordon {
                 Some(_) => format!("{},cordoned", self.state),
-                None => self.state.to_owned(),
+                None => self.state.to_string(),
             },
             self.vms.to_string(),
             format!("{}/{}", self.used_vcpus, self.cpus),
@@ -49,7 +49,7 @@ impl Detailed for HostView {
                 self.name
             )
         });
-        let mut fields = vec![("name", self.name.clone()), ("state", self.state.to_owned())];
+        let mut fields = vec![("name", self.name.clone()), ("state", self.state.to_string())];
         fields.extend(quarantine.map(|line| ("quarantine", line)));
         let cordon = self.cordon.as_ref().map(|cordon| {
             let why = cordon

@@ -81,7 +81,7 @@ impl Tabular for MigrationView {
             .or(self.progress.as_ref().map(|p| p.round));
         let phase = match &self.reason {
             Some(reason) => format!("{} [{}]", self.phase, reason.code),
-            None => self.phase.to_owned(),
+            None => self.phase.to_string(),
         };
         vec![
             self.id.clone(),
@@ -105,10 +105,10 @@ impl Detailed for MigrationView {
             ("vm", self.vm.clone()),
             ("from", self.from.clone()),
             ("to", self.to.clone()),
-            ("phase", self.phase.to_owned()),
+            ("phase", self.phase.to_string()),
         ];
         if let Some(ended_in) = self.ended_in {
-            fields.push(("ended in", ended_in.to_owned()));
+            fields.push(("ended in", ended_in.to_string()));
         }
         if let Some(reason) = &self.reason {
             fields.push(("reason", reason.line()));

@@ -1,7 +1,7 @@
 //! Snapshots: the table, and one in full.
 
 use drover_views::units::{bytes, micros};
-use drover_views::{SnapshotView, SnapshotVolumeView};
+use drover_views::{SnapshotPhase, SnapshotView, SnapshotVolumeView};
 
 use super::cell::joined;
 use crate::output::{Detailed, Tabular};
@@ -18,7 +18,7 @@ impl Tabular for SnapshotView {
 
     fn row(&self) -> Vec<String> {
         let of_ready = |text: String| {
-            if self.phase == "ready" {
+            if self.phase == SnapshotPhase::Ready {
                 text
             } else {
                 "-".to_owned()
@@ -28,7 +28,7 @@ impl Tabular for SnapshotView {
             self.vm.clone(),
             self.name.clone(),
             self.id.clone(),
-            self.phase.to_owned(),
+            self.phase.to_string(),
             of_ready(bytes(self.bytes_stored)),
             of_ready(micros(self.paused_us)),
             self.pool.clone(),
@@ -48,7 +48,7 @@ impl Detailed for SnapshotView {
             ("name", self.name.clone()),
             ("id", self.id.clone()),
             ("vm", self.vm.clone()),
-            ("phase", self.phase.to_owned()),
+            ("phase", self.phase.to_string()),
         ];
         if let Some(reason) = &self.reason {
             fields.push(("reason", reason.line()));

@@ -28,7 +28,7 @@ impl Tabular for UpgradeView {
             dash(self.host.as_deref()),
             vmm(&self.before),
             vmm(&self.installed),
-            self.outcome.to_owned(),
+            self.outcome.to_string(),
             dash(self.blackout_us.map(micros).as_deref()),
             dash(self.migration.as_deref()),
         ]

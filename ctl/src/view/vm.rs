@@ -90,7 +90,7 @@ impl Tabular for VmView {
             if self.deleting {
                 format!("{},deleting", self.state)
             } else {
-                self.state.to_owned()
+                self.state.to_string()
             },
             dash(self.placement.host.as_deref()),
             self.placement.epoch.to_string(),
@@ -106,7 +106,7 @@ impl Detailed for VmView {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![
             ("name", self.name.clone()),
-            ("state", self.state.to_owned()),
+            ("state", self.state.to_string()),
             ("host", dash(self.placement.host.as_deref())),
             ("epoch", self.placement.epoch.to_string()),
         ];
@@ -145,7 +145,7 @@ impl Detailed for VmView {
                 "restart",
                 format!("{} ({} so far)", self.spec.restart, self.restarts),
             ),
-            ("priority", self.spec.priority.to_owned()),
+            ("priority", self.spec.priority.to_string()),
             (
                 "lease",
                 if self.without_lease {

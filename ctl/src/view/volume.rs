@@ -18,7 +18,7 @@ impl Tabular for VolumeView {
             self.name.clone(),
             self.export.clone().unwrap_or_else(|| self.pool.clone()),
             self.size(),
-            self.state.to_owned(),
+            self.state.to_string(),
             joined(&self.vms, ","),
             instant(self.created_ms),
         ]
