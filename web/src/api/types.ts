@@ -13,12 +13,17 @@ export type Reason = Schemas["ReasonView"];
 export type Event = Schemas["EventView"];
 
 export type Cluster = Schemas["ClusterView"];
+export type MemberRole = Schemas["MemberRole"];
 export type Host = Schemas["HostView"];
 export type HostChecks = Schemas["HostChecksView"];
+export type DrainPhase = Schemas["DrainPhase"];
 export type DrainedVm = Schemas["DrainedVmView"];
 export type DrainPlan = Schemas["DrainPlanView"];
 
 export type Vm = Schemas["VmView"];
+export type VmState = Schemas["VmState"];
+export type RestartPolicy = Schemas["RestartPolicy"];
+export type Priority = Schemas["Priority"];
 export type Disk = Schemas["DiskView"];
 export type Nic = Schemas["NicView"];
 export type Placement = Schemas["ExplanationView"];
@@ -26,9 +31,10 @@ export type HostFit = Schemas["HostFitView"];
 export type Snapshot = Schemas["SnapshotView"];
 export type Volume = Schemas["VolumeView"];
 export type Network = Schemas["NetworkView"];
-export type Image = Schemas["Page_ImageView"]["items"][number];
+export type Image = Schemas["ImageView"];
 
 export type Migration = Schemas["MigrationView"];
+export type MigrationPhase = Schemas["MigrationPhase"];
 export type Progress = Schemas["ProgressView"];
 export type Receipt = Schemas["ReceiptView"];
 export type Blackout = Schemas["BlackoutView"];
@@ -36,6 +42,7 @@ export type Forecast = Schemas["ForecastView"];
 export type DryRun = Schemas["DryRunView"];
 
 export type Session = Schemas["WhoAmIView"];
+export type Role = Schemas["Role"];
 export type RoleBinding = Schemas["RoleView"];
 export type User = Schemas["UserView"];
 export type Token = Schemas["TokenView"];

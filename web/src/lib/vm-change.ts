@@ -1,6 +1,6 @@
 // What a form says that is to change of a VM, as the request for it.
 
-import type { Vm, VmChange } from "../api/types";
+import type { Priority, RestartPolicy, Vm, VmChange } from "../api/types";
 import { labelChange, listed } from "./labels";
 
 /** Numbers and lists as text, as they are typed. */
@@ -10,14 +10,12 @@ export interface VmForm {
   cpuProfile: string;
   /** What the guest may use of it. */
   targetMib: string;
-  restart: NonNullable<VmChange["restart"]>;
-  priority: NonNullable<VmChange["priority"]>;
+  restart: RestartPolicy;
+  priority: Priority;
   host: string;
   rules: string;
   labels: string;
 }
-
-const PRIORITIES = ["low", "normal", "high"] as const;
 
 export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
   return {
@@ -25,8 +23,8 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
     memoryMib: String(spec.memory_mib),
     cpuProfile: spec.cpu_profile,
     targetMib: String(spec.memory_target_mib),
-    restart: spec.restart === "never" ? "never" : "on-failure",
-    priority: PRIORITIES.find((known) => known === spec.priority) ?? "normal",
+    restart: spec.restart,
+    priority: spec.priority,
     host: spec.host ?? "",
     rules: spec.rules.join(", "),
     labels: spec.labels.join(", "),
