@@ -1,43 +1,24 @@
 //! Roles as people write them in JSON: in requests, and in the configuration of single sign-on.
 
-use drover_proto::v1::RoleBinding;
+use drover_proto::v1::{self, RoleBinding};
+use drover_views::Role;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// What somebody may do.
+/// A role binding to grant: a role for the whole cluster, or for the VMs with a label.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewRole {
+    /// The role to grant.
     role: Role,
-    /// Only for VMs with this label, `team=web`; absent: for everything.
+    /// Label of the VMs to which the role is limited, such as `team=web`. Default: the whole cluster.
     vms: Option<String>,
-}
-
-/// Each may do all that those before it may.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Role {
-    /// Reads everything but secrets.
-    Viewer,
-    /// Starts, stops and uses VMs.
-    VmUser,
-    /// Creates, changes, migrates and deletes VMs, volumes and networks; drains hosts.
-    Operator,
-    /// Everything.
-    Admin,
 }
 
 impl From<NewRole> for RoleBinding {
     fn from(new: NewRole) -> Self {
-        use drover_proto::v1::Role as Wire;
-        let role = match new.role {
-            Role::Viewer => Wire::Viewer,
-            Role::VmUser => Wire::VmUser,
-            Role::Operator => Wire::Operator,
-            Role::Admin => Wire::Admin,
-        };
         Self {
-            role: role.into(),
+            role: v1::Role::from(new.role).into(),
             vms: new.vms.unwrap_or_default(),
         }
     }
