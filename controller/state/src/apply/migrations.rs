@@ -118,10 +118,10 @@ impl Tx<'_> {
     /// Requests post-copy. The source switches when its agent passes this on; until the commit only the request
     /// changes.
     pub(super) fn request_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
-        self.request_post_copy(want).map_err(|fault| fault.field("id"))
+        self.note_post_copy(want).map_err(|fault| fault.field("id"))
     }
 
-    fn request_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
+    fn note_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
         let migration = self.known_migration(&want.id)?;
         let id = &want.id;
         if !migration.options.is_some_and(|options| options.allow_postcopy) {
