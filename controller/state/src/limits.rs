@@ -96,12 +96,8 @@ pub const VOLUMES_MAX: usize = 40_000;
 pub const DISKS_MAX: usize = 24;
 /// Slots of a VM's bus, numbered from 1.
 pub const SLOTS_MAX: u32 = slots::LAST;
-/// The device model that added the RNG device.
+/// The device model that added the RNG device. An agent of 3565a7c reports 8 until its VMM has answered.
 pub const MODEL_RNG: u32 = 10;
-/// The device model that added the virtio console.
-pub const MODEL_CONSOLE: u32 = 6;
-/// The device model that added the vsock device.
-pub const MODEL_VSOCK: u32 = 8;
 /// Bytes of a disk's serial number: what virtio's `GET_ID` carries.
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Volume sizes are multiples of this, bytes.

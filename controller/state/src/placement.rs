@@ -18,10 +18,7 @@ use crate::cpu::check_cpu;
 use crate::fields::{quoted, truncate};
 use crate::hosts::host_name;
 use crate::images::check_images;
-use crate::limits::{
-    HOST_LOSSES_MAX, MODEL_CONSOLE, MODEL_RNG, MODEL_VSOCK, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX,
-    VCPUS_PER_CPU_MAX,
-};
+use crate::limits::{HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX};
 pub use crate::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
 use crate::{networks, snapshots, volumes};
@@ -420,17 +417,10 @@ fn check_device_model(
             .map_or(0, |spec| spec.device_model)
     };
     let knows = version(Some(host));
-    for (wanted, what, model) in [
-        (spec.virtio_console, "virtio console", MODEL_CONSOLE),
-        (spec.vsock, "vsock device", MODEL_VSOCK),
-        (spec.rng, "RNG device", MODEL_RNG),
-    ] {
-        if wanted && knows < model {
-            // Its agent would silently omit the device.
-            let message =
-                format!("supports device model {knows}, but a {what} needs {model}; upgrade it first");
-            return Err(ApiError::new(Code::NoHostFits, message));
-        }
+    if spec.rng && knows < MODEL_RNG {
+        let message =
+            format!("supports device model {knows}, but an RNG device needs {MODEL_RNG}; upgrade it first");
+        return Err(ApiError::new(Code::NoHostFits, message));
     }
     let from = match purpose {
         Purpose::Start => return Ok(()),

@@ -122,20 +122,6 @@ impl<'a> DesiredDevice<'a> {
             ..VmmDevice::default()
         }
     }
-
-    /// Why the device is not attached, if known.
-    fn failed(&self, vmm: &ObservedVmm, current: &VmmDevices) -> Option<Reason> {
-        if self.kind() == NIC && !current.supports_nic_hotplug {
-            let message = "the VM's VMM is too old to attach NICs while it runs; upgrade it";
-            return Some(reason(Code::ProtocolVersion, message));
-        }
-        let is_on_export = matches!(self.spec, DeviceSpec::Disk(_, Some(volume)) if volume.is_on_export());
-        if is_on_export && !current.supports_nbd {
-            let message = "the VM's VMM is too old for NBD exports; upgrade it";
-            return Some(reason(Code::ProtocolVersion, message));
-        }
-        vmm.hotplug.failed.get(self.name()).cloned()
-    }
 }
 
 /// The volume's name or the NIC's MAC.
@@ -167,10 +153,7 @@ fn report(
     desired: &[DesiredDevice<'_>],
     volumes: &[Volume],
 ) -> VmDevices {
-    let hotplugged = current
-        .devices
-        .iter()
-        .filter(|device| [DISK, NIC].contains(&device.kind.as_str()) && !is_seed(device));
+    let hotplugged = current.devices.iter().filter(|device| is_hotpluggable(device));
     let mut devices: Vec<VmDevice> = hotplugged
         .map(|device| VmDevice {
             slot: device.slot,
@@ -194,7 +177,7 @@ fn report(
     let is_missing =
         |desired: &&DesiredDevice<'_>| !current.devices.iter().any(|device| device.slot == desired.slot);
     for desired in desired.iter().filter(is_missing) {
-        if let Some(reason) = desired.failed(vmm, current) {
+        if let Some(reason) = vmm.hotplug.failed.get(desired.name()).cloned() {
             let absent = desired.as_absent();
             devices.push(VmDevice {
                 slot: desired.slot,
@@ -265,9 +248,9 @@ fn is_seed(device: &VmmDevice) -> bool {
             .is_some_and(|name| name == SEED_FILE)
 }
 
-/// Whether the VMM can hot-plug devices of this kind.
-fn supports(current: &VmmDevices, kind: &str) -> bool {
-    kind == DISK || kind == NIC && current.supports_nic_hotplug
+/// Whether it is a disk or NIC of the kind that specifications list.
+fn is_hotpluggable(device: &VmmDevice) -> bool {
+    [DISK, NIC].contains(&device.kind.as_str()) && !is_seed(device)
 }
 
 /// Returns the next step for the VM's devices.
@@ -314,7 +297,7 @@ pub fn next(
     // First free the slots that hold another device than specified.
     let leftover = current.devices.iter().find(|device| {
         let known = all.iter().any(|desired| desired.is(device));
-        is_attached(device) && !known && supports(current, &device.kind) && !is_seed(device)
+        is_attached(device) && !known && is_hotpluggable(device)
     });
     if let Some(leftover) = leftover {
         return Some(detach(
@@ -328,10 +311,7 @@ pub fn next(
         return Some(release);
     }
     // Try failed devices last, so that they do not block the others.
-    let mut ordered: Vec<&DesiredDevice<'_>> = all
-        .iter()
-        .filter(|desired| supports(current, desired.kind()))
-        .collect();
+    let mut ordered: Vec<&DesiredDevice<'_>> = all.iter().collect();
     ordered.sort_by_key(|desired| {
         let failed = vmm.hotplug.failed.contains_key(desired.name());
         (desired.detach_revision == 0, failed)
@@ -388,10 +368,10 @@ fn step_for_device(
 /// Finds a TAP whose NIC is neither in the specification nor in the VMM, and can no longer be attached.
 fn unused_tap(vmm: &ObservedVmm, current: &VmmDevices, spec: &VmSpec) -> Option<Action> {
     let id = vmm.id.clone();
-    let mut unused = vmm.nics.iter().filter(|kept| {
-        let in_use = current.devices.iter().any(|device| device.tap == kept.tap);
-        supports(current, NIC) && !in_use
-    });
+    let mut unused = vmm
+        .nics
+        .iter()
+        .filter(|kept| current.devices.iter().all(|device| device.tap != kept.tap));
     unused.find_map(|kept| {
         let mac = kept.mac_text();
         let of_spec = spec

@@ -93,10 +93,7 @@ impl Model {
             names: Names::new("c", "host1"),
             id: VmmId::start("vm1", 3),
             spec: VmSpec::default(),
-            has: VmmDevices {
-                supports_nic_hotplug: true,
-                ..VmmDevices::default()
-            },
+            has: VmmDevices::default(),
             late: Vec::new(),
             held: Vec::new(),
             hotplug: HotplugStatus::default(),

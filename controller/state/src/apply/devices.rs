@@ -29,13 +29,6 @@ use crate::state::{epoch_of, host_of, occupies, spec_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot};
 use crate::{addresses, networks, placement, serials, validate, volumes};
 
-/// A device that can be hot-plugged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Disk,
-    Nic,
-}
-
 /// The slots of all disks and NICs, in the order in which unnumbered ones are assigned.
 fn slots_mut(spec: &mut VmSpec) -> impl Iterator<Item = &mut u32> {
     let disks = spec.disks.iter_mut().map(|disk| &mut disk.slot);
@@ -175,13 +168,6 @@ impl Tx<'_> {
         self.check_changeable(name)?;
         let asked = attach.nic.clone().unwrap_or_default();
         let vm = self.known_vm("vm", name)?;
-        if occupies(vm) && vm.devices.as_ref().is_some_and(|devices| !devices.reports_nics) {
-            let message = format!(
-                "the agent on {} is too old to attach a NIC to the running VM {name}; upgrade it or stop the VM",
-                host_of(vm)
-            );
-            return Err(ApiError::new(Code::ProtocolVersion, message).field("vm"));
-        }
         let mut spec = spec_of(vm).clone();
         let (revision, slot) = next_revision_and_slot(&mut spec)?;
         let mut only = VmSpec {
@@ -267,16 +253,16 @@ impl Tx<'_> {
     }
 
     /// Removes detached devices from the specification, if `gone` confirms them by slot and revision.
-    pub(super) fn remove_detached(&mut self, name: &str, gone: impl Fn(Kind, (u32, u64)) -> bool) {
-        let detached = |kind, slot, revision| revision > 0 && gone(kind, (slot, revision));
+    pub(super) fn remove_detached(&mut self, name: &str, gone: impl Fn(u32, u64) -> bool) {
+        let detached = |slot, revision| revision > 0 && gone(slot, revision);
         let spec = self.vm_mut(name).spec.get_or_insert_default();
         let disks = spec
             .disks
-            .extract_if(.., |disk| detached(Kind::Disk, disk.slot, disk.detach_revision));
+            .extract_if(.., |disk| detached(disk.slot, disk.detach_revision));
         let disks = disks.map(|disk| format!("volume {}", disk.volume));
         let nics = spec
             .nics
-            .extract_if(.., |nic| detached(Kind::Nic, nic.slot, nic.detach_revision));
+            .extract_if(.., |nic| detached(nic.slot, nic.detach_revision));
         let nics = nics.map(|nic| format!("the NIC {} in {}", nic.mac, nic.network));
         let dropped: Vec<String> = disks.chain(nics).collect();
         for what in dropped {
@@ -297,11 +283,7 @@ impl Tx<'_> {
             let mut here = reported.devices.iter().filter(|device| device.slot == slot);
             here.any(|device| device.state() != VmDeviceState::Failed)
         };
-        self.remove_detached(name, |kind, (slot, revision)| {
-            // Older agents do not report NICs, so a missing NIC may still be plugged in.
-            let is_reported = kind == Kind::Disk || reported.reports_nics;
-            is_reported && reported.revision >= revision && !has(slot)
-        });
+        self.remove_detached(name, |slot, revision| reported.revision >= revision && !has(slot));
         let is_there = |device: &&VmDevice| device.state() == VmDeviceState::Attached;
         for device in reported.devices.iter().filter(is_there) {
             let has = |disk: &&VmDisk| disk.volume == device.volume;

@@ -60,8 +60,8 @@ fn slots(c: &Cluster) -> Vec<u32> {
     nics(c).iter().map(|nic| nic.slot).collect()
 }
 
-/// The VMM of vm1 has something in these slots and was told of `revision`; `tells` of NICs as well.
-fn has(c: &Cluster, revision: u64, tells: bool, slots: &[u32]) -> Kind {
+/// The VMM of vm1 has something in these slots and was told of `revision`.
+fn has(c: &Cluster, revision: u64, slots: &[u32]) -> Kind {
     let device = |slot: &u32| VmDevice {
         slot: *slot,
         state: VmDeviceState::Attached.into(),
@@ -75,7 +75,6 @@ fn has(c: &Cluster, revision: u64, tells: bool, slots: &[u32]) -> Kind {
         devices: Some(VmDevices {
             devices: slots.iter().map(device).collect(),
             revision,
-            reports_nics: tells,
             ..VmDevices::default()
         }),
         ..ReportVmRequest::default()
@@ -137,14 +136,11 @@ fn addresses_are_the_vms_until_its_vmm_was_told_and_has_the_nic_no_more() {
     };
     taken(&mut c);
     // It lacks the NIC, but what was sent to attach it may still come.
-    c.ok(has(&c, 1, true, &[1, 2]));
+    c.ok(has(&c, 1, &[1, 2]));
     taken(&mut c);
-    // An agent of a version that says nothing of NICs: whether it is there nobody knows.
-    c.ok(has(&c, 2, false, &[1]));
+    c.ok(has(&c, 2, &[1, 2, 3]));
     taken(&mut c);
-    c.ok(has(&c, 2, true, &[1, 2, 3]));
-    taken(&mut c);
-    c.ok(has(&c, 2, true, &[1, 2]));
+    c.ok(has(&c, 2, &[1, 2]));
     assert_eq!(slots(&c), [2]);
     c.ok(create_with_nics(
         "vm2",
@@ -157,13 +153,13 @@ fn one_that_is_never_given_up_is_the_vms_until_its_run_ends() {
     let mut c = cluster();
     c.ok(attach("vm1", "wide"));
     c.ok(detach("vm1", "lan"));
-    c.ok(has(&c, 2, true, &[1, 2, 3]));
+    c.ok(has(&c, 2, &[1, 2, 3]));
     // A disk's revision that comes after says nothing of the NIC.
     c.ok(Kind::DetachDisk(DetachDisk {
         vm: "vm1".into(),
         volume: "a".into(),
     }));
-    c.ok(has(&c, 3, true, &[2, 3]));
+    c.ok(has(&c, 3, &[2, 3]));
     assert_eq!(slots(&c), [2, 3]);
     c.ok(report("host1", "vm1", c.epoch("vm1"), VmState::Failed));
     assert_eq!(slots(&c), [3]);
@@ -268,7 +264,7 @@ fn a_repeated_request_attaches_once_and_a_replica_chooses_the_same_addresses() {
     assert_eq!(nics(&c)[1].detach_revision, 3, "asking again reminds");
     // The addresses of one that has gone are free for the next.
     let (mac, ip) = (nics(&c)[1].mac.clone(), nics(&c)[1].ip.clone());
-    c.ok(has(&c, 3, true, &[1, 2]));
+    c.ok(has(&c, 3, &[1, 2]));
     c.ok(attach("vm1", "lan"));
     assert_eq!((nics(&c)[1].mac.clone(), nics(&c)[1].ip.clone()), (mac, ip));
     let disk = VmDisk {
@@ -294,7 +290,7 @@ fn a_snapshot_and_a_nic_that_comes_or_goes_exclude_each_other() {
     let told = fault(&mut c, take("vm1", ""));
     assert_eq!(told.code, Code::DeviceBusy, "it is about to get a NIC");
     assert!(told.message.contains(&nics(&c)[1].mac), "{told}");
-    let Kind::ReportVm(mut report) = has(&c, 1, true, &[1, 2, 3]) else {
+    let Kind::ReportVm(mut report) = has(&c, 1, &[1, 2, 3]) else {
         unreachable!()
     };
     let devices = &mut report.devices.as_mut().unwrap().devices;

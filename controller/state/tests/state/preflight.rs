@@ -4,12 +4,11 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CreateVm, HostSpec, MigrationOptions, PlanMigration, RaiseFeatureLevel, ReleaseHostRequest,
-    ReportVmRequest, VmDevices, VmDisk, VmNic, VmSpec, VmState,
+    CreateVm, HostSpec, MigrationOptions, PlanMigration, RaiseFeatureLevel, ReleaseHostRequest, VmDisk,
+    VmNic, VmSpec,
 };
 use drover_state::levels::QUARANTINED_TARGETS;
 use drover_state::limits::HOST_LOSSES_MAX;
-use drover_state::placement::{Purpose, select_host};
 use drover_state::preflight::{Preflight, preflight};
 
 fn asked(vm: &str, to: &str) -> PlanMigration {
@@ -99,56 +98,28 @@ fn all_that_speaks_against_a_move_is_found_at_once_and_the_plan_is_refused_by_th
 }
 
 #[test]
-fn a_vm_with_a_virtio_console_starts_on_and_moves_to_hosts_that_know_it_only() {
+fn a_vm_with_an_rng_device_avoids_hosts_with_a_lower_device_model() {
     let mut c = Cluster::new();
-    let spec = VmSpec {
-        virtio_console: true,
-        ..vm_spec("vm1")
-    };
-    let create = CreateVm {
-        spec: Some(spec.clone()),
-        start: true,
-    };
-    assert_eq!(c.refused(Kind::CreateVm(create.clone())), Code::NoHostFits);
-    let nobody = select_host(&c.state, &spec, Purpose::Start).unwrap_err();
-    assert_eq!(nobody.code, Code::NoHostFits);
-    assert!(
-        nobody
-            .message
-            .contains("host1: supports device model 1, but a virtio console needs 6"),
-        "{nobody}"
-    );
-    for (host, device_model) in [("host1", 6), ("host2", 5), ("host3", 7)] {
-        c.ok(Kind::RegisterHost(HostSpec {
+    let register = |host, device_model| {
+        Kind::RegisterHost(HostSpec {
             device_model,
             ..host_spec(host)
-        }));
+        })
+    };
+    for host in ["host1", "host2", "host3"] {
+        c.ok(register(host, 10));
     }
-    c.ok(Kind::CreateVm(create));
+    assert!(c.ok(create("vm1")).vm.unwrap().spec.unwrap().rng);
+    c.ok(register("host2", 8));
     assert_eq!(c.refused(place("vm1", "host2", 0)), Code::NoHostFits);
     c.run("vm1", "host1");
-    // Whether its VMM has said what it has or not.
-    for device_model in [0, 6] {
-        c.ok(Kind::ReportVm(ReportVmRequest {
-            host: "host1".into(),
-            vm: "vm1".into(),
-            epoch: 1,
-            state: VmState::Running.into(),
-            devices: Some(VmDevices {
-                device_model,
-                ..VmDevices::default()
-            }),
-            ..ReportVmRequest::default()
-        }));
-        assert_eq!(c.refused(plan("vm1", "host2")), Code::NoHostFits);
-        let found = preflight(&c.state, &asked("vm1", "host2")).unwrap();
-        assert_eq!(against(&found), [("device_model", Code::NoHostFits)]);
-    }
+    let found = preflight(&c.state, &asked("vm1", "host2")).unwrap();
+    assert_eq!(against(&found), [("device_model", Code::NoHostFits)]);
     assert_eq!(c.ok(plan("vm1", "")).migration.unwrap().to, "host3");
 }
 
 #[test]
-fn a_vm_with_a_vsock_device_starts_on_hosts_that_know_it_only_and_has_a_slot_less_for_disks_and_nics() {
+fn a_vsock_device_takes_a_slot_from_disks_and_nics() {
     let mut c = Cluster::new();
     let with = |disks: usize, vsock| VmSpec {
         vsock,
@@ -188,12 +159,6 @@ fn a_vm_with_a_vsock_device_starts_on_hosts_that_know_it_only_and_has_a_slot_les
     for spec in [with(23, true), with(24, false)] {
         assert_eq!(c.refused(create(spec)), Code::VolumeNotFound);
     }
-    let plain = VmSpec {
-        vsock: true,
-        ..vm_spec("vm1")
-    };
-    let nobody = select_host(&c.state, &plain, Purpose::Start).unwrap_err();
-    assert!(nobody.message.contains("a vsock device needs 8"), "{nobody}");
 }
 
 #[test]
