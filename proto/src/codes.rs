@@ -67,11 +67,11 @@ codes! {
     VmExists = "vm_exists", AlreadyExists;
     /// A volume with this name already exists.
     VolumeExists = "volume_exists", AlreadyExists;
-    /// A VM uses the volume. The volume cannot be deleted, and can be shared only if all VMs use it read-only.
+    /// A VM or a snapshot needs the volume. It cannot be deleted, and can be shared only if all VMs use it read-only.
     VolumeInUse = "volume_in_use", FailedPrecondition;
     /// A network with this name or VXLAN number already exists.
     NetworkExists = "network_exists", AlreadyExists;
-    /// The network cannot be deleted because a VM has a NIC in it.
+    /// The network cannot be deleted because a VM or a snapshot has a NIC in it.
     NetworkInUse = "network_in_use", FailedPrecondition;
     /// Another NIC has the MAC or IP address, or no address is free.
     AddressInUse = "address_in_use", FailedPrecondition;

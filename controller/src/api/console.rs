@@ -149,7 +149,11 @@ pub(super) fn location_in(state: &State, vm: &Vm) -> Result<VmLocation, ApiError
     let shown = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
     let (name, epoch) = (drover_state::host_of(vm), drover_state::epoch_of(vm));
     let Some(host) = state.host(name) else {
-        let message = format!("{shown} never ran, so it has no console and no guest to connect to");
+        let why = match name {
+            "" => "never ran".to_owned(),
+            _ => format!("last ran on {name}, which was removed"),
+        };
+        let message = format!("{shown} {why}, so it has no console and no guest to connect to");
         return Err(ApiError::new(Code::VmState, message).field("vm"));
     };
     if host.state() == HostState::Down {

@@ -23,16 +23,19 @@ pub(super) async fn plan(call: Call, request: MigrateVmRequest) -> Result<Migrat
     call.change(&request.request_id, Kind::PlanMigration(plan)).await
 }
 
-/// The newest first.
+/// The newest first. A VM's name means the VM that has it now, or all deleted ones if none has.
 pub(super) fn list(
     api: &Shared,
     request: &ListMigrationsRequest,
     reader: &Reader,
 ) -> Result<ListMigrationsResponse, ApiError> {
-    let asked = |migration: &&Migration| request.vm.is_empty() || migration.vm == request.vm;
     let migrations: Vec<Migration> = api.consensus.read(|state| {
         let visible = Visible::new(state, &reader.permissions);
-        let asked = state.migrations().rev().filter(asked);
+        let is_deleted = state.vm(&request.vm).is_none();
+        let asked = state.migrations().rev().filter(|migration| {
+            let is_named = request.vm.is_empty() || migration.vm == request.vm;
+            is_named && (is_deleted || state.vm_of_migration(migration).is_some())
+        });
         asked
             .filter(|migration| visible.has_migration(migration))
             .cloned()

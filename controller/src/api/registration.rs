@@ -18,7 +18,9 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::{CLUSTER_CPUS, HOST_UPDATES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES};
+use drover_state::levels::{
+    CLUSTER_CPUS, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES,
+};
 use prost::Message;
 
 use super::identity::refuse_removed;
@@ -148,6 +150,9 @@ async fn adopt(
 ) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
         state.keep_pool_news(&mut runs);
+        if state.feature_level() < IDENTITIES {
+            runs.vms.iter_mut().for_each(clear_uuids);
+        }
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
     });
@@ -197,6 +202,23 @@ async fn adopt(
         known_boot_id,
     };
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
+}
+
+/// An agent may know UUIDs from the lost cluster. An older controller would stop at an entry that has them.
+fn clear_uuids(run: &mut VmRun) {
+    let Some(desired) = &mut run.desired else { return };
+    let source = desired
+        .restore
+        .as_mut()
+        .and_then(|restore| restore.source.as_mut());
+    let snapshots = desired.snapshot.iter_mut().chain(source);
+    let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
+    for spec in specs.chain(&mut desired.spec) {
+        spec.uuid.clear();
+    }
+    if let Some(migration) = &mut desired.migration {
+        migration.vm_uuid.clear();
+    }
 }
 
 fn named(run: &VmRun) -> VmRef {

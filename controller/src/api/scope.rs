@@ -177,7 +177,7 @@ fn vm<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
 
 fn migration<'a>(state: &'a State, id: &str) -> Target<'a> {
     let known = state.migration(id);
-    let vm = known.and_then(|migration| state.vm_since(&migration.vm, migration.created_ms));
+    let vm = known.and_then(|migration| state.vm_of_migration(migration));
     target(vm, Code::MigrationNotFound, "id", id)
 }
 

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ReportVolumeResponse, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmState, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, is_importing, snapshot_without_secrets};
+use drover_state::{State, is_importing};
 
 use super::access::Reader;
 use super::on_leader::Call;
@@ -36,7 +36,7 @@ pub(super) fn list(
             .snapshots()
             .filter(asked)
             .filter(|snapshot| visible.has_snapshot(snapshot))
-            .map(snapshot_without_secrets)
+            .map(|snapshot| state.snapshot_for_client(snapshot))
             .collect()
     });
     let merged = snapshots
@@ -51,7 +51,7 @@ pub(super) fn get(api: &Shared, request: &GetSnapshotRequest) -> Result<Snapshot
     let found = api.consensus.read(|state| {
         state
             .snapshot_of(&request.vm, &request.name, "name")
-            .map(snapshot_without_secrets)
+            .map(|snapshot| state.snapshot_for_client(snapshot))
     });
     Ok(api.memory.snapshots.merge(found?))
 }

@@ -1,7 +1,6 @@
 //! What lists show to callers whose roles are for some VMs only: these VMs, and what belongs to them.
 //!
-//! Records stay when their VM is deleted, and another VM may get its name. So a record belongs to the VM of today only if
-//! that one was there at its time.
+//! Records stay when their VM is deleted. A later VM of the same name gives no access to them.
 
 use drover_proto::v1::{Event, Migration, PlacementExplanation, Role, Snapshot, Vm, Volume};
 use drover_state::access::Permissions;
@@ -68,7 +67,7 @@ impl<'a> Visible<'a> {
     }
 
     pub(super) fn has_migration(&self, migration: &Migration) -> bool {
-        self.everything || self.has_record_of(&migration.vm, migration.created_ms)
+        self.everything || self.has_owner(self.state.vm_of_migration(migration))
     }
 
     /// An event of a VM or of its migrations. Those of users are for administrators, as the users are.
@@ -76,7 +75,7 @@ impl<'a> Visible<'a> {
         match event.subject.split_once('/') {
             Some(("user", _)) => self.permissions.may(Role::Admin, None),
             _ if self.everything => true,
-            Some(("vm", name)) => self.has_record_of(name, event.time_ms),
+            Some(("vm", _)) => self.has_owner(self.state.vm_of_event(event)),
             Some(("migration", id)) => {
                 let migration = self.state.migration(id);
                 migration.is_some_and(|migration| self.has_migration(migration))
@@ -85,8 +84,8 @@ impl<'a> Visible<'a> {
         }
     }
 
-    fn has_record_of(&self, vm: &str, made_ms: u64) -> bool {
-        self.state.vm_since(vm, made_ms).is_some_and(|vm| self.has_vm(vm))
+    fn has_owner(&self, vm: Option<&Vm>) -> bool {
+        vm.is_some_and(|vm| self.has_vm(vm))
     }
 }
 
@@ -98,7 +97,8 @@ pub(super) fn labels_of(vm: &Vm) -> &[String] {
 mod tests {
     use drover_proto::v1::command::Kind;
     use drover_proto::v1::{
-        Command, CreateVm, PlaceVm, PlacementRule, PlacementRuleKind, RoleBinding, VmSpec,
+        Command, CreateVm, DeleteVm, PlaceVm, PlacementRule, PlacementRuleKind, RaiseFeatureLevel,
+        RoleBinding, VmSpec,
     };
 
     use super::*;
@@ -155,6 +155,33 @@ mod tests {
             "another team's VM"
         );
         assert!(visible.has_snapshot(&snapshot(99, "team=web")));
+    }
+
+    #[test]
+    fn a_vm_that_takes_a_name_in_the_same_millisecond_shows_only_its_own_events() {
+        let mut state = cluster();
+        let level = drover_state::levels::IDENTITIES;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let create = |label: &str| {
+            let spec = Some(VmSpec {
+                labels: vec![label.into()],
+                ..vm_spec("vm1", 64)
+            });
+            Kind::CreateVm(CreateVm { spec, start: false })
+        };
+        apply(&mut state, create("team=db"));
+        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "vm1".into() }));
+        apply(&mut state, create("team=web"));
+        let role = RoleBinding {
+            role: Role::Viewer.into(),
+            vms: "team=web".into(),
+        };
+        let permissions = Permissions::new(&[role], &[]);
+        let visible = Visible::new(&state, &permissions);
+        let events = state.events_after(0, usize::MAX);
+        let shown = events.filter(|event| visible.has_event(event));
+        let shown: Vec<u64> = shown.map(|event| event.seq).collect();
+        assert_eq!(shown, [state.last_event()]);
     }
 
     #[test]

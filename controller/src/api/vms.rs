@@ -19,6 +19,10 @@ use super::visible::Visible;
 
 /// Creates a VM from what its guest can boot and read.
 pub(super) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
+    if let Some(spec) = &mut request.spec {
+        // The cluster chooses it, and an older controller would stop at an entry that has one.
+        spec.uuid.clear();
+    }
     check_boot_images(&call.api, request.spec.as_ref())?;
     let mut spec = request.spec.clone();
     cloud_input::prepare(spec.as_mut())?;

@@ -301,7 +301,7 @@ impl HostDrain<'_> {
         for migration in all.take_while(|migration| migration.created_ms >= self.drain.started_ms) {
             let touches = migration.from == self.host || migration.to == self.host;
             // An earlier VM may have had this name.
-            let is_same_vm = self.state.vm_since(&migration.vm, migration.created_ms).is_some();
+            let is_same_vm = self.state.vm_of_migration(migration).is_some();
             if touches && is_same_vm && migration.phase() == MigrationPhase::Aborted {
                 failed.entry(&migration.vm).or_insert((0, migration)).0 += 1;
             }

@@ -12,9 +12,9 @@ use drover_state::{State, epoch_of};
 
 use super::{Clock, Reconciler};
 
-/// When each request was first seen, by VM and request number.
+/// When each request was first seen, by VM, epoch and request number. Each run numbers its requests from 1.
 #[derive(Default)]
-pub(super) struct Shutdowns(BTreeMap<(String, u64), Instant>);
+pub(super) struct Shutdowns(BTreeMap<(String, u64, u64), Instant>);
 
 impl Reconciler for Shutdowns {
     const NAME: &'static str = "shutdowns";
@@ -32,7 +32,7 @@ impl Reconciler for Shutdowns {
                 continue;
             }
             let Some(spec) = vm.spec.as_ref() else { continue };
-            let request = (spec.name.clone(), vm.shutdown);
+            let request = (spec.name.clone(), epoch_of(vm), vm.shutdown);
             let since = before.get(&request).copied().unwrap_or(now.instant);
             if now.instant.saturating_duration_since(since) >= Duration::from_millis(vm.force_after_ms) {
                 commands.push(Kind::ForceOffVm(ForceOffVm {
@@ -49,7 +49,7 @@ impl Reconciler for Shutdowns {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{CreateVm, PlaceVm, ReportVmRequest, ShutdownVm, StartVm};
+    use drover_proto::v1::{CreateVm, DeleteVm, PlaceVm, ReportVmRequest, ShutdownVm, StartVm};
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
@@ -108,6 +108,34 @@ mod tests {
         apply(&mut state, commands[0].clone());
         assert_eq!(state.vm("vm1").unwrap().state(), VmState::Stopping);
         assert!(task.plan(&state, later(begin, 9_000)).is_empty());
+    }
+
+    #[test]
+    fn a_new_vm_does_not_inherit_the_timer_of_a_deleted_one() {
+        let (mut state, begin) = (running(), now());
+        let mut task = Shutdowns::default();
+        apply(&mut state, shutdown(10));
+        task.plan(&state, begin);
+        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "vm1".into() }));
+        let stopped = ReportVmRequest {
+            host: "host1".into(),
+            vm: "vm1".into(),
+            epoch: 1,
+            state: VmState::Stopped.into(),
+            ..Default::default()
+        };
+        apply(&mut state, Kind::ReportVm(stopped));
+        let spec = Some(vm_spec("vm1", 64));
+        apply(&mut state, Kind::CreateVm(CreateVm { spec, start: true }));
+        let place = PlaceVm {
+            vm: "vm1".into(),
+            host: "host1".into(),
+            expected_epoch: 1,
+        };
+        apply(&mut state, Kind::PlaceVm(place));
+        apply(&mut state, shutdown(10));
+        assert!(task.plan(&state, later(begin, 10)).is_empty());
+        assert_eq!(task.plan(&state, later(begin, 20)).len(), 1);
     }
 
     #[test]

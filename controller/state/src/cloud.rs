@@ -274,7 +274,7 @@ pub fn without_secrets(vm: &Vm) -> Vm {
 }
 
 /// The snapshot for responses, likewise without user data.
-pub fn snapshot_without_secrets(snapshot: &Snapshot) -> Snapshot {
+pub(crate) fn snapshot_without_secrets(snapshot: &Snapshot) -> Snapshot {
     let mut snapshot = snapshot.clone();
     remove_secrets(snapshot.spec.as_mut());
     snapshot.seed = None;

@@ -22,6 +22,16 @@ pub(crate) fn quoted(value: &str) -> String {
     format!("{start:?}… ({} bytes)", value.len())
 }
 
+/// The first items for a message, and the number of the others: "a, b and 3 more".
+pub(crate) fn listed(items: &[String]) -> String {
+    const SHOWN_MAX: usize = 8;
+    let (shown, others) = items.split_at(items.len().min(SHOWN_MAX));
+    match others.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 /// Truncates a text at a character boundary.
 pub(crate) fn truncate(text: &mut String, bytes_max: usize) {
     let mut end = text.len().min(bytes_max);

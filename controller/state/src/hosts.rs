@@ -26,17 +26,6 @@ pub(crate) fn offers(host: Option<&HostSpec>, network: &Network) -> bool {
     }
 }
 
-/// Whether the host's agent supports snapshots.
-pub(crate) fn supports_snapshots(host: &Host) -> bool {
-    host.spec.as_ref().is_some_and(|spec| spec.snapshots)
-}
-
-/// The agent is too old for snapshots. The message continues after the host's name.
-pub(crate) fn snapshots_unsupported() -> ApiError {
-    let message = "agent too old for snapshots; upgrade it";
-    ApiError::new(Code::SnapshotUnavailable, message)
-}
-
 /// Whether two ids (of a boot or an installation) differ. An empty id matches any.
 pub fn id_changed(known: &str, now: &str) -> bool {
     !known.is_empty() && !now.is_empty() && known != now

@@ -93,6 +93,10 @@ pub const CLUSTER_CPUS: u32 = 2;
 /// Guests in networks with NAT are configured by DHCP, and a host without tunnels is refused with the remedy.
 pub const NAT_DEFAULTS: u32 = 2;
 
+/// VMs have UUIDs, by which their snapshots, migrations and events refer to them. A snapshot prevents the deletion of what
+/// its restore needs.
+pub const IDENTITIES: u32 = 2;
+
 /// The level that a controller needs to apply the command: the one in state.proto, unless it uses a later field.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {

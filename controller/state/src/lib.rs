@@ -13,6 +13,8 @@
 //!
 //! What it does not do: it takes no decisions. Reconcilers handle timeouts, placement and retries, and propose commands
 //! like any other client.
+//!
+//! The comment of `references.rs` says what happens to each stored reference when its target is deleted.
 
 pub mod access;
 mod addresses;
@@ -23,6 +25,7 @@ pub mod balance;
 mod cloud;
 pub mod cloud_input;
 mod cpu;
+mod dependents;
 mod desired;
 mod digest;
 pub mod drain;
@@ -39,6 +42,7 @@ mod networks;
 pub mod placement;
 pub mod preflight;
 mod purpose;
+mod references;
 mod revision;
 mod serials;
 mod snapshots;
@@ -47,6 +51,7 @@ mod state_codec;
 mod subjects;
 mod validate;
 mod vm_checks;
+mod vm_uuid;
 mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
@@ -54,13 +59,15 @@ pub use apply::{
     Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent,
     known_answer, may_restart, needs_failover, power_orders, refusal,
 };
-pub use cloud::{snapshot_without_secrets, without_secrets};
+pub use cloud::without_secrets;
 pub use cpu::cpu_features_lacking;
+pub use dependents::check_image_unused;
 pub use desired::{desired, grants};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use identity::{check_host_ids, check_takeover};
 pub use images::{image_problem, is_compressed};
 pub use labels::changed_labels;
+pub use references::broken_references;
 pub use revision::{Revised, revision};
 pub use snapshots::{labels_of_snapshot, snapshot_number, start_purpose};
 pub use state::{
@@ -70,4 +77,5 @@ pub use state::{
 pub use state_codec::DecodeError;
 pub use subjects::action_and_subject;
 pub use validate::export;
+pub use vm_uuid::uuid_of;
 pub use volumes::{check_nbd_support, is_importing};

@@ -17,8 +17,9 @@ use drover_proto::v1::{Host, HostState, Removal, Restore, Snapshot, SnapshotPhas
 use drover_proto::{ApiError, Code};
 
 use crate::cloud;
-use crate::fields::quoted;
-use crate::hosts::{has_pool, snapshots_unsupported, supports_snapshots};
+use crate::fields::{listed, quoted};
+use crate::hosts::has_pool;
+use crate::levels::IDENTITIES;
 use crate::limits::HOST_TASKS_MAX;
 use crate::purpose::Purpose;
 use crate::state::{State, epoch_of, host_of, spec_of};
@@ -41,18 +42,56 @@ impl State {
         self.snapshots.get(&snapshot_number(id)?)
     }
 
-    /// The VM's snapshot with this name or id.
+    /// Finds a snapshot by the name of its VM, and its own name or id. A name means a snapshot of the VM that exists now;
+    /// only if there is no such VM, it means that of a deleted one.
     ///
     /// # Errors
-    /// `snapshot_not_found`, of `field`.
+    /// `snapshot_not_found`, of `field`; `invalid_argument` if several deleted VMs have a snapshot of this name.
     pub fn snapshot_of(&self, vm: &str, name: &str, field: &str) -> Result<&Snapshot, ApiError> {
-        let mut of_vm = self.snapshots.values().filter(|snapshot| snapshot.vm == vm);
-        of_vm
-            .find(|snapshot| snapshot.name == name || snapshot.id == name)
-            .ok_or_else(|| {
-                let message = format!("VM {1} has no snapshot {0}", quoted(name), quoted(vm));
-                ApiError::new(Code::SnapshotNotFound, message).field(field)
-            })
+        let is_named =
+            |snapshot: &&Snapshot| snapshot.vm == vm && (snapshot.name == name || snapshot.id == name);
+        let named = self.snapshots().filter(is_named);
+        let (certain, orphans): (Vec<&Snapshot>, Vec<&Snapshot>) =
+            named.partition(|snapshot| snapshot.id == name || !self.is_orphan(snapshot));
+        let is_deleted = self.vm(vm).is_none();
+        let only_orphan = orphans.first().filter(|_| is_deleted && orphans.len() == 1);
+        if let Some(found) = certain.first().or(only_orphan).copied() {
+            return Ok(found);
+        }
+        let ids: Vec<String> = orphans.iter().map(|snapshot| snapshot.id.clone()).collect();
+        let (vm, name, ids) = (quoted(vm), quoted(name), listed(&ids));
+        let (code, message) = if orphans.is_empty() {
+            (Code::SnapshotNotFound, format!("VM {vm} has no snapshot {name}"))
+        } else if is_deleted {
+            let message =
+                format!("several deleted VMs named {vm} have a snapshot {name}: specify its id ({ids})");
+            (Code::InvalidArgument, message)
+        } else {
+            let message = format!(
+                "VM {vm} has no snapshot {name}; for that of a deleted VM of this name, specify its id ({ids})"
+            );
+            (Code::SnapshotNotFound, message)
+        };
+        Err(ApiError::new(code, message).field(field))
+    }
+
+    /// The snapshots of the VM that has this name now, oldest first.
+    pub(crate) fn snapshots_of<'a>(&'a self, vm: &'a str) -> impl Iterator<Item = &'a Snapshot> {
+        self.snapshots()
+            .filter(move |snapshot| snapshot.vm == vm && !self.is_orphan(snapshot))
+    }
+
+    /// Whether the snapshot's VM was deleted. Below [`IDENTITIES`] a snapshot belongs to any VM of that name.
+    pub(crate) fn is_orphan(&self, snapshot: &Snapshot) -> bool {
+        self.feature_level >= IDENTITIES && self.vm_of_snapshot(snapshot).is_none()
+    }
+
+    /// The snapshot for responses: without user data, and with `vm_deleted`.
+    pub fn snapshot_for_client(&self, snapshot: &Snapshot) -> Snapshot {
+        Snapshot {
+            vm_deleted: self.is_orphan(snapshot),
+            ..cloud::snapshot_without_secrets(snapshot)
+        }
     }
 
     /// The snapshot from which the VM's next run will start.
@@ -66,12 +105,6 @@ impl State {
         let snapshot = self.snapshot(&vm.snapshot)?;
         let of_run = snapshot.epoch == epoch_of(vm) && snapshot.host == host_of(vm);
         (of_run && snapshot.phase() == SnapshotPhase::Creating).then_some(snapshot)
-    }
-
-    /// The VM that waits to be restored from the snapshot.
-    pub(crate) fn vm_to_restore(&self, id: &str) -> Option<&Vm> {
-        let waits = |vm: &&Vm| vm.restore.as_ref().is_some_and(|restore| restore.snapshot == id);
-        self.vms.values().find(waits)
     }
 
     /// What the host must remove. Each item is assigned to one host that is up and has the pool, preferably the one
@@ -102,9 +135,7 @@ impl State {
     }
 
     fn removal_host(&self, pool: &str, first: &str) -> Option<&str> {
-        let can = |(_, host): &(&String, &Host)| {
-            host.state() == HostState::Up && supports_snapshots(host) && has_pool(host, pool)
-        };
+        let can = |(_, host): &(&String, &Host)| host.state() == HostState::Up && has_pool(host, pool);
         let mut hosts = self.hosts.iter().filter(can).map(|(name, _)| name.as_str());
         let all = hosts.clone();
         hosts
@@ -115,10 +146,28 @@ impl State {
 
 /// The labels of the snapshot's VM, or those that it had if it was deleted. A clone gets them.
 pub fn labels_of_snapshot<'a>(state: &'a State, snapshot: &'a Snapshot) -> &'a [String] {
-    match state.vm_since(&snapshot.vm, snapshot.created_ms) {
+    match state.vm_of_snapshot(snapshot) {
         Some(vm) => &spec_of(vm).labels,
         None => snapshot.spec.as_ref().map_or(&[], |spec| &spec.labels),
     }
+}
+
+/// Whether the snapshot can be restored, now or when it is complete.
+pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
+    matches!(snapshot.phase(), SnapshotPhase::Creating | SnapshotPhase::Ready)
+}
+
+/// Whether the volume is the same as `then` in a snapshot, and has had no writer since.
+pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
+    let marks = |volume: &Volume| {
+        (
+            volume.created_ms,
+            volume.writer_generation,
+            volume.content_id,
+            volume.size_bytes,
+        )
+    };
+    marks(volume) == marks(then)
 }
 
 /// How the VM will start: fresh or from a snapshot.
@@ -142,14 +191,11 @@ pub(crate) fn restore_purpose(snapshot: &Snapshot) -> Purpose<'_> {
 /// Whether the host can restore the VM. The message continues after the host's name.
 ///
 /// # Errors
-/// `snapshot_unavailable`, `pool_not_found`.
+/// `pool_not_found`.
 pub(crate) fn check_restore(purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     let Purpose::Restore { snapshot, pool, .. } = purpose else {
         return Ok(());
     };
-    if !supports_snapshots(host) {
-        return Err(snapshots_unsupported());
-    }
     if !has_pool(host, pool) {
         let message = format!(
             "pool {} missing, which contains snapshot {snapshot}",

@@ -201,11 +201,6 @@ impl State {
         self.vms.get(name)
     }
 
-    /// The VM of this name, if it was there at that time: after a deletion another one may get the name.
-    pub fn vm_since(&self, name: &str, at_ms: u64) -> Option<&Vm> {
-        self.vm(name).filter(|vm| vm.created_ms <= at_ms)
-    }
-
     /// All stored migrations, oldest first.
     pub fn migrations(&self) -> impl DoubleEndedIterator<Item = &Migration> {
         self.migrations.values()

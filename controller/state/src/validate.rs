@@ -82,6 +82,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     labels::check_labels("spec.labels", &mut spec.labels)?;
     // Set by the cluster.
     spec.rng = false;
+    spec.uuid.clear();
     disks(&spec)?;
     addresses::check_nics(&mut spec)?;
     check_slots(&spec)?;

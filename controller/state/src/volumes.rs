@@ -11,7 +11,7 @@ use drover_proto::v1::{Host, HostState, Image, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, quoted};
-use crate::hosts::{has_pool, host_name, snapshots_unsupported, supports_snapshots};
+use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
 use crate::state::{State, spec_of, specs_of};
@@ -232,7 +232,7 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
 /// Whether the host has the pools of the VM's volumes. The message continues after the host's name.
 ///
 /// # Errors
-/// `pool_not_found`; `snapshot_unavailable` if the agent is too old for a restored volume.
+/// `pool_not_found`, or that of [`check_nbd_support`].
 pub(crate) fn check_pools(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     for volume in spec.disks.iter().filter_map(|disk| state.volume(&disk.volume)) {
         if volume.is_on_export() {
@@ -246,9 +246,6 @@ pub(crate) fn check_pools(state: &State, spec: &VmSpec, host: &Host) -> Result<(
                 volume.name
             );
             return Err(ApiError::new(Code::PoolNotFound, message));
-        }
-        if !supports_snapshots(host) {
-            return Err(snapshots_unsupported());
         }
     }
     Ok(())

@@ -1,8 +1,8 @@
-//! Rules for the controllers' states: replicas agree, and every leader has every acknowledged command.
+//! Rules for the controllers' states: replicas agree, every leader has every acknowledged command, and references hold.
 
 use drover_proto::v1::{ListAuditRequest, Vm, VmState};
 use drover_state::access::list_audit;
-use drover_state::{State, epoch_of, host_of, occupies};
+use drover_state::{State, broken_references, epoch_of, host_of, occupies};
 
 use super::{Memory, Wanted};
 use crate::controller::Controller;
@@ -37,6 +37,9 @@ impl Memory {
             if is_newest {
                 self.log.index = index;
                 self.follow(state);
+                if let Some(broken) = broken_references(state).pop() {
+                    violation("references-hold", broken);
+                }
             }
             is_newest
         })

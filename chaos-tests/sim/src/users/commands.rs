@@ -103,7 +103,7 @@ pub const COMMANDS: &[Command] = &[
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
     // Snapshots.
-    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()? }),
+    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()?, name: sometimes(50, name("snap", 2)) }),
     command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
         DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
     command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;

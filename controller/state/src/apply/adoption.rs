@@ -7,20 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::Code;
 use drover_proto::v1::{
-    AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Placement, VmDesired, VmDisk, VmRef, VmRun,
-    VmSpec, VmState, Volume,
+    AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Network, Placement, VmDesired, VmDisk, VmNic,
+    VmRef, VmRun, VmSpec, VmState, Volume,
 };
 
 use super::conflicts::{is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::levels::CLUSTER_CPUS;
+use crate::levels::{CLUSTER_CPUS, IDENTITIES};
 use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
 };
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
+use crate::vm_uuid::uuid_of;
 use crate::{cpu, validate};
 
 impl Tx<'_> {
@@ -138,12 +139,32 @@ impl Tx<'_> {
         is_later && may_replace || is_same && occupies(vm)
     }
 
+    /// Whether the agent's record is of another VM than the known one of this name.
+    fn is_of_namesake(&self, name: &str, desired: &VmDesired) -> bool {
+        let mut specs = desired.spec.iter();
+        self.state.vm(name).is_some() && specs.any(|spec| self.is_unknown_uuid(&spec.uuid))
+    }
+
     /// Adopts a reported run, unless a later one is known.
     fn adopt_run(&mut self, host: &str, run: &VmRun) {
         if !self.is_adoptable(host, run) {
             return;
         }
         let desired = run.desired.as_ref();
+        let mut epoch_floor = 0;
+        if let Some(desired) = desired.filter(|desired| self.is_of_namesake(&run.vm, desired)) {
+            if desired.epoch > run.epoch {
+                // The run was ending, and may be of either VM.
+                return;
+            }
+            let known = self.vm_mut(&run.vm);
+            if desired.epoch > epoch_of(known) {
+                // The known VM was deleted after the backup. Its restore may have begun, so the files stay.
+                epoch_floor = known.epoch_floor;
+                (known.deleting, known.restore) = (true, None);
+                self.finish_run(&run.vm, "another VM has its name");
+            }
+        }
         let known = self.state.vm(&run.vm);
         let is_same = known.is_some_and(|vm| epoch_of(vm) == run.epoch);
         let continues = is_same && known.is_some_and(occupies);
@@ -159,7 +180,13 @@ impl Tx<'_> {
                 name: run.vm.clone(),
                 ..spec.clone()
             };
-            self.insert_vm(spec, true);
+            // Older agents report no UUID.
+            let uuid = match self.is_unknown_uuid(&spec.uuid) {
+                true => spec.uuid.clone(),
+                false => self.new_uuid(&run.vm),
+            };
+            self.insert_vm(spec, uuid, true);
+            self.vm_mut(&run.vm).epoch_floor = epoch_floor;
         }
         if let Some(desired) = desired {
             self.adopt_desired(host, &run.vm, desired, !continues);
@@ -276,6 +303,7 @@ impl Tx<'_> {
             false => spec.cpu_profile.clone(),
         };
         let known = spec_of(self.vm_mut(name));
+        let uuid = known.uuid.clone();
         let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision);
         let changed =
             is_new || revisions(spec) > revisions(known) || host_wins && revisions(spec) == revisions(known);
@@ -298,10 +326,11 @@ impl Tx<'_> {
         } else {
             self.overwrite_volumes(&desired.volumes, is_new);
         }
-        self.adopt_networks(desired);
+        self.adopt_networks(name, desired);
         if changed {
             self.vm_mut(name).spec = Some(VmSpec {
                 name: name.to_owned(),
+                uuid,
                 cloud_init,
                 cpu_profile,
                 ..spec.clone()
@@ -329,6 +358,7 @@ impl Tx<'_> {
         }
         let mut aborted = Migration {
             vm: name.to_owned(),
+            vm_uuid: uuid_of(self.vm_mut(name)).to_owned(),
             reason: Some(reason(
                 Code::Recovering,
                 "all controllers were lost during the migration",
@@ -405,13 +435,47 @@ impl Tx<'_> {
     }
 
     /// Adopts the networks that were created after the backup.
-    fn adopt_networks(&mut self, desired: &VmDesired) {
+    fn adopt_networks(&mut self, vm: &str, desired: &VmDesired) {
         for network in desired.networks.iter().filter(|network| is_name(&network.name)) {
-            if self.state.networks.len() < NETWORKS_MAX {
-                let known = self.state.networks.entry(network.name.clone());
-                known.or_insert_with(|| network.clone());
+            let known_ms = self.state.network(&network.name).map(|known| known.created_ms);
+            if known_ms.is_none() && self.state.networks.len() < NETWORKS_MAX {
+                self.state.networks.insert(network.name.clone(), network.clone());
+            } else if self.state.feature_level >= IDENTITIES
+                && known_ms.is_some_and(|ms| ms < network.created_ms)
+            {
+                self.replace_network(vm, network);
             }
         }
+    }
+
+    /// The known network of this name was deleted after the backup, so the VMs of the backup have no NICs in it any more.
+    /// It stays if a VM other than `vm` has been reported or started in it.
+    fn replace_network(&mut self, vm: &str, network: &Network) {
+        let name = &network.name;
+        let nics = self
+            .state
+            .nics()
+            .filter(|(user, nic)| *user != vm && nic.network == *name);
+        let users: BTreeSet<String> = nics.map(|(user, _)| user.clone()).collect();
+        if !users
+            .iter()
+            .filter_map(|user| self.state.vm(user))
+            .all(is_unconfirmed)
+        {
+            return;
+        }
+        for user in users {
+            let is_lost = |nic: &VmNic| nic.network == *name;
+            self.remove_devices(
+                &user,
+                |_| false,
+                is_lost,
+                "the network was deleted after the backup",
+            );
+        }
+        self.state.networks.insert(name.clone(), network.clone());
+        let message = format!("{name} was deleted and created again after the backup");
+        self.event("network.changed", format!("network/{name}"), message);
     }
 
     /// The host's report is complete: VMs that it does not list are not running there.

@@ -222,16 +222,16 @@ impl Tx<'_> {
         if !matches!(phase, DrainPhase::Moving | DrainPhase::Returning) {
             return Err(wrong_drain_phase("host", name, "is not being drained"));
         }
-        // The VM was deleted since this was proposed.
-        if self.state.feature_level >= DRAINS_YIELD && !note.stays && self.state.vm(&note.vm).is_none() {
-            return Ok(self.host_response(name));
-        }
         if note.stays && phase == DrainPhase::Returning {
             if let Some(why) = &note.reason {
                 let message = format!("{} does not return to {name}: {}", note.vm, why.message);
                 self.host_event("host.vm_stays", name, message);
             }
             self.remove_returning_vm(name, &note.vm);
+            return Ok(self.host_response(name));
+        }
+        // The VM was deleted since this was proposed.
+        if self.state.feature_level >= DRAINS_YIELD && self.state.vm(&note.vm).is_none() {
             return Ok(self.host_response(name));
         }
         if note.stops {

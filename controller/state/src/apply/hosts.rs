@@ -63,6 +63,7 @@ impl Tx<'_> {
             let subject = format!("cluster/{}", self.state.cluster_id);
             let message = format!("all controllers support feature level {level}, which is now in use");
             self.event("cluster.feature_level", subject, message);
+            self.assign_uuids();
         }
         Ok(CommandResponse {
             current: true,

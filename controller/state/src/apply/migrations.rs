@@ -27,6 +27,7 @@ use crate::limits::MIGRATIONS_ENDED_MAX;
 use crate::preflight::{Preflight, post_copy_obstacle, preflight};
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number};
 use crate::validate;
+use crate::vm_uuid::uuid_of;
 
 impl Tx<'_> {
     pub(super) fn plan_migration(&mut self, plan: &PlanMigration) -> Applied {
@@ -37,12 +38,14 @@ impl Tx<'_> {
         let Preflight {
             from, to, options, ..
         } = found;
-        let epoch = epoch_of(self.known_vm("vm", &plan.vm)?) + 1;
+        let vm = self.known_vm("vm", &plan.vm)?;
+        let (epoch, vm_uuid) = (epoch_of(vm) + 1, uuid_of(vm).to_owned());
         let number = self.state.next_migration;
         let id = format!("m{number}");
         let mut migration = Migration {
             id: id.clone(),
             vm: plan.vm.clone(),
+            vm_uuid,
             from: from.clone(),
             to: to.clone(),
             epoch,
@@ -412,9 +415,10 @@ impl Tx<'_> {
 
     fn migration_response(&self, id: &str, current: bool) -> CommandResponse {
         let migration = self.state.migration(id).cloned();
-        let vm = migration
-            .as_ref()
-            .and_then(|migration| self.state.vm(&migration.vm));
+        let vm = migration.as_ref().and_then(|migration| {
+            let named = self.state.vm(&migration.vm);
+            named.filter(|vm| uuid_of(vm) == migration.vm_uuid)
+        });
         // The response is stored for repeated requests. Before this feature level controllers store all of it.
         let vm = match self.state.feature_level >= FAILOVER {
             true => vm.map(without_secrets),

@@ -4,7 +4,7 @@
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`, `quarantine`, `vms`,
 //! `changes`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`,
-//! `adoption`, `pool_reports`, `conflicts`, `access`, `join_tokens`; `audit` writes the audit log.
+//! `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -29,6 +29,7 @@ mod pool_reports;
 mod quarantine;
 mod recovery;
 mod snapshots;
+mod vm_uuids;
 mod vms;
 mod volumes;
 
@@ -48,6 +49,7 @@ use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS
 use crate::revision::check_revision;
 use crate::state::State;
 use crate::subjects::action_and_subject;
+use crate::vm_uuid::uuid_of;
 
 /// What a command means outside the state, for logs and caches. A replica may ignore it.
 #[derive(Clone, Debug, PartialEq)]
@@ -245,7 +247,9 @@ impl Tx<'_> {
     }
 
     fn event(&mut self, kind: &str, subject: String, message: String) {
+        let vm = subject.strip_prefix("vm/").and_then(|name| self.state.vm(name));
         let event = Event {
+            vm_uuid: vm.map_or("", uuid_of).to_owned(),
             seq: self.state.next_event,
             time_ms: self.now_ms,
             kind: kind.to_owned(),

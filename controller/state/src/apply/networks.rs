@@ -9,6 +9,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
+use crate::dependents::check_network_unused;
 use crate::fields::quoted;
 use crate::limits::NETWORKS_MAX;
 use crate::{gateways, networks};
@@ -139,10 +140,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn delete_network(&mut self, DeleteNetwork { name }: &DeleteNetwork) -> Applied {
-        if let Some((vm, _)) = self.state.nics().find(|(_, nic)| nic.network == *name) {
-            let message = format!("VM {vm} has a NIC in {name}; detach it or delete the VM first");
-            return Err(ApiError::new(Code::NetworkInUse, message).field("name"));
-        }
+        check_network_unused(self.state, name)?;
         let Some(network) = self.state.networks.remove(name) else {
             return Err(not_found(name));
         };

@@ -8,9 +8,9 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
 use crate::admission;
+use crate::dependents::check_host_unused;
 use crate::labels::changed_labels;
 use crate::limits::REMOVED_HOSTS_MAX;
-use crate::state::{host_of, occupies, spec_of};
 
 impl Tx<'_> {
     pub(super) fn set_host_labels(&mut self, asked: &SetHostLabelsRequest) -> Applied {
@@ -84,44 +84,8 @@ impl Tx<'_> {
         if self.state.host(name).is_none() && self.state.removed_ms(name).is_some() {
             return Ok(already_removed(name));
         }
-        let is_up = self.known_host("name", name)?.state() == HostState::Up;
-        let refused =
-            |what: String| Err(ApiError::new(Code::VmState, format!("{name} {what}")).field("name"));
-        let vms = |fits: &dyn Fn(&&drover_proto::v1::Vm) -> bool| {
-            let names = self
-                .state
-                .vms()
-                .filter(|vm| fits(vm))
-                .map(|vm| spec_of(vm).name.as_str());
-            names.take(8).collect::<Vec<_>>().join(", ")
-        };
-        let there = vms(&|vm| occupies(vm) && host_of(vm) == name);
-        if !there.is_empty() {
-            let remedy = if is_up {
-                format!("migrate them with `ctl host drain {name}`")
-            } else {
-                format!("after it is off, run `ctl host confirm-off {name}`")
-            };
-            return refused(format!("still has VMs ({there}): {remedy}"));
-        }
-        let on_their_way =
-            |migration: &drover_proto::v1::Migration| migration.to == *name || migration.from == *name;
-        if let Some(migration) = self
-            .state
-            .active_migrations()
-            .find(|migration| on_their_way(migration))
-        {
-            return refused(format!(
-                "is part of migration {}: wait until it has ended",
-                migration.id
-            ));
-        }
-        let pinned = vms(&|vm| spec_of(vm).host == *name);
-        if !pinned.is_empty() {
-            return refused(format!(
-                "has pinned VMs ({pinned}): unpin them with `ctl vm set VM --any-host`"
-            ));
-        }
+        self.known_host("name", name)?;
+        check_host_unused(self.state, name)?;
         let answer = self.host_response(name);
         self.state.hosts.remove(name);
         self.state.bmc_logins.remove(name);

@@ -152,6 +152,10 @@ impl Tx<'_> {
         let mut changes = Vec::new();
         match &before {
             None => changes.push("was created after the backup".to_owned()),
+            Some(before) if before.content_id != content && content >= CREATION_IDS_MIN => {
+                self.detach_deleted_volume(name);
+                changes.push("was deleted and created again after the backup".to_owned());
+            }
             Some(before) if before.content_id != content => {
                 changes.push("was restored from a snapshot or created again after the backup".to_owned());
             }
@@ -171,14 +175,22 @@ impl Tx<'_> {
         before
     }
 
-    /// The volume was deleted with its content after the backup.
-    fn forget_volume(&mut self, name: &str) {
-        let users = self.state.vms().filter(|vm| has_volume(vm, name));
+    /// Takes a volume that was deleted after the backup from the VMs that are known only from the backup.
+    fn detach_deleted_volume(&mut self, name: &str) {
+        let users = self
+            .state
+            .vms()
+            .filter(|vm| is_unconfirmed(vm) && has_volume(vm, name));
         let users: Vec<String> = users.map(|vm| spec_of(vm).name.clone()).collect();
         for vm in users {
             let is_lost = |disk: &VmDisk| disk.volume == name;
             self.remove_devices(&vm, is_lost, |_| false, "it was deleted after the backup");
         }
+    }
+
+    /// The volume was deleted with its content after the backup.
+    fn forget_volume(&mut self, name: &str) {
+        self.detach_deleted_volume(name);
         self.state.volumes.remove(name);
         let message = format!("{name} was deleted after the backup");
         self.event("volume.deleted", format!("volume/{name}"), message);

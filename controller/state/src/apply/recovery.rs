@@ -273,6 +273,7 @@ impl Tx<'_> {
             highest: Vec::new(),
         });
         *self.state = backup;
+        self.assign_uuids();
         let names: Vec<String> = self.state.vms.keys().cloned().collect();
         for name in names {
             if self.state.restored_backup.is_some() {

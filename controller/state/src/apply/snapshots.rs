@@ -9,15 +9,15 @@ use drover_proto::{ApiError, Code};
 
 use super::devices::assign_slots;
 use super::{Applied, Tx, bounded, reason};
-use crate::cloud::snapshot_without_secrets;
+use crate::dependents::check_snapshot_unused;
 use crate::fields::quoted;
-use crate::hosts::{has_pool, snapshots_unsupported, supports_snapshots};
+use crate::hosts::has_pool;
 use crate::levels::SAFE_RESTORES;
 use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
     VOLUMES_MAX,
 };
-use crate::snapshots::{labels_of_snapshot, snapshot_number, snapshot_spec};
+use crate::snapshots::{is_unchanged, labels_of_snapshot, snapshot_number, snapshot_spec};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
 use crate::{addresses, cloud, cpu, fields, placement, snapshots, volumes};
@@ -75,7 +75,7 @@ impl Tx<'_> {
     /// The name for a new snapshot.
     fn free_name(&self, create: &CreateSnapshot, id: &str) -> Result<String, ApiError> {
         let (state, vm) = (&*self.state, &create.vm);
-        let of_vm = state.snapshots().filter(|snapshot| snapshot.vm == *vm).count();
+        let of_vm = state.snapshots_of(vm).count();
         let full = [
             (of_vm, SNAPSHOTS_OF_VM_MAX, vm.as_str()),
             (state.snapshots.len(), SNAPSHOTS_MAX, "the cluster"),
@@ -105,14 +105,7 @@ impl Tx<'_> {
     pub(super) fn delete_snapshot(&mut self, delete: &DeleteSnapshot) -> Applied {
         let snapshot = self.state.snapshot_of(&delete.vm, &delete.name, "name")?;
         let (number, id, was) = (number_of(snapshot), snapshot.id.clone(), snapshot.phase());
-        if let Some(vm) = self.state.vm_to_restore(&id) {
-            let message = format!(
-                "snapshot {} is needed to restore {}; delete it after the VM has started or was stopped",
-                delete.name,
-                spec_of(vm).name
-            );
-            return Err(ApiError::new(Code::SnapshotInUse, message).field("name"));
-        }
+        check_snapshot_unused(self.state, snapshot)?;
         let cleared = snapshot.cleared;
         let message = format!(
             "{2} is deleting {0} of {1}",
@@ -263,7 +256,7 @@ impl Tx<'_> {
         self.state.next_snapshot += 1;
         if clone {
             self.create_clone_volumes(&spec, &snapshot, number);
-            self.insert_vm(spec, true);
+            self.insert_vm(spec, self.new_uuid(name), true);
         } else {
             self.withdraw_restore(name);
             let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
@@ -289,6 +282,13 @@ impl Tx<'_> {
 
     /// The VM's specification after a restore in place.
     fn spec_for_restore(&self, name: &str, snapshot: &Snapshot) -> Result<VmSpec, ApiError> {
+        if self.state.is_orphan(snapshot) {
+            let message = format!(
+                "snapshot {} is of a deleted VM named {name}: restore it as a new VM with `--as NAME`",
+                snapshot.id
+            );
+            return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
+        }
         let vm = self.known_vm("vm", name)?;
         if vm.deleting || !matches!(vm.state(), VmState::Stopped | VmState::Failed) {
             return Err(wrong_vm_state(
@@ -521,7 +521,7 @@ impl Tx<'_> {
         }
     }
 
-    fn snapshot_mut(&mut self, number: u64) -> &mut Snapshot {
+    pub(super) fn snapshot_mut(&mut self, number: u64) -> &mut Snapshot {
         self.state
             .snapshots
             .get_mut(&number)
@@ -545,8 +545,9 @@ impl Tx<'_> {
     }
 
     fn snapshot_response(&self, number: u64, current: bool) -> CommandResponse {
+        let snapshot = self.state.snapshots.get(&number);
         CommandResponse {
-            snapshot: self.state.snapshots.get(&number).map(snapshot_without_secrets),
+            snapshot: snapshot.map(|snapshot| self.state.snapshot_for_client(snapshot)),
             current,
             ..CommandResponse::default()
         }
@@ -597,25 +598,20 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     }
     let pool = writes.first().map_or(POOL_DEFAULT, |volume| volume.pool.as_str());
     let host = host_of(vm);
-    match state.host(host) {
-        Some(host) if supports_snapshots(host) && has_pool(host, pool) => Ok(pool.to_owned()),
-        Some(known) if supports_snapshots(known) => {
-            let message = format!(
-                "{host} has no pool {}, which a snapshot of {name} needs",
-                quoted(pool)
-            );
-            refused(Code::PoolNotFound, message)
-        }
-        _ => {
-            let message = format!("{name} runs on {host}: {}", snapshots_unsupported().message);
-            refused(Code::SnapshotUnavailable, message)
-        }
+    if state.host(host).is_some_and(|host| has_pool(host, pool)) {
+        return Ok(pool.to_owned());
     }
+    let message = format!(
+        "{host} has no pool {}, which a snapshot of {name} needs",
+        quoted(pool)
+    );
+    refused(Code::PoolNotFound, message)
 }
 
 /// `spec` with the settings of `now` that a restore in place does not change.
 fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
     VmSpec {
+        uuid: now.uuid.clone(),
         host: now.host.clone(),
         rules: now.rules.clone(),
         // They decide who may use the VM now, whoever could at the time of the snapshot.
@@ -706,15 +702,7 @@ fn pending_device_change(vm: &Vm) -> Option<String> {
 
 /// Whether a read-only volume, which the snapshot does not contain, is unchanged since then.
 fn check_volume_unchanged(volume: &Volume, then: &Volume) -> Result<(), ApiError> {
-    let same = |volume: &Volume| {
-        (
-            volume.created_ms,
-            volume.writer_generation,
-            volume.content_id,
-            volume.size_bytes,
-        )
-    };
-    if same(volume) == same(then) {
+    if is_unchanged(volume, then) {
         return Ok(());
     }
     let message = format!(

@@ -23,11 +23,12 @@ use super::availability::is_disk_locked;
 use super::leases::{host_lost_message, is_left_alone};
 use super::{Applied, Tx, bounded, may_restart, reason};
 use crate::affinity::has_labels;
-use crate::fields::quoted;
+use crate::dependents::left_behind;
+use crate::fields::{listed, quoted};
 use crate::hosts::is_drained;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::purpose::Purpose;
-use crate::snapshots::start_purpose;
+use crate::snapshots::{snapshot_number, start_purpose};
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::vm_checks::{is_highly_available, stale_epoch, wrong_vm_state};
 use crate::{addresses, cloud, cpu, fields, images, placement, serials, validate, volumes};
@@ -54,7 +55,7 @@ impl Tx<'_> {
         };
         spec.rng = spec.rng && could_fit(&spec).is_ok();
         could_fit(&spec)?;
-        self.insert_vm(spec, create.start);
+        self.insert_vm(spec, self.new_uuid(&name), create.start);
         Ok(self.vm_response(&name, true))
     }
 
@@ -72,7 +73,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    pub(super) fn insert_vm(&mut self, spec: VmSpec, start: bool) {
+    pub(super) fn insert_vm(&mut self, spec: VmSpec, uuid: String, start: bool) {
         let name = spec.name.clone();
         // After a restore, hosts may have used higher epochs of this name than the backup knows.
         let least = self.state.restored_backup.map_or(0, |_| self.state.epoch_floor);
@@ -80,7 +81,7 @@ impl Tx<'_> {
         let epoch = retired.map_or(self.state.epoch_floor, |last| last.max(least));
         let mut vm = Vm {
             left_alone: is_left_alone(self.state, spec.restart()),
-            spec: Some(spec),
+            spec: Some(VmSpec { uuid, ..spec }),
             placement: Some(Placement {
                 epoch,
                 ..Placement::default()
@@ -137,21 +138,22 @@ impl Tx<'_> {
     }
 
     pub(super) fn delete_vm(&mut self, DeleteVm { name }: &DeleteVm) -> Applied {
-        let vm = self.known_vm("name", name)?;
-        if vm.deleting {
-            return Ok(self.vm_response(name, true));
-        }
-        let caller = self.caller;
-        self.vm_event("vm.delete", name, format!("{caller} requested to delete {name}"));
-        self.vm_mut(name).deleting = true;
+        let left = left_behind(self.state, self.known_vm("name", name)?);
+        let was_deleting = std::mem::replace(&mut self.vm_mut(name).deleting, true);
         let mut response = self.vm_response(name, true);
-        self.stop_run(name);
-        if let Some(vm) = self.state.vm(name) {
-            response.vm = Some(cloud::without_secrets(vm));
-        } else if let Some(vm) = response.vm.as_mut() {
-            vm.desired_running = false;
-            vm.set_state(VmState::Stopped);
+        if !was_deleting {
+            let caller = self.caller;
+            self.vm_event("vm.delete", name, format!("{caller} requested to delete {name}"));
+            self.stop_run(name);
         }
+        let shown = response.vm.get_or_insert_default();
+        if let Some(vm) = self.state.vm(name) {
+            *shown = cloud::without_secrets(vm);
+        } else {
+            shown.desired_running = false;
+            shown.set_state(VmState::Stopped);
+        }
+        shown.left_behind = left;
         Ok(response)
     }
 
@@ -427,12 +429,7 @@ impl Tx<'_> {
         }
         let vm = self.vm_mut(name);
         if vm.deleting {
-            let epoch = epoch_of(vm).max(vm.epoch_floor);
-            self.state.vms.remove(name);
-            self.retire(name, epoch);
-            self.vm_event("vm.deleted", name, format!("{name} was deleted"));
-            self.forget_in_drains(name);
-            return;
+            return self.remove_vm(name);
         }
         let next = if vm.desired_running {
             VmState::Pending
@@ -441,6 +438,27 @@ impl Tx<'_> {
         };
         self.set_vm_state(name, next, None);
         self.vm_event("vm.stopped", name, format!("{name} has stopped: {why}"));
+    }
+
+    /// Removes the record of a VM that has no run any more.
+    fn remove_vm(&mut self, name: &str) {
+        let vm = self.vm_mut(name).clone();
+        let left = left_behind(self.state, &vm).unwrap_or_default();
+        for number in left.snapshots.iter().filter_map(|id| snapshot_number(id)) {
+            // Users who lost access to the VM must not regain its snapshots.
+            let spec = self.snapshot_mut(number).spec.get_or_insert_default();
+            spec.labels.clone_from(&spec_of(&vm).labels);
+        }
+        let mut message = format!("{name} was deleted");
+        for (kind, names) in [("volumes", &left.volumes), ("snapshots", &left.snapshots)] {
+            if !names.is_empty() {
+                message = format!("{message}; its {kind} remain: {}", listed(names));
+            }
+        }
+        self.vm_event("vm.deleted", name, message);
+        self.state.vms.remove(name);
+        self.retire(name, epoch_of(&vm).max(vm.epoch_floor));
+        self.forget_in_drains(name);
     }
 
     /// Clears what belonged to the run that has ended.

@@ -7,6 +7,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded, reason};
+use crate::dependents::check_volume_unused;
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
@@ -98,10 +99,7 @@ impl Tx<'_> {
 
     pub(super) fn delete_volume(&mut self, delete: &DeleteVolume) -> Applied {
         let name = delete.name.as_str();
-        if let Some(vm) = self.state.find_user(name, "", |_| true) {
-            let message = format!("VM {} has volume {name}; delete the VM first", spec_of(vm).name);
-            return Err(ApiError::new(Code::VolumeInUse, message).field("name"));
-        }
+        check_volume_unused(self.state, name)?;
         let Some(volume) = self.state.volumes.remove(name) else {
             let message = format!("volume {} not found", quoted(name));
             return Err(ApiError::new(Code::VolumeNotFound, message).field("name"));

@@ -1,14 +1,16 @@
 //! A cluster goes on after its backup, is lost, and is restored: what its hosts and pools report wins over the backup.
 
 use crate::common::*;
-use crate::recovery::{formed, is_on, pieces, says};
+use crate::recovery::{formed, formed_at_level, is_on, pieces, says};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptHost, ConfirmHostOffRequest, EndRecoveryRequest, FailOverVm, HostRuns, HostSpec, PoolFile,
-    PoolVolume, ResizeVolume, SnapshotUpdate, StateSnapshot, VmRole, VmRun, VmState,
+    AdoptHost, CloudInit, ConfirmHostOffRequest, CreateVm, EndRecoveryRequest, FailOverVm, HostRuns,
+    HostSpec, PoolFile, PoolVolume, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate, StateSnapshot, VmRole,
+    VmRun, VmSpec, VmState,
 };
-use drover_state::{State, desired, host_of, needs_failover};
+use drover_state::levels::IDENTITIES;
+use drover_state::{State, broken_references, desired, host_of, needs_failover, uuid_of};
 use prost::Message;
 
 const MIB: u64 = 1 << 20;
@@ -65,6 +67,7 @@ fn report_of(host: &str, state: &State) -> Kind {
 fn end_recovery(c: &mut Cluster) {
     c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+    assert_eq!(broken_references(&c.state), [""; 0]);
 }
 
 /// The hosts report what they had in `lost`, and the recovery ends.
@@ -603,4 +606,144 @@ fn numbers_that_hosts_report_are_skipped_whatever_the_clock_says() {
     assert!(use_numbers(&mut c)[..3].iter().all(|number| *number > USED));
     c.ok(create("deleted"));
     assert!(c.epoch("deleted") > USED);
+}
+
+#[test]
+fn adopted_vms_keep_their_uuids() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    old.ok(create("two"));
+    old.run("two", "host2");
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &HOSTS, &old);
+    for vm in ["one", "two"] {
+        assert_eq!(uuid_of(c.vm(vm)), uuid_of(old.vm(vm)), "{vm}");
+    }
+}
+
+#[test]
+fn a_missing_invalid_or_taken_uuid_in_a_report_is_not_adopted() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    end(&mut old, "one", stop);
+    old.ok(start("one"));
+    old.ok(create("two"));
+    for vm in ["one", "two"] {
+        old.run(vm, "host1");
+    }
+    let of_one = uuid_of(old.vm("one"));
+    for uuid in ["", "not a UUID", of_one] {
+        let Kind::AdoptHost(mut said) = report_of("host1", &old.state) else {
+            unreachable!()
+        };
+        for run in &mut said.runs.as_mut().unwrap().vms {
+            run.desired.as_mut().unwrap().spec.as_mut().unwrap().uuid = uuid.into();
+        }
+        let mut c = restored(&backup, &old);
+        c.ok(Kind::AdoptHost(said));
+        end_recovery(&mut c);
+        assert_eq!(uuid_of(c.vm("one")), of_one);
+        assert_ne!(uuid_of(c.vm("two")), uuid);
+    }
+}
+
+#[test]
+fn a_reported_vm_inherits_nothing_from_the_backups_vm_of_its_name() {
+    let mut old = cluster();
+    let cloud_init = Some(CloudInit {
+        hostname: "first".into(),
+        ..CloudInit::default()
+    });
+    let spec = Some(VmSpec {
+        cloud_init,
+        ..vm_spec("one")
+    });
+    old.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+    old.run("one", "host1");
+    old.ok(take("one", "nightly"));
+    old.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    let backup = old.state.clone();
+    end(&mut old, "one", delete);
+    old.ok(create("one"));
+    old.run("one", "host2");
+    for stale_first in [false, true] {
+        let mut c = restored(&backup, &old);
+        let mut reports = [report_of("host2", &old.state), report_of("host1", &backup)];
+        if stale_first {
+            reports.reverse();
+        }
+        for report in reports {
+            c.ok(report);
+        }
+        end_recovery(&mut c);
+        is_on(&c, "one", "host2", 2);
+        assert_eq!(uuid_of(c.vm("one")), uuid_of(old.vm("one")));
+        assert_eq!(c.vm("one").spec.as_ref().unwrap().cloud_init, None);
+        assert!(c.state.vm_of_snapshot(c.state.snapshot("s1").unwrap()).is_none());
+    }
+}
+
+#[test]
+fn an_older_backup_gives_its_vms_the_uuids_of_the_upgrade() {
+    let mut old = formed_at_level("prod", 1_796_000_000_000, 1);
+    old.ok(Kind::RegisterHost(host_spec("host1")));
+    old.ok(create("one"));
+    old.run("one", "host1");
+    old.ok(take("one", ""));
+    let backup = old.state.clone();
+    old.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: IDENTITIES }));
+    let mut c = restored(&backup, &old);
+    assert_eq!(uuid_of(c.vm("one")), uuid_of(old.vm("one")));
+    recover(&mut c, &["host1"], &old);
+    is_on(&c, "one", "host1", 1);
+    assert!(c.state.vm_of_snapshot(c.state.snapshot("s1").unwrap()).is_some());
+}
+
+#[test]
+fn no_uuid_is_used_twice_if_a_backup_is_restored_twice() {
+    let mut lost = cluster();
+    let backup = lost.state.clone();
+    let mut used = std::collections::BTreeSet::new();
+    for _ in 0..3 {
+        lost.ok(create("one"));
+        assert!(used.insert(uuid_of(lost.vm("one")).to_owned()));
+        let mut c = restored(&backup, &lost);
+        for host in HOSTS {
+            c.ok(report_of(host, &backup));
+        }
+        end_recovery(&mut c);
+        lost = c;
+    }
+}
+
+#[test]
+fn a_vm_of_the_backup_does_not_get_a_new_volume_of_the_same_name() {
+    let mut old = with_one();
+    end(&mut old, "one", stop);
+    let backup = old.state.clone();
+    old.ok(delete("one"));
+    old.ok(delete_volume("db"));
+    old.ok(create_volume("db", "", 2 * MIB));
+    let mut c = restored(&backup, &old);
+    report_pool(&mut c, "host1", vec![folder(&old.state, "db")]);
+    recover(&mut c, &HOSTS, &old);
+    assert_eq!(content(&c.state, "db"), content(&old.state, "db"));
+    assert!(users(&c, "db").is_empty());
+}
+
+#[test]
+fn a_reported_network_replaces_the_backups_network_of_its_name() {
+    let mut old = cluster();
+    old.ok(create_with_nics("one", &["lan"]));
+    let backup = old.state.clone();
+    old.ok(delete("one"));
+    old.ok(delete_network("lan"));
+    old.ok(create_network("lan", 0, "10.2.0.0/24"));
+    old.ok(create_with_nics("two", &["lan"]));
+    old.run("two", "host1");
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &HOSTS, &old);
+    assert_eq!(c.state.network("lan"), old.state.network("lan"));
+    let nics = |vm| c.vm(vm).spec.as_ref().unwrap().nics.len();
+    assert_eq!((nics("one"), nics("two")), (0, 1));
 }

@@ -103,7 +103,7 @@ fn setting_the_time_back_keeps_earlier_history_and_tells_vms_of_one_name_apart()
     assert_eq!(c.vm("early").created_ms, created_ms);
     let events = c.state.events_after(0, usize::MAX);
     let created = events.filter(|event| event.kind == "vm.created" && event.subject == "vm/vm1");
-    let is_current = created.map(|event| c.state.vm_since("vm1", event.time_ms).is_some());
+    let is_current = created.map(|event| c.state.vm_of_event(event).is_some());
     assert_eq!(is_current.collect::<Vec<_>>(), [false, true]);
     assert!(c.vm("vm1").created_ms < now_ms(&c));
 }

@@ -28,6 +28,7 @@ mod preflight;
 mod properties;
 mod reboots;
 mod recovery;
+mod references;
 mod releases;
 mod snapshots;
 mod upgrade;

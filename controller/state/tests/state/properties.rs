@@ -13,8 +13,10 @@ use drover_proto::v1::{
     SnapshotUpdate, UncordonHostRequest, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState,
     VolumeUpdate,
 };
-use drover_state::levels::FEATURE_LEVEL;
-use drover_state::{State, apply, desired, epoch_of, grants, host_of, into_result, is_committed};
+use drover_state::levels::{FEATURE_LEVEL, IDENTITIES};
+use drover_state::{
+    State, apply, broken_references, desired, epoch_of, grants, host_of, into_result, is_committed,
+};
 use proptest::prelude::*;
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
@@ -56,8 +58,8 @@ enum Step {
     AttachNic(usize, usize),
     DetachDisk(usize, prop::sample::Index),
     DetachNic(usize, prop::sample::Index),
-    /// What its VMM has: slots, by a bit each; how far behind it was told; whether it tells of NICs.
-    Has(usize, u32, u64, bool),
+    /// What its VMM has: slots, by a bit each; how far behind it was told.
+    Has(usize, u32, u64),
     Down(usize),
     RaiseLevel,
     FailOver(usize, usize, i64),
@@ -129,8 +131,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (vm.clone(), 0..NETWORKS.len()).prop_map(|(v, n)| Step::AttachNic(v, n)),
         3 => (vm.clone(), any::<prop::sample::Index>()).prop_map(|(v, i)| Step::DetachDisk(v, i)),
         4 => (vm.clone(), any::<prop::sample::Index>()).prop_map(|(v, i)| Step::DetachNic(v, i)),
-        6 => (vm, any::<u32>(), prop_oneof![3 => Just(0_u64), 1 => 1..3_u64], prop::bool::weighted(0.8))
-            .prop_map(|(v, s, b, t)| Step::Has(v, s, b, t)),
+        6 => (vm, any::<u32>(), prop_oneof![3 => Just(0_u64), 1 => 1..3_u64])
+            .prop_map(|(v, s, b)| Step::Has(v, s, b)),
         6 => (back.clone(), phase).prop_map(|(b, p)| Step::Advance(b, p)),
         4 => (back.clone(), skew).prop_map(|(b, s)| Step::Commit(b, s)),
         1 => (back.clone(), any::<bool>()).prop_map(|(b, c)| Step::Abort(b, c)),
@@ -398,7 +400,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
                 nic: nic.unwrap_or_default(),
             })
         }
-        Step::Has(vm, slots, behind, tells_nics) => {
+        Step::Has(vm, slots, behind) => {
             let device = |slot| VmDevice {
                 slot,
                 state: VmDeviceState::Attached.into(),
@@ -416,7 +418,6 @@ fn resolve(state: &State, step: &Step) -> Kind {
                         .map(device)
                         .collect(),
                     revision,
-                    reports_nics: tells_nics,
                     ..VmDevices::default()
                 }),
                 ..ReportVmRequest::default()
@@ -744,11 +745,16 @@ fn what_a_run_has_leaves_by_its_vmms_word_only(before: &State, after: &State, ki
                 wish > 0 && told.revision >= wish && !named,
                 "{name} was taken by {told:?}"
             );
-            assert!(
-                told.reports_nics || !name.contains(':'),
-                "{name} was taken by who does not know"
-            );
         }
+    }
+}
+
+/// Only snapshots from before the upgrade may have broken references.
+fn no_reference_breaks(before: &State, after: &State) {
+    let known = broken_references(before);
+    for broken in broken_references(after) {
+        let is_inherited = before.feature_level() < IDENTITIES && broken.starts_with("snapshot");
+        assert!(is_inherited || known.contains(&broken), "{broken}");
     }
 }
 
@@ -808,6 +814,7 @@ proptest! {
             capacity_respected(&state);
             upgrades_stay_on_their_host(&before, &state);
             migrations_go_forward(&before, &state);
+            no_reference_breaks(&before, &state);
             volumes_have_one_writer_or_only_readers(&state);
             nics_have_networks_and_addresses_of_their_own(&state);
             snapshots_are_of_a_run_that_nothing_moves(&state);

@@ -19,7 +19,7 @@ pub fn formed(id: &str, now_ms: u64) -> Cluster {
     formed_at_level(id, now_ms, FEATURE_LEVEL)
 }
 
-fn formed_at_level(id: &str, now_ms: u64, level: u32) -> Cluster {
+pub fn formed_at_level(id: &str, now_ms: u64, level: u32) -> Cluster {
     let mut c = Cluster {
         state: State::default(),
         now_ms,

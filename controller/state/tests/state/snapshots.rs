@@ -205,8 +205,6 @@ fn only_of_one_that_runs_where_it_can_be_a_snapshot_is_taken() {
         change(&mut spec);
         Kind::RegisterHost(spec)
     };
-    c.ok(host(&|spec| spec.snapshots = false));
-    assert_eq!(c.refused(take("vm1", "")), Code::SnapshotUnavailable);
     c.ok(host(&|spec| spec.pools = vec!["tape".into()]));
     assert_eq!(c.refused(take("vm1", "")), Code::PoolNotFound);
     c.ok(host(&|_| {}));
@@ -704,23 +702,6 @@ fn a_restored_run_goes_where_what_its_guest_saw_is() {
         assert!(message.contains(part), "{message}");
     }
     assert_eq!(c.refused(place("vm1", "host1", 1)), Code::NoHostFits);
-    c.ok(host("host3", &|spec| spec.snapshots = false));
-    assert!(
-        place_of(&c)
-            .unwrap_err()
-            .contains("host3: agent too old for snapshots")
-    );
-    // A restored volume is not found by an agent that knows of none.
-    let mut c = with_snapshot();
-    c.ok(restore("vm1", "s1", ""));
-    c.ok(place("vm1", "host1", 1));
-    c.ok(begin("host1", "vm1", 2, 2));
-    c.ok(report("host1", "vm1", 2, VmState::Running));
-    let mut old = host_spec("host2");
-    old.snapshots = false;
-    c.ok(Kind::RegisterHost(old));
-    assert_eq!(c.refused(plan("vm1", "host2")), Code::NoHostFits);
-    c.ok(plan("vm1", "host3"));
 }
 
 #[test]

@@ -1,0 +1,81 @@
+//! UUIDs of VMs: RFC 9562, version 8, from a hash of values that all replicas agree on.
+
+use drover_proto::v1::Vm;
+
+use crate::state::State;
+
+/// Positions of the hyphens in the text form.
+const HYPHENS: [usize; 4] = [8, 13, 18, 23];
+/// Bytes of the text form.
+const TEXT_BYTES: usize = 36;
+
+/// The VM's UUID; empty below [`crate::levels::IDENTITIES`].
+pub fn uuid_of(vm: &Vm) -> &str {
+    vm.spec.as_ref().map_or("", |spec| spec.uuid.as_str())
+}
+
+/// The UUID of a VM that is created now. The event counter separates VMs of one name and millisecond, the number of the
+/// restore separates those after a restored backup, and the time of formation separates clusters of one name.
+pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
+    let restores = u64::from(state.lineage.restores);
+    derive(state, name, [now_ms, restores, state.next_event])
+}
+
+/// The UUID of a VM that was created without one. It depends only on what every backup of the VM contains, so the
+/// upgrade and the restore of an older backup give the same UUID.
+pub(crate) fn for_existing_vm(state: &State, name: &str, vm: &Vm) -> String {
+    let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
+    derive(state, name, [created_ms, 0, 0])
+}
+
+fn derive(state: &State, name: &str, [time_ms, restores, event]: [u64; 3]) -> String {
+    let (cluster, formed_ms) = (&state.cluster_id, state.lineage.formed_ms);
+    let input = format!("vm/{cluster}/{formed_ms}/{name}/{time_ms}/{restores}/{event}");
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&blake3::hash(input.as_bytes()).as_bytes()[..16]);
+    // Version and variant (RFC 9562, 4.1 and 4.2).
+    bytes[6] = (bytes[6] & 0x0f) | 0x80;
+    bytes[8] = (bytes[8] & 0x3f) | 0x80;
+    let mut text = format!("{:032x}", u128::from_be_bytes(bytes));
+    for at in HYPHENS {
+        text.insert(at, '-');
+    }
+    text
+}
+
+/// Whether the text has the form of the UUIDs that this module derives.
+pub(crate) fn is_valid(text: &str) -> bool {
+    let fits = |(at, byte): (usize, u8)| match at {
+        14 => byte == b'8',
+        19 => b"89ab".contains(&byte),
+        _ if HYPHENS.contains(&at) => byte == b'-',
+        _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+    };
+    text.len() == TEXT_BYTES && text.bytes().enumerate().all(fits)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn derived_uuids_are_valid(name in "[a-z0-9-]{1,63}", now_ms in any::<u64>()) {
+            prop_assert!(is_valid(&for_new_vm(&State::default(), &name, now_ms)));
+        }
+
+        #[test]
+        fn the_text_form_of_version_8_is_valid(
+            text in "[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}",
+            at in 0..TEXT_BYTES,
+        ) {
+            prop_assert!(is_valid(&text));
+            prop_assert!(!is_valid(&text[..at]));
+            let mut damaged = text;
+            damaged.replace_range(at..=at, "G");
+            prop_assert!(!is_valid(&damaged));
+        }
+    }
+}
