@@ -1,6 +1,7 @@
 //! Everything that crosses a process boundary: gRPC messages and services, save-state, the replicated log's
 //! entries, and the stable error codes. The `.proto` files are append-only.
 
+pub mod backup_file;
 pub mod codes;
 pub mod console;
 pub mod cpu;
