@@ -142,6 +142,17 @@ impl RequestLimits {
         Ok(next.run(Request::from_parts(head, body)).await)
     }
 
+    /// Passes the request on while its body is still arriving. It counts as incomplete until its response begins.
+    pub(crate) async fn pass_stream(
+        &self,
+        caller: String,
+        request: Request,
+        next: Next,
+    ) -> Result<Response, Status> {
+        let _message = PendingMessage::begin(&self.pending, caller)?;
+        Ok(next.run(request).await)
+    }
+
     /// The caller, if its requests are limited, and whether the call has a single message. Adds the [`Caller`] to the
     /// request, so that its certificate is not parsed again.
     fn may_call(&self, request: &mut Request) -> Result<Option<(String, bool)>, Status> {
@@ -208,10 +219,7 @@ pub(crate) async fn admit(State(door): State<RequestLimits>, mut request: Reques
         match door.may_call(&mut request)? {
             None => Ok(next.run(request).await),
             Some((caller, true)) => door.pass(caller, BYTES_MAX, request, next).await,
-            Some((caller, false)) => {
-                let _message = PendingMessage::begin(&door.pending, caller)?;
-                Ok(next.run(request).await)
-            }
+            Some((caller, false)) => door.pass_stream(caller, request, next).await,
         }
     };
     answer.await.unwrap_or_else(Status::into_http)

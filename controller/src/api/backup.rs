@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Backup, Cluster, EndRecoveryRequest, GetBackupRequest, RestoreClusterRequest};
-use drover_proto::{ApiError, BACKUP_BYTES_MAX, Code};
+use drover_proto::{ApiError, BACKUP_BYTES_MAX, Code, rpc};
 use drover_state::State;
 
-use super::Shared;
+use super::caller::Caller;
 use super::on_leader::Call;
 use super::shown::cluster;
+use super::{Api, Shared};
 
 /// How much longer than other calls a backup may take to get from the leader to a follower.
 pub(super) const TRANSFER_TIME: Duration = Duration::from_secs(40);
@@ -32,6 +33,15 @@ pub(super) fn backup(api: &Shared, _asked: &GetBackupRequest) -> Result<Backup, 
         applied: api.consensus.status().applied,
         state,
     })
+}
+
+impl Api {
+    /// Refuses a caller without the role for `RestoreCluster`, before its backup is read. The leader checks each chunk again.
+    pub(crate) fn check_may_restore(&self, caller: &Caller) -> Result<(), ApiError> {
+        let request = RestoreClusterRequest::default();
+        self.shared.admit::<rpc::RestoreCluster>(caller, &request)?;
+        Ok(())
+    }
 }
 
 pub(super) async fn restore(call: Call, mut piece: RestoreClusterRequest) -> Result<Cluster, ApiError> {

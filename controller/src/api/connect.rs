@@ -19,8 +19,9 @@ use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use futures_util::FutureExt;
 use futures_util::stream::unfold;
 use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::caller::{Caller, Service};
 use super::channels::agent_at;
@@ -37,14 +38,24 @@ const PORT_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 /// The responses to the client.
 pub(super) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectPortResponse, Status>> + Send>>;
 
-pub(super) async fn connect(
-    api: &Api,
-    request: Request<Streaming<ConnectPortRequest>>,
-) -> Result<Response<ResponseStream>, Status> {
+impl Api {
+    /// `ConnectPort` for a caller in this process.
+    pub(crate) async fn connect_stream(
+        &self,
+        request: Request<ReceiverStream<Result<ConnectPortRequest, Status>>>,
+    ) -> Result<Response<ResponseStream>, Status> {
+        connect(self, request).await
+    }
+}
+
+pub(super) async fn connect<S>(api: &Api, request: Request<S>) -> Result<Response<ResponseStream>, Status>
+where
+    S: Stream<Item = Result<ConnectPortRequest, Status>> + Send + Unpin + 'static,
+{
     let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
     let (metadata, extensions, mut requests) = request.into_parts();
-    let first = match timeout(PORT_NAME_TIMEOUT, requests.message()).await {
-        Ok(first) => first?.unwrap_or_default(),
+    let first = match timeout(PORT_NAME_TIMEOUT, requests.next()).await {
+        Ok(first) => first.transpose()?.unwrap_or_default(),
         Err(_) => return Err(ApiError::new(Code::InvalidArgument, "the client sent no port in time").into()),
     };
     let asked = GetVmRequest {

@@ -25,13 +25,14 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::ACCESS;
-use drover_state::{State, image_problem, is_compressed};
+use drover_state::{State, check_image_unused, image_problem, is_compressed};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code as GrpcCode, Request, Response, Status, Streaming};
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Code as GrpcCode, Request, Response, Status};
 
 use super::actions::{Asked, Outcome, to_the_end};
 use super::caller::{Caller, Service};
@@ -72,11 +73,26 @@ struct Receiver {
 
 type Outcomes = BTreeMap<String, Result<bool, ApiError>>;
 
+/// The messages of an import, from gRPC or from the REST interface.
+pub(crate) trait Pieces:
+    Stream<Item = Result<ImportImageRequest, Status>> + Send + Unpin + 'static
+{
+}
+
+impl<S> Pieces for S where S: Stream<Item = Result<ImportImageRequest, Status>> + Send + Unpin + 'static {}
+
+impl Api {
+    /// Bytes of data in one message of an import.
+    pub(crate) const IMAGE_PIECE_BYTES_MAX: usize = PIECE_BYTES_MAX;
+
+    /// `ImportImage` for a caller in this process.
+    pub(crate) async fn import_stream(&self, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
+        import(self, request).await
+    }
+}
+
 /// Passes the image on and returns what has become of it on each host.
-pub(super) async fn import(
-    api: &Api,
-    request: Request<Streaming<ImportImageRequest>>,
-) -> Answer<ImportImageResponse> {
+pub(super) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
     let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
     let (metadata, extensions, mut requests) = request.into_parts();
     let first = next_piece(&mut requests).await?;
@@ -163,7 +179,7 @@ async fn pass_on(
     api: &Api,
     hosts: &[Host],
     first: ImportImageRequest,
-    mut requests: Streaming<ImportImageRequest>,
+    mut requests: impl Pieces,
 ) -> Result<ImportImageResponse, ApiError> {
     let (up, down): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.state() == HostState::Up);
     if up.is_empty() {
@@ -173,7 +189,7 @@ async fn pass_on(
     if replaced {
         api.shared
             .consensus
-            .read(|state| check_unused(state, &first.name))?;
+            .read(|state| check_image_unused(state, &first.name))?;
     }
     let mut outcomes = Outcomes::new();
     let mut tasks = JoinSet::new();
@@ -216,13 +232,18 @@ async fn pass_on(
 }
 
 /// The client's next message.
-async fn next_piece(requests: &mut Streaming<ImportImageRequest>) -> Result<ImportImageRequest, ApiError> {
+async fn next_piece(requests: &mut impl Pieces) -> Result<ImportImageRequest, ApiError> {
     let cancelled = |why: &str| ApiError::new(Code::Cancelled, format!("the import ended: {why}"));
-    let Ok(piece) = timeout(STALL_TIMEOUT, requests.message()).await else {
+    let Ok(piece) = timeout(STALL_TIMEOUT, requests.next()).await else {
         let why = format!("the client sent nothing for {} s", STALL_TIMEOUT.as_secs());
         return Err(cancelled(&why));
     };
-    let piece = piece.map_err(|status| cancelled(status.message()))?;
+    let piece = piece.transpose().map_err(|status| {
+        if status.metadata().contains_key(CODE_KEY) {
+            return ApiError::from(&status);
+        }
+        cancelled(status.message())
+    })?;
     let piece = piece.ok_or_else(|| cancelled("the client sent only a part of the image"))?;
     if piece.data.len() > PIECE_BYTES_MAX {
         let message = format!(
@@ -343,7 +364,7 @@ pub(super) async fn delete(call: Call, request: DeleteImageRequest) -> Result<De
 
 async fn remove_everywhere(call: Call, name: String) -> Outcome {
     let hosts = call.api.consensus.read(|state| {
-        check_unused(state, &name)?;
+        check_image_unused(state, &name)?;
         Ok::<Vec<Host>, ApiError>(state.hosts().cloned().collect())
     })?;
     let mut outcomes = Outcomes::new();
@@ -408,25 +429,6 @@ async fn remove(call: &Call, location: &VmLocation, name: String) -> Result<bool
     let answer = timeout(REMOVE_TIMEOUT, agent.remove_image(RemoveImageRequest { name })).await;
     let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
     Ok(!agent_answer(location, answer)?.into_inner().existed)
-}
-
-/// Refuses an image that a VM boots from, or that is being imported into a volume.
-fn check_unused(state: &State, name: &str) -> Result<(), ApiError> {
-    let boots = |spec: &&VmSpec| spec.kernel == name || spec.initrd == name;
-    if let Some(spec) = state.vms().filter_map(|vm| vm.spec.as_ref()).find(boots) {
-        let message = format!("VM {} boots from image {name}; delete the VM first", spec.name);
-        return Err(ApiError::new(Code::VmState, message).field("name"));
-    }
-    let volumes = state.volumes_with_users();
-    let mut importing = volumes.iter().filter(|volume| drover_state::is_importing(volume));
-    if let Some(volume) = importing.find(|volume| volume.image == name) {
-        let message = format!(
-            "image {name} is being imported into volume {}; wait until this is complete",
-            volume.name
-        );
-        return Err(ApiError::new(Code::VolumeNotReady, message).field("name"));
-    }
-    Ok(())
 }
 
 /// Refuses boot images that every host knows to be of another format, with the command that converts them.

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::error::RestError;
+use super::file_body::is_upload;
 use super::{PREFIX, Peer, Rest};
 use crate::api::{Api, Caller};
 
@@ -24,7 +25,7 @@ use crate::api::{Api, Caller};
 pub(super) const SESSION_COOKIE: &str = "__Host-drover";
 /// What tokens begin with, except in the cookie.
 pub(super) const TOKEN_PREFIX: &str = "drover_";
-/// Largest body, bytes; and of those who are not known yet.
+/// Largest JSON body, bytes; and of those who are not known yet.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const LOG_IN_BYTES_MAX: usize = 4 << 10;
 /// The only gRPC call of those who are not known yet.
@@ -137,7 +138,8 @@ fn address_of(request: &Request) -> IpAddr {
     peer.expect("the port names the peer of every request").0
 }
 
-/// Middleware of the REST interface: passes on complete requests of those who have signed in, or want to.
+/// Middleware of the REST interface: passes on complete requests of those who have signed in, or want to. An upload is
+/// passed on before its body has arrived.
 pub(super) async fn admit(State(rest): State<Rest>, mut request: Request, next: Next) -> Response {
     let logs_in =
         request.method() == Method::POST && request.uri().path().strip_prefix(PREFIX) == Some("/session");
@@ -148,6 +150,9 @@ pub(super) async fn admit(State(rest): State<Rest>, mut request: Request, next: 
             let signed_in = rest.sign_in(&request)?;
             let caller = signed_in.caller.audit_name();
             request.extensions_mut().insert(signed_in);
+            if is_upload(&request) {
+                return Ok(rest.limits.pass_stream(caller, request, next).await?);
+            }
             (caller, BODY_BYTES_MAX)
         };
         Ok::<_, RestError>(rest.limits.pass(caller, bytes_max, request, next).await?)

@@ -1,10 +1,14 @@
-//! The cluster and its policy.
+//! The cluster, its certificate authority and its policy.
 
+use axum::Json;
 use axum::response::IntoResponse;
+use drover_pki::ClusterCa;
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{self, GetClusterRequest, SetPolicyRequest, StepDownRequest};
+use drover_proto::v1::{
+    self, GetClusterRequest, PlanBalanceRequest, SetAuthorityRequest, SetPolicyRequest, StepDownRequest,
+};
 use drover_state::Revised;
-use drover_views::{ClusterView, PolicyView};
+use drover_views::{BalanceMoveView, ClusterView, PolicyView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -12,13 +16,16 @@ use utoipa_axum::routes;
 
 use super::Rest;
 use super::error::RestError;
+use super::list::Page;
 use super::request::{Answer, Call, Input, Nothing, Params, answer, message, tagged};
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(get_cluster))
         .routes(routes!(step_down))
+        .routes(routes!(set_authority))
         .routes(routes!(get_policy, change_policy))
+        .routes(routes!(plan_balance))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -46,6 +53,42 @@ async fn get_cluster(call: Call, Params(query): Params<ClusterQuery>) -> Answer<
 async fn step_down(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
     let request_id = call.id();
     answer(call.api.step_down(call.with(StepDownRequest { request_id }))).await
+}
+
+/// The certificate authority (CA) of the cluster, as `ctl ca` stores it.
+// No `Debug`: it contains a private key.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewAuthority {
+    /// Certificate of the CA, followed by those of its predecessors, in PEM: the file `ca.pem`.
+    certificate: String,
+    /// Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA.
+    chain: Option<String>,
+    /// Private key of the CA, in PEM: the file `ca.key`. Only backups include it.
+    #[schema(write_only)]
+    key: String,
+}
+
+/// Give the cluster's CA, or its successor, to the controllers
+///
+/// The controllers then renew the certificates of all hosts and controllers.
+#[utoipa::path(post, path = "/cluster/authority", request_body = NewAuthority, responses((status = 200, body = ClusterView)))]
+async fn set_authority(call: Call, Input(new): Input<NewAuthority>) -> Answer<ClusterView> {
+    let authority = v1::Authority {
+        certificate: new.certificate,
+        chain: new.chain.unwrap_or_default(),
+        key: new.key,
+        // The leader sets this.
+        key_id: Vec::new(),
+    };
+    // The leader would report malformed PEM as an internal error.
+    ClusterCa::from_pem(&authority.certificate, &authority.chain, &authority.key)
+        .map_err(|error| RestError::invalid("", format!("invalid CA: {error}")))?;
+    let request = SetAuthorityRequest {
+        request_id: call.id(),
+        authority: Some(authority),
+    };
+    answer(call.api.set_authority(call.with(request))).await
 }
 
 /// Show the placement policy
@@ -83,4 +126,16 @@ async fn change_policy(call: Call, Input(change): Input<PolicyChange>) -> Answer
         ..SetPolicyRequest::default()
     };
     answer(call.api.set_policy(call.with(request))).await
+}
+
+/// Show the migrations that would best balance the load of the hosts
+///
+/// No VM is migrated. The answer has only one page, which is empty if the hosts are balanced.
+#[utoipa::path(get, path = "/cluster/balance-plan", responses((status = 200, body = Page<BalanceMoveView>)))]
+async fn plan_balance(call: Call) -> Answer<Page<BalanceMoveView>> {
+    let plan = message(call.api.plan_balance(call.with(PlanBalanceRequest {}))).await?;
+    Ok(Json(Page {
+        items: plan.moves.into_iter().map(BalanceMoveView::from).collect(),
+        next_page: None,
+    }))
 }

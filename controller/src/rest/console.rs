@@ -11,9 +11,7 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::extract::ws::{Message, close_code};
 use axum::response::Response;
 use drover_proto::console::{has_ended, is_passing, is_same_guest};
 use drover_proto::v1::controller_server::Controller;
@@ -22,10 +20,8 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_views::VmState;
-use futures_util::stream::{SplitSink, SplitStream};
-use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -33,24 +29,17 @@ use utoipa_axum::routes;
 use super::Rest;
 use super::error::RestError;
 use super::request::{At, Call, Params, number};
+use super::socket::{Client, End, Handshake};
 
 /// Sent first of what is there already.
 const TAIL_BYTES: u64 = 64 << 10;
-/// One long poll. After an empty one the client is asked whether it is still there.
+/// One long poll.
 const WAIT_MS: u32 = 10_000;
-/// A client that sends nothing for so long, no answer to a ping either, is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// How long a VM that is wanted running may give no answer: several restarts of an agent, a hand-over, an election.
 const QUIET_MAX: Duration = Duration::from_secs(60);
 /// Input that the guest does not read is offered for so long.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client that is told why may take to read it.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Bytes of one frame from the client: as much as a guest is offered at once.
-const INPUT_BYTES_MAX: usize = 64 << 10;
-/// Bytes of the reason in a close frame (RFC 6455 §5.5).
-const REASON_BYTES_MAX: usize = 123;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new().routes(routes!(open_console))
@@ -73,18 +62,13 @@ struct ConsoleQuery {
 /// after an interruption, connect with the `offset` that you have reached.
 #[utoipa::path(get, path = "/vms/{vm}/console", params(ConsoleQuery), responses((status = 101, description = "The connection was upgraded to a WebSocket")))]
 async fn open_console(
-    State(rest): State<Rest>,
     call: Call,
     At(vm): At<String>,
     Params(query): Params<ConsoleQuery>,
-    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    handshake: Handshake,
 ) -> Result<Response, RestError> {
-    let upgrade = upgrade.map_err(|rejection| {
-        let message = format!("a console is a WebSocket: {}", rejection.body_text());
-        RestError::http(rejection.status(), "websocket_needed", message)
-    })?;
     let mut console = Console {
-        call,
+        call: call.clone(),
         vm,
         offset: query.offset.unwrap_or_default(),
         epoch: None,
@@ -92,48 +76,13 @@ async fn open_console(
     };
     // What will not pass is refused before the upgrade, while programs can still read why.
     console.begin(query.offset).await?;
-    let mut stopping = rest.stopping.clone();
-    let upgrade = upgrade
-        .max_message_size(INPUT_BYTES_MAX)
-        .max_frame_size(INPUT_BYTES_MAX);
-    Ok(upgrade.on_upgrade(move |socket| async move {
-        let (mut to_client, mut from_client) = socket.split();
-        let (call, vm) = (console.call.clone(), console.vm.clone());
-        let end = tokio::select! {
-            end = console.follow(&mut to_client) => end,
-            end = take_input(&call, &vm, &mut from_client) => end,
-            () = call.signed_in.ended(&call.api) => End::new(close_code::POLICY, "the session has ended; log in again"),
-            _ = stopping.changed() => End::new(close_code::AWAY, "this controller stops; connect to another one"),
-        };
-        let _ = timeout(CLOSE_TIMEOUT, to_client.send(Message::Close(Some(end.0)))).await;
-    }))
-}
-
-/// Why a console is closed.
-struct End(CloseFrame);
-
-impl End {
-    fn new(code: u16, reason: &str) -> Self {
-        let mut end = reason.len().min(REASON_BYTES_MAX);
-        while !reason.is_char_boundary(end) {
-            end -= 1;
+    Ok(handshake.accept(call.clone(), move |client| async move {
+        let vm = console.vm.clone();
+        tokio::select! {
+            end = console.follow(&client) => end,
+            end = take_input(&call, &vm, &client) => end,
         }
-        Self(CloseFrame {
-            code,
-            reason: reason[..end].into(),
-        })
-    }
-
-    /// There is nobody to tell.
-    fn gone() -> Self {
-        Self::new(close_code::NORMAL, "")
-    }
-}
-
-impl From<ApiError> for End {
-    fn from(fault: ApiError) -> Self {
-        Self::new(close_code::ERROR, &fault.message)
-    }
+    }))
 }
 
 /// A reader, and how far it is.
@@ -174,7 +123,7 @@ impl Console {
     }
 
     /// Sends what is there and what comes, until the VM ends.
-    async fn follow(&mut self, client: &mut SplitSink<WebSocket, Message>) -> End {
+    async fn follow(&mut self, client: &Client) -> End {
         let mut heard = Instant::now();
         loop {
             // The first answer comes at once, so that the client learns where it is.
@@ -207,12 +156,7 @@ impl Console {
         }
     }
 
-    async fn send(
-        &mut self,
-        answer: ReadConsoleResponse,
-        client: &mut SplitSink<WebSocket, Message>,
-    ) -> Result<(), End> {
-        let gone = |_| End::gone();
+    async fn send(&mut self, answer: ReadConsoleResponse, client: &Client) -> Result<(), End> {
         if let Some(before) = self.epoch.replace(answer.epoch)
             && before != answer.epoch
             && !self.is_same_guest(before, answer.epoch).await?
@@ -222,15 +166,14 @@ impl Console {
         }
         if !self.is_announced || answer.offset != self.offset {
             let offset = format!(r#"{{"offset": {}}}"#, answer.offset);
-            client.send(Message::Text(offset.into())).await.map_err(gone)?;
+            client.send(Message::Text(offset.into())).await?;
             self.is_announced = true;
         }
         self.offset = answer.next_offset;
-        let frame = match answer.data.is_empty() {
-            true => Message::Ping(Vec::new().into()),
-            false => Message::Binary(answer.data.into()),
-        };
-        client.send(frame).await.map_err(gone)
+        if answer.data.is_empty() {
+            return Ok(());
+        }
+        client.send(Message::Binary(answer.data.into())).await
     }
 
     async fn is_same_guest(&self, before: u64, now: u64) -> Result<bool, End> {
@@ -268,13 +211,11 @@ impl Console {
 }
 
 /// Passes input on in its order, until the client ends the connection.
-async fn take_input(call: &Call, vm: &str, client: &mut SplitStream<WebSocket>) -> End {
+async fn take_input(call: &Call, vm: &str, client: &Client) -> End {
     loop {
-        let data = match timeout(SILENCE_MAX, client.next()).await {
-            Ok(Some(Ok(Message::Binary(data)))) => data.into(),
-            Ok(Some(Ok(Message::Text(text)))) => text.as_bytes().to_vec(),
-            Ok(Some(Ok(Message::Ping(_) | Message::Pong(_)))) => continue,
-            Ok(Some(Ok(Message::Close(_)) | Err(_)) | None) | Err(_) => return End::gone(),
+        let data = match client.receive().await {
+            Ok(message) => message.into_data().into(),
+            Err(end) => return end,
         };
         if let Err(fault) = offer(call, vm, data).await {
             return fault.into();

@@ -1,20 +1,28 @@
-//! Images. They are imported by `ctl image import`.
+//! Images.
 
 use axum::Json;
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{DeleteImageRequest, ListHostsRequest};
+use drover_proto::v1::{DeleteImageRequest, ImportImageRequest, ListHostsRequest};
+use drover_proto::{ApiError, Code};
 use drover_views::{HostView, ImageChangeView, ImageOnHostView, ImageView};
+use futures_util::stream::unfold;
+use serde::Deserialize;
+use tonic::Status;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Rest;
+use super::error::RestError;
+use super::file_body::FileBody;
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, message};
+use crate::api::Api;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_images))
-        .routes(routes!(delete_image))
+        .routes(routes!(import_image, delete_image))
 }
 
 list_query! { ImageQuery of "images" {} }
@@ -33,6 +41,113 @@ async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Pa
         key,
         |image| image,
     )?))
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ImportQuery {
+    /// Replace a different file with the same name.
+    #[serde(default)]
+    #[param(required = false)]
+    replace: bool,
+    /// Expected BLAKE3 digest of the file, as 64 hexadecimal digits. A file with another digest is discarded. If all
+    /// hosts already have the file, the answer comes without reading the body.
+    blake3: Option<String>,
+}
+
+/// Upload an image to all hosts that are up
+///
+/// The body is the file. An interrupted upload leaves nothing on the hosts. The request is refused if it fails on every
+/// host; otherwise check `hosts` and `down` in the answer, and repeat the request for the hosts that lack the image.
+/// `Idempotency-Key` is ignored, because a repetition changes nothing on hosts that have the file.
+#[utoipa::path(post, path = "/images/{image}", params(ImportQuery), request_body(content = inline(FileBody), content_type = "application/octet-stream"), responses((status = 200, body = ImageChangeView)))]
+async fn import_image(
+    call: Call,
+    At(name): At<String>,
+    Params(query): Params<ImportQuery>,
+    file: FileBody,
+) -> Answer<ImageChangeView> {
+    let upload = Upload::new(name.clone(), query, file)?;
+    let messages = Box::pin(unfold(upload, Upload::step));
+    let imported = message(call.api.import_stream(call.with(messages))).await?;
+    if imported.hosts.iter().all(|host| host.failure.is_some())
+        && let Some(host) = imported.hosts.first()
+        && let Some(failure) = &host.failure
+    {
+        let code = Code::parse(&failure.code).unwrap_or(Code::Internal);
+        return Err(ApiError::new(code, format!("{}: {}", host.host, failure.message)).into());
+    }
+    Ok(Json(ImageChangeView {
+        name,
+        hosts: imported.hosts.into_iter().map(ImageOnHostView::from).collect(),
+        down: imported.down,
+    }))
+}
+
+/// Turns a body into the messages of an import. It reads only when the hosts can take more.
+struct Upload {
+    /// `None` after it was sent.
+    first: Option<ImportImageRequest>,
+    file: FileBody,
+    hasher: blake3::Hasher,
+    expected: Option<blake3::Hash>,
+}
+
+impl Upload {
+    fn new(name: String, query: ImportQuery, file: FileBody) -> Result<Self, RestError> {
+        let parse = |text: String| {
+            blake3::Hash::from_hex(&text).map_err(|_| {
+                let message = format!("invalid blake3 {text:?}, expected 64 hexadecimal digits");
+                RestError::invalid("blake3", message)
+            })
+        };
+        let expected = query.blake3.map(parse).transpose()?;
+        let first = ImportImageRequest {
+            name,
+            replace: query.replace,
+            blake3: expected.map(|digest| digest.to_string()).unwrap_or_default(),
+            ..ImportImageRequest::default()
+        };
+        Ok(Self {
+            first: Some(first),
+            file,
+            hasher: blake3::Hasher::new(),
+            expected,
+        })
+    }
+
+    /// For `unfold`. The import stops reading at an error, or at the message with `finished`.
+    async fn step(mut self) -> Option<(Result<ImportImageRequest, Status>, Self)> {
+        let next = self.next_message().await;
+        Some((next, self))
+    }
+
+    async fn next_message(&mut self) -> Result<ImportImageRequest, Status> {
+        if let Some(first) = self.first.take() {
+            return Ok(first);
+        }
+        let data = self.file.read(Api::IMAGE_PIECE_BYTES_MAX).await?;
+        if !data.is_empty() {
+            self.hasher.update(&data);
+            return Ok(ImportImageRequest {
+                data,
+                ..ImportImageRequest::default()
+            });
+        }
+        let digest = self.hasher.finalize();
+        if let Some(expected) = self.expected.filter(|expected| *expected != digest) {
+            let message = format!("the image has BLAKE3 digest {digest}, expected {expected}");
+            let fault = ApiError::new(Code::DigestMismatch, message);
+            return Err(fault.field("blake3").into());
+        }
+        Ok(ImportImageRequest {
+            finished: true,
+            bytes: self.file.size_bytes(),
+            blake3: digest.to_string(),
+            ..ImportImageRequest::default()
+        })
+    }
 }
 
 /// Delete an image from all hosts

@@ -17,20 +17,25 @@
 //! | `auth` | who calls |
 //! | `sso` | single sign-on of browsers |
 //! | `request`, `list`, `error` | what handlers take and answer |
+//! | `file_body`, `socket` | uploads; WebSockets |
 //! | `openapi` | the description of all routes |
 //! | `web` | the files of the web console |
 //! | others | the routes of a subject |
 
 mod access;
 mod auth;
+mod backup;
+mod bmc;
 mod cluster;
+mod connect;
 mod console;
+mod controllers;
 mod devices;
 mod error;
 mod events;
+mod file_body;
 mod hosts;
 mod images;
-mod labels;
 mod list;
 mod migrations;
 mod networks;
@@ -38,11 +43,11 @@ mod observe;
 mod open_requests;
 mod openapi;
 mod port;
+mod progress;
 mod request;
-mod rules;
 mod snapshots;
+mod socket;
 mod sso;
-mod vm_spec;
 mod vms;
 mod volumes;
 mod web;
@@ -55,7 +60,7 @@ use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use drover_pki::WebCertificate;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use utoipa_axum::router::OpenApiRouter;
 
 use self::error::RestError;
@@ -77,6 +82,8 @@ struct Rest {
     metrics: HttpMetrics,
     certificate: Arc<WebCertificate>,
     sso: Option<Arc<sso::Sso>>,
+    /// Held while a backup is restored: it is in memory, and the chunks of two backups must not alternate.
+    restoring: Arc<Mutex<()>>,
     /// Changes when the controller stops.
     stopping: watch::Receiver<bool>,
 }
@@ -84,16 +91,22 @@ struct Rest {
 fn routes() -> OpenApiRouter<Rest> {
     let subjects = [
         ("cluster", cluster::routes()),
+        ("cluster", controllers::routes()),
+        ("cluster", backup::routes()),
         ("access", access::routes()),
         ("vms", vms::routes()),
         ("vms", devices::routes()),
         ("vms", console::routes()),
+        ("vms", connect::routes()),
         ("migrations", migrations::routes()),
+        ("migrations", progress::migration_routes()),
         ("hosts", hosts::routes()),
+        ("hosts", bmc::routes()),
         ("volumes", volumes::routes()),
         ("networks", networks::routes()),
         ("images", images::routes()),
         ("snapshots", snapshots::routes()),
+        ("snapshots", progress::snapshot_routes()),
         ("events", events::routes()),
         ("cluster", openapi::routes()),
     ];

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::Rest;
 use super::error::RestError;
+use super::file_body::is_upload;
 use crate::request_id;
 
 /// How long an answer may take to begin; streams go on after that.
@@ -39,8 +40,9 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     let is_data = request.uri().path().starts_with("/api/");
     let matched = request.extensions().get::<MatchedPath>().cloned();
     let route = matched.as_ref().map_or("other", MatchedPath::as_str);
+    let limit = time_limit(&request);
     let mut response = request_id::scope(&id, async {
-        let response = match (check_length(request.uri()), time_limit(request.uri())) {
+        let response = match (check_length(request.uri()), limit) {
             (Ok(()), Some(limit)) => timeout(limit, next.run(request)).await,
             (Ok(()), None) => Ok(next.run(request).await),
             (Err(refusal), _) => Ok(refusal.into_response()),
@@ -63,9 +65,10 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     response
 }
 
-/// gRPC has limits of its own, and answers the import of an image only after the whole upload.
-fn time_limit(uri: &Uri) -> Option<Duration> {
-    uri.path().starts_with("/api/").then_some(ANSWER_TIMEOUT)
+/// gRPC has limits of its own. An upload is answered only after its last byte, and ends when it stalls.
+fn time_limit(request: &Request) -> Option<Duration> {
+    let is_limited = request.uri().path().starts_with("/api/") && !is_upload(request);
+    is_limited.then_some(ANSWER_TIMEOUT)
 }
 
 fn check_length(uri: &Uri) -> Result<(), RestError> {
@@ -100,12 +103,22 @@ fn protect(headers: &mut HeaderMap, is_data: bool, self_signed: bool) {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::Body;
+
     use super::*;
 
     #[test]
-    fn an_upload_by_grpc_has_no_time_limit() {
-        let limit = |path: &'static str| time_limit(&Uri::from_static(path));
-        assert_eq!(limit("/drover.v1.Controller/ImportImage"), None);
-        assert_eq!(limit("/api/v1/vms"), Some(ANSWER_TIMEOUT));
+    fn only_uploads_and_grpc_have_no_time_limit() {
+        for (method, path, is_limited) in [
+            ("POST", "/drover.v1.Controller/ImportImage", false),
+            ("POST", "/api/v1/images/a.raw", false),
+            ("POST", "/api/v1/cluster/restore", false),
+            ("DELETE", "/api/v1/images/a.raw", true),
+            ("POST", "/api/v1/vms", true),
+        ] {
+            let request = Request::builder().method(method).uri(path);
+            let limit = time_limit(&request.body(Body::empty()).unwrap());
+            assert_eq!(limit.is_some(), is_limited, "{method} {path}");
+        }
     }
 }

@@ -21,13 +21,14 @@ use super::error::Refusal;
 
 /// The only route for those who have no token yet.
 const LOG_IN: &str = "log_in";
-const ABOUT: &str = "Everything that `ctl` can do, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
+const ABOUT: &str = "Everything that `ctl` can do with a cluster, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// What the names in paths are.
-const NAMES: [(&str, &str); 8] = [
+const NAMES: [(&str, &str); 11] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
+    ("controller", "Name of the controller"),
     ("volume", "Name of the volume"),
     ("network", "Name of the network"),
     ("image", "Name of the image"),
@@ -35,6 +36,8 @@ const NAMES: [(&str, &str); 8] = [
         "nic",
         "MAC address of the NIC, or the name of its network if the VM has only one NIC in that network",
     ),
+    ("snapshot", "Name or ID of the snapshot"),
+    ("port", "Number of the vsock port in the guest"),
     ("user", "Name of the user"),
     ("id", "ID of the object"),
 ];

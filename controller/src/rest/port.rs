@@ -86,6 +86,7 @@ impl Port {
             limits: limits.clone(),
             metrics: metrics.clone(),
             certificate: certificate.clone(),
+            restoring: Arc::default(),
             stopping: stopping.clone(),
             sso: config.oidc.as_ref().map(Sso::new).transpose()?.map(Arc::new),
         };

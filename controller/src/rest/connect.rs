@@ -1,0 +1,96 @@
+//! Connections to the vsock ports of guests, by WebSocket.
+
+use axum::extract::ws::{Message, close_code};
+use axum::response::Response;
+use drover_proto::ApiError;
+use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::Rest;
+use super::error::RestError;
+use super::request::{At, Call};
+use super::socket::{Client, End, Handshake};
+
+/// The text frame by which either side ends its half of the connection.
+const FINISHED: &str = r#"{"finished": true}"#;
+
+type Requests = mpsc::Sender<Result<ConnectPortRequest, Status>>;
+type Responses = BoxStream<'static, Result<ConnectPortResponse, Status>>;
+
+pub(super) fn routes() -> OpenApiRouter<Rest> {
+    OpenApiRouter::new().routes(routes!(connect_port))
+}
+
+/// Connect to a vsock port of a running guest
+///
+/// The connection becomes a WebSocket. Binary frames of at most 64 KiB carry the data. The text frame
+/// `{"finished": true}` means that its sender sends no more data, but still receives. The server closes the WebSocket
+/// with code 1000 when the connection has ended normally, and with a reason otherwise, for example when the VM migrates.
+#[utoipa::path(get, path = "/vms/{vm}/ports/{port}", responses((status = 101, description = "The connection was upgraded to a WebSocket")))]
+async fn connect_port(
+    call: Call,
+    At((vm, port)): At<(String, u32)>,
+    handshake: Handshake,
+) -> Result<Response, RestError> {
+    let (requests, queue): (Requests, _) = mpsc::channel(1);
+    // The queue is empty, so it takes the first message.
+    let _ = requests.try_send(Ok(ConnectPortRequest {
+        vm,
+        port,
+        ..ConnectPortRequest::default()
+    }));
+    let request = call.with(ReceiverStream::new(queue));
+    let responses = call.api.connect_stream(request).await?.into_inner();
+    Ok(handshake.accept(call, move |client| async move {
+        tokio::select! {
+            end = forward_output(responses, &client) => end,
+            end = forward_input(&client, requests) => end,
+        }
+    }))
+}
+
+async fn forward_output(mut responses: Responses, client: &Client) -> End {
+    while let Some(response) = responses.next().await {
+        let ConnectPortResponse { data, finished } = match response {
+            Ok(response) => response,
+            Err(status) => return ApiError::from(&status).into(),
+        };
+        if !data.is_empty()
+            && let Err(end) = client.send(Message::Binary(data.into())).await
+        {
+            return end;
+        }
+        if finished && let Err(end) = client.send(Message::Text(FINISHED.into())).await {
+            return end;
+        }
+    }
+    End::new(close_code::NORMAL, "")
+}
+
+async fn forward_input(client: &Client, requests: Requests) -> End {
+    loop {
+        let mut request = ConnectPortRequest::default();
+        match client.receive().await {
+            Ok(Message::Binary(data)) => request.data = data.into(),
+            Ok(Message::Text(text)) if is_finished(text.as_str()) => request.finished = true,
+            Ok(_) => {
+                let reason = format!("invalid text frame, expected {FINISHED}; send data in binary frames");
+                return End::new(close_code::UNSUPPORTED, &reason);
+            }
+            Err(end) => return end,
+        }
+        // If the connection has ended, the responses give the reason.
+        let _ = requests.send(Ok(request)).await;
+    }
+}
+
+fn is_finished(text: &str) -> bool {
+    serde_json::from_str::<Value>(text).is_ok_and(|frame| frame["finished"].as_bool() == Some(true))
+}
