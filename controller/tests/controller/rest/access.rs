@@ -6,6 +6,7 @@ use drover_proto::v1::{ListVmsRequest, Role};
 use serde_json::{Value, json};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
+use super::files::status_without_body;
 use crate::support::http::{Http, PASSWORD, token_of};
 use crate::support::{Cluster, name, patient, soon};
 
@@ -55,7 +56,10 @@ async fn a_browser_logs_in_and_other_pages_cannot_use_its_session() {
     let page = browser.and("sec-fetch-site", "same-origin");
     assert_eq!(cordon(&page).await.refusal(404).0, "vm_not_found");
     let console = browser.and("upgrade", "websocket").and("connection", "upgrade");
-    assert_eq!(console.get("/vms/none/console").await.refusal(403).0, "denied");
+    for path in ["/vms/none/console", "/vms/none/ports/7"] {
+        assert_eq!(console.get(path).await.refusal(403).0, "denied");
+    }
+    assert_eq!(status_without_body(&browser, "/images/a.raw", 1).await, 403);
 
     let out = page.delete("/session").await;
     out.done();

@@ -1,8 +1,5 @@
 //! Changes that are repeated or overtake one another, long lists, and the traces that requests leave.
 
-use std::io::{self, Write};
-use std::sync::{Arc, Mutex};
-
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use drover_pki::IdentityKind;
@@ -11,9 +8,9 @@ use drover_proto::v1::{self, ListVmsRequest, Role, VmState};
 use serde_json::{Value, json};
 use tokio_stream::iter;
 use tonic::codegen::Service;
-use tracing_subscriber::fmt::MakeWriter;
 
 use super::host;
+use super::log::Log;
 use crate::api::serve_console;
 use crate::images::pieces;
 use crate::support::callers::{agent, channel, create, credentials, desired, fault, report, user};
@@ -333,43 +330,15 @@ async fn a_list_is_read_in_pages_at_any_controller() {
     assert_eq!(program.get(&elsewhere).await.refusal(400).1, "page_token");
 }
 
-/// What the controllers of this process log.
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
-
-impl Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl<'a> MakeWriter<'a> for Log {
-    type Writer = Self;
-
-    fn make_writer(&'a self) -> Self {
-        self.clone()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came() {
-    let log = Log::default();
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter("drover_controller=debug")
-        .with_ansi(false)
-        .with_writer(log.clone());
-    // Each test has a process of its own.
-    subscriber.init();
+    let log = Log::capture();
     let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let program = with_vms(&cluster, near, &[]).await;
     let reply = program.get("/vms/none").await;
     let id = reply.headers["x-request-id"].to_str().unwrap();
-    let written = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let written = log.text();
     let of_request: Vec<_> = written.lines().filter(|line| line.contains(id)).collect();
     let has = |text: &str| of_request.iter().any(|line| line.contains(text));
     assert!(has("/drover.v1.Controller/GetVm"), "the leader: {of_request:#?}");
@@ -378,7 +347,7 @@ async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came()
     // A call by gRPC gets an id too, and the leader says what has come of it.
     let created = user(&cluster, near).create_vm(create("web")).await.unwrap();
     let id = created.metadata().get("x-request-id").unwrap().to_str().unwrap();
-    let written = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let written = log.text();
     let parts = [id, "accepted CreateVm", "vm/web", "epoch=", "create-web"];
     let has_all = |line: &str| parts.iter().all(|part| line.contains(part));
     assert!(written.lines().any(has_all), "{written}");
@@ -400,4 +369,47 @@ async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came()
         metrics.contains("drover_http_request_duration_seconds_bucket"),
         "{metrics}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn placement_rules_are_set_and_replaced_as_objects() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &[]).await;
+    let apart = json!([{"kind": "apart", "name": "db", "preferred": true}]);
+    let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64, "placement_rules": apart});
+    let vm = program.post("/vms", new).await.done();
+    assert_eq!(vm["spec"]["placement_rules"], apart);
+    assert_eq!(vm["spec"]["rules"], json!(["apart db (preferred)"]));
+
+    let vm = program.patch("/vms/web", json!({"vcpus": 2})).await.done();
+    assert_eq!(vm["spec"]["placement_rules"], apart);
+    let change = json!({"placement_rules": [{"kind": "together", "name": "web"}]});
+    let vm = program.patch("/vms/web", change).await.done();
+    let together = json!([{"kind": "together", "name": "web", "preferred": false}]);
+    assert_eq!(vm["spec"]["placement_rules"], together);
+    let vm = program
+        .patch("/vms/web", json!({"placement_rules": []}))
+        .await
+        .done();
+    assert_eq!(vm["spec"]["placement_rules"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_placement_rules_are_refused_with_their_field() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &["web"]).await;
+    let one = |kind: &str, name: &str| json!({"placement_rules": [{"kind": kind, "name": name}]});
+    for (mut body, field) in [
+        (one("near", "db"), "placement_rules[0].kind"),
+        (one("unspecified", "db"), "placement_rules[0].kind"),
+        (one("apart", "No Name"), "placement_rules"),
+        (json!({"placement_rules": [], "rules": []}), "placement_rules"),
+    ] {
+        let changed = program.patch("/vms/web", body.clone()).await;
+        assert_eq!(changed.refusal(400).1, field, "{body}");
+        body["name"] = json!("new");
+        body["kernel"] = json!("probe");
+        let created = program.post("/vms", body.clone()).await;
+        assert_eq!(created.refusal(400).1, field, "{body}");
+    }
 }

@@ -1,11 +1,19 @@
 //! The REST interface as programs and browsers use it: real controllers, HTTPS, tokens. The agents here are this test.
 
 mod access;
+mod administration;
+mod backup;
 mod changes;
+mod connect;
 mod console;
 mod events;
+mod files;
+mod guest;
+mod images;
+mod log;
 mod refusals;
 mod routes;
+mod socket;
 
 use std::time::Duration;
 

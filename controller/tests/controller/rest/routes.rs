@@ -1,39 +1,77 @@
-//! Each route once, in the order of a day's work.
+//! Each route once, in the order of a day's work. Together they must reach every RPC for users.
 
 use std::collections::BTreeSet;
 
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode};
+use drover_proto::rpc::{self, METHODS, Rpc, Who};
 use drover_proto::v1::{Role, VmState};
+use futures_util::SinkExt;
 use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::Message;
 
+use super::administration::{authority, serve_bmc};
+use super::files::{download, upload};
 use super::host;
+use super::log::Log;
+use super::socket::{open_with_headers, upgrading};
 use crate::api::serve_console;
 use crate::support::callers::{agent, desired, report};
 use crate::support::http::{Http, Reply};
-use crate::support::{Cluster, patient};
+use crate::support::{Cluster, name, patient, until};
 
-/// Routes that other tests of this folder use, because they are no exchange of JSON.
-const ELSEWHERE: [&str; 1] = ["GET /vms/{vm}/console"];
+/// RPCs for users that need no route, each with its reason.
+const WITHOUT_ROUTE: [&str; 2] = [
+    // `PATCH /vms/{vm}` sets the restart policy and the priority by `ChangeVm`.
+    rpc::SetVmAvailability::METHOD.name,
+    // `PATCH /vms/{vm}` sets the balloon target by `ChangeVm`.
+    rpc::SetVmMemory::METHOD.name,
+];
 
 struct Program {
     http: Http,
+    log: Log,
     /// `POST /vms/{vm}/start`, …
     used: BTreeSet<String>,
+    /// The ids of its requests. The test's own gRPC calls have others.
+    requests: BTreeSet<String>,
 }
 
 impl Program {
+    /// Records that a route has answered with these headers.
+    fn note(&mut self, route: &str, headers: &HeaderMap) {
+        self.used.insert(route.to_owned());
+        let id = headers["x-request-id"].to_str().unwrap();
+        self.requests.insert(id.to_owned());
+    }
+
+    /// The RPCs that its requests have reached, according to the controllers' log.
+    fn reached(&self) -> BTreeSet<String> {
+        let quoted_after = |line: &str, key: &str| {
+            let (value, _) = line.split_once(key)?.1.split_once('"')?;
+            Some(value.to_owned())
+        };
+        let is_own =
+            |line: &&str| quoted_after(line, "request{id=\"").is_some_and(|id| self.requests.contains(&id));
+        let log = self.log.text();
+        log.lines()
+            .filter(is_own)
+            .filter_map(|line| quoted_after(line, " rpc=\""))
+            .collect()
+    }
+
     /// Calls a route as the description writes it, with names in place of `{…}`.
     async fn call(&mut self, route: &str, names: &[&str], body: Value) -> Reply {
+        let (route, query) = route.split_once('?').unwrap_or((route, ""));
         let (method, template) = route.split_once(' ').unwrap();
-        let (template, query) = template.split_once('?').unwrap_or((template, ""));
-        self.used.insert(format!("{method} {template}"));
         let mut path = template.to_owned();
         for name in names {
             let (from, to) = (path.find('{').unwrap(), path.find('}').unwrap());
             path.replace_range(from..=to, name);
         }
         let method: Method = method.parse().unwrap();
-        self.http.change(method, &format!("{path}?{query}"), body).await
+        let reply = self.http.change(method, &format!("{path}?{query}"), body).await;
+        self.note(route, &reply.headers);
+        reply
     }
 
     async fn done(&mut self, route: &str, names: &[&str], body: Value) -> Value {
@@ -53,7 +91,8 @@ impl Program {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_does_what_its_description_says() {
+async fn every_route_works_and_every_rpc_for_users_has_one() {
+    let log = Log::capture();
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
@@ -63,12 +102,16 @@ async fn every_route_does_what_its_description_says() {
     }
     let mut program = Program {
         http: Http::with_role(&cluster, near, Role::Admin).await,
+        log,
         used: BTreeSet::new(),
+        requests: BTreeSet::new(),
     };
     storage_and_networks(&mut program).await;
+    files(&mut program).await;
     vms(&mut program, &cluster, near).await;
     hosts(&mut program).await;
     access(&mut program).await;
+    controllers(&mut program, &cluster, near).await;
     the_cluster(&mut program).await;
 
     let document = program.read("GET /openapi.json", &[]).await;
@@ -80,8 +123,63 @@ async fn every_route_does_what_its_description_says() {
             described.insert(format!("{} {path}", method.to_uppercase()));
         }
     }
-    program.used.extend(ELSEWHERE.map(str::to_owned));
     assert_eq!(program.used, described);
+
+    let reached = program.reached();
+    assert!(!reached.is_empty(), "the log names no RPC; see `Shared::admit`");
+    let missing: Vec<&str> = METHODS
+        .iter()
+        .filter(|method| method.who != Who::Controllers)
+        .map(|method| method.name)
+        .filter(|name| !reached.contains(*name) && !WITHOUT_ROUTE.contains(name))
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "add routes for {missing:?}, and call them in this test"
+    );
+}
+
+/// The cluster has a volume, so it is not new.
+async fn files(program: &mut Program) {
+    let imported = upload(&program.http, "/images/a.raw", "content").await;
+    program.note("POST /images/{image}", &imported.headers);
+    assert_eq!(imported.done()["hosts"][1]["host"], "host2");
+    let (headers, backup) = download(&program.http, "/cluster/backup").await;
+    program.note("GET /cluster/backup", &headers);
+    let restored = upload(&program.http, "/cluster/restore", backup).await;
+    program.note("POST /cluster/restore", &restored.headers);
+    assert_eq!(restored.refusal(409).0, "cluster_in_use");
+    let cluster = program.read("POST /cluster/end-recovery", &[]).await;
+    assert_eq!(cluster["awaited_hosts"], Value::Null);
+}
+
+/// The VM web runs, and has no vsock device.
+async fn sockets(program: &mut Program) {
+    let refused = upgrading(&program.http).get("/vms/web/ports/22").await;
+    program.note("GET /vms/{vm}/ports/{port}", &refused.headers);
+    assert_eq!(refused.refusal(409).0, "device_missing");
+    let opened = open_with_headers(&program.http, "/vms/web/console").await;
+    let (mut console, headers) = opened.unwrap();
+    program.note("GET /vms/{vm}/console", &headers);
+    console.send(Message::Text("ls\n".into())).await.unwrap();
+    // This agent does not echo.
+    let written = || program.reached().contains("WriteConsole").then_some(());
+    until("`Shared::admit` logs rpc=\"WriteConsole\"", written).await;
+}
+
+async fn controllers(program: &mut Program, cluster: &Cluster, at: usize) {
+    let new = json!({"name": "c4", "addr": drover_capabilities::reserved_addr()});
+    let added = program.done("POST /controllers", &[], new).await;
+    assert_eq!(added["members"].as_array().unwrap().len(), 4);
+    let removed = program.read("DELETE /controllers/{controller}", &["c4"]).await;
+    assert_eq!(removed["members"].as_array().unwrap().len(), 3);
+    let same = json!({"addr": cluster.files.addrs[at]});
+    program
+        .done("PATCH /controllers/{controller}", &[&name(at)], same)
+        .await;
+    let ca = authority(&cluster.files.ca);
+    let entrusted = program.done("POST /cluster/authority", &[], ca).await;
+    assert_eq!(entrusted["renews_certificates"], true);
 }
 
 async fn storage_and_networks(program: &mut Program) {
@@ -139,6 +237,7 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     let none = program.read("GET /vms?consistent=true&state=stopped", &[]).await;
     assert_eq!(none, json!({"items": [], "next_page": null}));
     program.done("POST /vms/{vm}/start", &["web"], Value::Null).await;
+    sockets(program).await;
 
     let change =
         json!({"host": null, "priority": "high", "labels": {"team": null, "tier": "front"}, "rules": []});
@@ -164,6 +263,10 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     let id = snapshot["id"].as_str().unwrap().to_owned();
     let listed = program.read("GET /snapshots?vm=web", &[]).await;
     assert_eq!(listed["items"][0]["name"], "before");
+    let snapshot = program
+        .read("GET /vms/{vm}/snapshots/{snapshot}", &["web", "before"])
+        .await;
+    assert_eq!(snapshot["id"], id.as_str());
     program
         .refused("POST /snapshots/{id}/restore", &[&id], "snapshot_not_ready")
         .await;
@@ -176,7 +279,13 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     program
         .refused("POST /migrations/{id}/postcopy", &[&id], "postcopy_not_allowed")
         .await;
+    let before = program.read("GET /migrations/{id}/watch", &[&id]).await;
     program.read("POST /migrations/{id}/cancel", &[&id]).await;
+    let seen = before["seen"].as_str().unwrap();
+    let watch = format!("GET /migrations/{{id}}/watch?seen={seen}");
+    let after = program.read(&watch, &[&id]).await;
+    assert_eq!(after["migration"]["phase"], "aborted");
+    assert_ne!(after["seen"], before["seen"]);
     let migration = program.read("GET /migrations/{id}", &[&id]).await;
     assert_eq!(
         (&migration["phase"], &migration["reason"]["code"]),
@@ -217,6 +326,15 @@ async fn hosts(program: &mut Program) {
     program.done("PATCH /hosts/{host}", &["host2"], labels).await;
     let host = program.read("GET /hosts/{host}", &["host2"]).await;
     assert_eq!(host["labels"], json!(["rack=a"]));
+    let bmc = serve_bmc().await;
+    let host = program
+        .done("POST /hosts/{host}/bmc", &["host2"], bmc.clone())
+        .await;
+    assert_eq!(host["bmc"], bmc["url"]);
+    let host = program.read("DELETE /hosts/{host}/bmc", &["host2"]).await;
+    assert_eq!(host["bmc"], Value::Null);
+    let plan = program.read("GET /cluster/balance-plan", &[]).await;
+    assert_eq!(plan, json!({"items": [], "next_page": null}));
     let checked = program.read("GET /hosts/{host}/checks", &["host2"]).await;
     let checks = checked["checks"].as_array().unwrap();
     assert!(checks.iter().any(|check| check["check"] == "agent"), "{checked}");
