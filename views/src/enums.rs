@@ -2,7 +2,7 @@
 
 use utoipa::openapi::{ObjectBuilder, RefOr, Schema, Type};
 
-/// Declares an enum with the word of each variant, for JSON, OpenAPI and `Display`.
+/// Declares an enum with the word of each variant, for JSON, OpenAPI, the command line and `Display`.
 ///
 /// With `from`, it converts from and to that protobuf enum, whose values have the names of the variants. The match is
 /// exhaustive, so a new protobuf value is a compile error. `A | B` shows the protobuf value `B` as `A`.
@@ -81,6 +81,20 @@ macro_rules! view_enum {
         impl std::fmt::Display for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.pad(self.as_str())
+            }
+        }
+
+        impl clap::ValueEnum for $name {
+            fn value_variants<'a>() -> &'a [Self] {
+                &[$(Self::$variant),+]
+            }
+
+            fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
+                let about: &'static str = match self {
+                    $(Self::$variant => concat!($($about),+),)+
+                    $(Self::$other => return None,)?
+                };
+                Some(clap::builder::PossibleValue::new(self.as_str()).help(about.trim()))
             }
         }
 

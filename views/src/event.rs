@@ -27,6 +27,7 @@ impl From<v1::Event> for EventView {
             kind,
             subject,
             message,
+            vm_uuid: _,
         } = event;
         Self {
             seq,

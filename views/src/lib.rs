@@ -18,6 +18,7 @@ mod openapi;
 mod options;
 mod placement;
 mod reason;
+pub mod requests;
 mod snapshot;
 pub mod units;
 mod upgrade;

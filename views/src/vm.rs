@@ -143,6 +143,62 @@ pub struct SpecView {
     pub cloud_init: Option<CloudView>,
 }
 
+impl From<v1::VmSpec> for SpecView {
+    fn from(spec: v1::VmSpec) -> Self {
+        let (restart, priority, balloon) = (spec.restart(), spec.priority(), spec.balloon());
+        let v1::VmSpec {
+            name: _,
+            uuid: _,
+            vcpus,
+            memory_mib,
+            kernel,
+            initrd,
+            cmdline,
+            cpu_profile,
+            restart: _,
+            priority: _,
+            host,
+            rules,
+            labels,
+            disks,
+            nics,
+            devices_revision: _,
+            balloon: _,
+            memory_target_mib,
+            memory_revision: _,
+            virtio_console,
+            vsock,
+            rng,
+            cloud_init,
+            cloud_init_revision: _,
+            cloud_init_instance: _,
+        } = spec;
+        let rules: Vec<_> = rules.into_iter().map(PlacementRuleView::from).collect();
+        Self {
+            vcpus,
+            memory_mib,
+            kernel: some(kernel),
+            initrd: some(initrd),
+            cmdline,
+            cpu_profile: some(cpu_profile).unwrap_or_else(|| "baseline".to_owned()),
+            restart: restart.into(),
+            priority: priority.into(),
+            host: some(host),
+            rules: rules.iter().map(ToString::to_string).collect(),
+            placement_rules: rules,
+            labels,
+            disks: disks.into_iter().map(DiskView::from).collect(),
+            nics: nics.into_iter().map(NicView::from).collect(),
+            balloon: balloon == v1::Balloon::On,
+            memory_target_mib: some(memory_target_mib).unwrap_or(memory_mib),
+            virtio_console,
+            vsock,
+            rng,
+            cloud_init: cloud_init.map(CloudView::from),
+        }
+    }
+}
+
 view_enum! {
     /// Action of the cluster when a VM fails or its host is lost.
     RestartPolicy from RestartPolicy {
@@ -210,6 +266,17 @@ impl From<v1::CloudInit> for CloudView {
     }
 }
 
+impl CloudView {
+    /// The configuration of the VM `vm` in a line.
+    fn line(&self, vm: &str) -> String {
+        let (bytes, keys) = (self.user_data_bytes, self.ssh_keys.len());
+        let hostname = self.hostname.as_deref().unwrap_or(vm);
+        let network = self.own_network_config.then_some(", custom network-config");
+        let network = network.unwrap_or_default();
+        format!("{bytes} bytes of user data, hostname {hostname}, {keys} SSH keys{network}")
+    }
+}
+
 /// A NIC of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NicView {
@@ -235,6 +302,23 @@ impl From<v1::VmNic> for NicView {
             seen: Vec::new(),
             unplugged: nic.unplugged,
         }
+    }
+}
+
+impl NicView {
+    /// The NIC in a line: `lan 52:54:00:00:00:01 10.1.0.7`.
+    fn line(&self) -> String {
+        let others = self.seen.iter().filter(|seen| self.ip.as_ref() != Some(seen));
+        let others: Vec<&str> = others.map(String::as_str).collect();
+        let seen = (!others.is_empty()).then(|| format!("(seen: {})", others.join(" ")));
+        let parts = [
+            Some(self.network.as_str()),
+            self.mac.as_deref(),
+            self.ip.as_deref(),
+            seen.as_deref(),
+            self.unplugged.then_some("(unplugged)"),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -266,6 +350,15 @@ impl From<v1::VmDisk> for DiskView {
     }
 }
 
+impl DiskView {
+    /// The disk in a line: `base (read-only)`.
+    fn line(&self) -> String {
+        let mode = if self.read_only { " (read-only)" } else { "" };
+        let error = self.error.as_ref().map(|why| format!(" ({why})"));
+        format!("{}{mode}{}", self.volume, error.unwrap_or_default())
+    }
+}
+
 /// The word for a VM's state.
 pub fn vm_state_word(state: v1::VmState) -> &'static str {
     VmState::from(state).as_str()
@@ -276,32 +369,21 @@ impl From<v1::Vm> for VmView {
         let state = VmState::from(vm.state());
         let runs = matches!(state, VmState::Running | VmState::Paused);
         let devices = vm.devices.filter(|_| runs).unwrap_or_default();
-        let disk = |disk: v1::VmDisk| {
-            let mut reported = devices.devices.iter();
-            let reported = reported.find(|device| device.volume == disk.volume);
-            let reason = reported.and_then(|device| device.reason.as_ref());
-            let error = reason.map(|reason| reason.message.clone());
-            DiskView {
-                error: error.clone(),
-                trouble: error,
-                ..DiskView::from(disk)
+        let name = vm.spec.as_ref().map(|spec| spec.name.clone());
+        let mut spec = SpecView::from(vm.spec.unwrap_or_default());
+        for device in devices.devices {
+            if let Some(disk) = spec.disks.iter_mut().find(|disk| disk.volume == device.volume) {
+                disk.error = device.reason.map(|reason| reason.message);
+                disk.trouble.clone_from(&disk.error);
             }
-        };
-        let nic = |nic: v1::VmNic| {
-            let reported = devices.devices.iter().find(|device| device.mac == nic.mac);
-            NicView {
-                seen: reported.map_or_else(Vec::new, |device| device.addresses.clone()),
-                ..NicView::from(nic)
+            let mac = Some(device.mac);
+            if let Some(nic) = spec.nics.iter_mut().find(|nic| nic.mac == mac) {
+                nic.seen = device.addresses;
             }
-        };
-        let spec = vm.spec.unwrap_or_default();
-        let (balloon, all) = (spec.balloon() == v1::Balloon::On, spec.memory_mib);
+        }
         let placement = vm.placement.unwrap_or_default();
-        let restart = RestartPolicy::from(spec.restart());
-        let priority = Priority::from(spec.priority());
-        let rules: Vec<_> = spec.rules.into_iter().map(PlacementRuleView::from).collect();
         Self {
-            name: spec.name,
+            name: name.unwrap_or_default(),
             state,
             placement: PlacementView {
                 host: some(placement.host),
@@ -316,31 +398,7 @@ impl From<v1::Vm> for VmView {
             snapshot: some(vm.snapshot),
             restoring: vm.restore.and_then(|restore| some(restore.snapshot)),
             last_migration: some(vm.last_migration),
-            spec: SpecView {
-                vcpus: spec.vcpus,
-                memory_mib: spec.memory_mib,
-                kernel: some(spec.kernel),
-                initrd: some(spec.initrd),
-                cmdline: spec.cmdline,
-                cpu_profile: some(spec.cpu_profile).unwrap_or_else(|| "baseline".to_owned()),
-                restart,
-                priority,
-                host: some(spec.host),
-                rules: rules.iter().map(ToString::to_string).collect(),
-                placement_rules: rules,
-                labels: spec.labels,
-                disks: spec.disks.into_iter().map(disk).collect(),
-                nics: spec.nics.into_iter().map(nic).collect(),
-                balloon,
-                memory_target_mib: match spec.memory_target_mib {
-                    0 => all,
-                    target => target,
-                },
-                virtio_console: spec.virtio_console,
-                vsock: spec.vsock,
-                rng: spec.rng,
-                cloud_init: spec.cloud_init.map(CloudView::from),
-            },
+            spec,
             restarts: vm.restarts,
             without_lease: vm.without_lease,
             broken_rules: vm.broken_rules,
@@ -383,6 +441,55 @@ impl VmView {
             None => {}
         }
         line
+    }
+
+    /// The kernel's image, or the boot disk as `disk:root`.
+    pub fn boot_source(&self) -> Option<String> {
+        let disk = self
+            .spec
+            .disks
+            .first()
+            .map(|disk| format!("disk:{}", disk.volume));
+        self.spec.kernel.clone().or(disk)
+    }
+
+    /// The rows of `ctl vm show` for the configuration: label and value, which is `-` for none.
+    pub fn spec_rows(&self) -> Vec<(&'static str, String)> {
+        let spec = &self.spec;
+        let dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let list = |items: &[String], separator: &str| dash(some(items.join(separator)));
+        let disks: Vec<_> = spec.disks.iter().map(DiskView::line).collect();
+        let nics: Vec<_> = spec.nics.iter().map(NicView::line).collect();
+        let cloud_init = spec.cloud_init.as_ref().map(|cloud| cloud.line(&self.name));
+        let lease = match self.without_lease {
+            true => {
+                "none: the VM runs on without controllers, and fails over only after its host is confirmed to be off"
+            }
+            false => "that of its host",
+        };
+        let virtio = if spec.virtio_console { ", virtio" } else { "" };
+        let mut rows = vec![
+            ("vcpus", spec.vcpus.to_string()),
+            ("memory", self.memory_line()),
+            ("kernel", dash(self.boot_source())),
+            ("initrd", dash(spec.initrd.clone())),
+            ("cmdline", spec.cmdline.clone()),
+            ("cpu profile", spec.cpu_profile.clone()),
+            ("cpu features", list(&self.optional_cpu_features, " ")),
+            ("restart", format!("{} ({} so far)", spec.restart, self.restarts)),
+            ("priority", spec.priority.to_string()),
+            ("lease", lease.to_owned()),
+            ("disks", list(&disks, ", ")),
+            ("nics", list(&nics, ", ")),
+            ("cloud-init", dash(cloud_init)),
+            ("console", format!("serial port{virtio}")),
+            ("vsock", if spec.vsock { "yes" } else { "no" }.to_owned()),
+            ("pinned to", dash(spec.host.clone())),
+            ("rules", list(&spec.rules, ", ")),
+            ("broken rules", list(&self.broken_rules, "; ")),
+        ];
+        rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
+        rows
     }
 
     /// What it is in a sentence: `vm1: 2 vCPUs, 256 MiB, restart never, priority normal, on host1 only`.

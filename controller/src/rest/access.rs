@@ -8,12 +8,12 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    AuditRecord, ChangeUserRequest, CreateJoinTokenRequest, CreateTokenRequest, CreateUserRequest,
-    CreatedToken, DeleteUserRequest, ListAuditRequest, ListTokensRequest, ListUsersRequest, LogInRequest,
-    RevokeTokenRequest, RoleBinding, Token, User, WhoAmIRequest,
+    AuditRecord, CreatedToken, DeleteUserRequest, ListAuditRequest, ListTokensRequest, ListUsersRequest,
+    LogInRequest, RevokeTokenRequest, Token, User, WhoAmIRequest,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
+use drover_views::requests::{NewJoinToken, NewToken, NewUser, UserChange};
 use drover_views::{AuditView, CreatedJoinTokenView, CreatedTokenView, TokenView, UserView, WhoAmIView};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -27,7 +27,6 @@ use super::list::{ListQuery, Page, Part, descending, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, number, tagged};
 use super::{Peer, Rest};
 use crate::request_id;
-use crate::roles::NewRole;
 
 /// How long this controller may take to learn of a new token.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -138,10 +137,6 @@ async fn log_out(call: Call, _: Input<Nothing>) -> Result<impl IntoResponse, Res
     Ok(([(SET_COOKIE, cookie("", 0))], Json(TokenView::from(revoked))))
 }
 
-fn bindings(roles: Vec<NewRole>) -> Vec<RoleBinding> {
-    roles.into_iter().map(RoleBinding::from).collect()
-}
-
 list_query! { UserQuery of "users" {} }
 
 /// List the users
@@ -158,34 +153,11 @@ async fn list_users(call: Call, Params(query): Params<UserQuery>) -> Answer<Page
     )?))
 }
 
-/// A new user.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"name": "ada", "roles": [{"role": "operator"}], "password": "correct horse battery"}))]
-struct NewUser {
-    /// Name of the user: 1 to 63 lower-case letters, digits and inner hyphens.
-    name: String,
-    /// Role bindings of the user, at most 16.
-    roles: Vec<NewRole>,
-    /// Password of 12 to 256 characters. If absent, the user cannot log in with a password.
-    #[schema(write_only)]
-    password: Option<String>,
-}
-
 /// Create a user
 #[utoipa::path(post, path = "/users", request_body = NewUser, responses((status = 200, body = UserView)))]
 async fn create_user(call: Call, Input(new): Input<NewUser>) -> Answer<UserView> {
-    let user = User {
-        name: new.name,
-        roles: bindings(new.roles),
-        ..User::default()
-    };
-    let request = CreateUserRequest {
-        request_id: call.id(),
-        user: Some(user),
-        password: new.password.unwrap_or_default(),
-    };
-    answer(call.api.create_user(call.with(request))).await
+    let request = call.change::<rpc::CreateUser>(new.into());
+    answer(call.api.create_user(request)).await
 }
 
 /// Show a user
@@ -199,45 +171,19 @@ async fn get_user(call: Call, At(name): At<String>) -> Result<impl IntoResponse,
     Ok(tagged(&user.revision(), UserView::from(user)))
 }
 
-/// Changes to a user. Absent fields stay unchanged.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"roles": [{"role": "viewer"}, {"role": "operator", "vms": "team=web"}]}))]
-struct UserChange {
-    /// Role bindings that replace all current ones.
-    roles: Option<Vec<NewRole>>,
-    /// New password of 12 to 256 characters; null removes the password. Either ends all sessions of the user.
-    #[serde(default, deserialize_with = "super::request::present")]
-    #[schema(value_type = Option<String>, write_only)]
-    password: Option<Option<String>>,
-    /// Whether the user is disabled. The password and the tokens of a disabled user are rejected.
-    disabled: Option<bool>,
-}
-
 /// Change a user's roles or password, or disable the user
 #[utoipa::path(patch, path = "/users/{user}", request_body = UserChange, responses((status = 200, body = UserView)))]
 async fn change_user(call: Call, At(name): At<String>, Input(change): Input<UserChange>) -> Answer<UserView> {
-    let request = ChangeUserRequest {
-        request_id: call.id(),
-        name,
-        set_roles: change.roles.is_some(),
-        roles: bindings(change.roles.unwrap_or_default()),
-        password: change.password.map(Option::unwrap_or_default),
-        disabled: change.disabled,
-        ..ChangeUserRequest::default()
-    };
-    answer(call.api.change_user(call.with(request))).await
+    let request = call.change::<rpc::ChangeUser>(change.request(name));
+    answer(call.api.change_user(request)).await
 }
 
 /// Delete a user and the user's tokens
 #[utoipa::path(delete, path = "/users/{user}", responses((status = 200, body = UserView)))]
 async fn delete_user(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<UserView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .delete_user(call.with(DeleteUserRequest { request_id, name })),
-    )
-    .await
+    let request = DeleteUserRequest { request_id, name };
+    answer(call.api.delete_user(call.with(request))).await
 }
 
 list_query! { TokenQuery of "tokens" {
@@ -257,64 +203,21 @@ async fn list_tokens(call: Call, Params(query): Params<TokenQuery>) -> Answer<Pa
     Ok(Json(query.part().of(tokens, key, TokenView::from)?))
 }
 
-/// A new API token.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"description": "backup script", "roles": [{"role": "viewer"}]}))]
-struct NewToken {
-    /// Name of the user who owns the token. Default: the caller.
-    user: Option<String>,
-    /// Purpose of the token, at most 128 bytes.
-    description: Option<String>,
-    /// Role bindings that restrict the token: it may do only what both these and the user's roles allow. Default: all
-    /// roles of the user.
-    #[serde(default)]
-    roles: Vec<NewRole>,
-    /// Lifetime of the token, in milliseconds; at most two years. Default: 90 days.
-    valid_ms: Option<u64>,
-}
-
 /// Create a token for a program
 ///
 /// The secret `text` is returned only once. The program sends it in the header `Authorization: Bearer TEXT`.
 #[utoipa::path(post, path = "/tokens", request_body = NewToken, responses((status = 200, body = CreatedTokenView)))]
 async fn create_token(call: Call, Input(new): Input<NewToken>) -> Answer<CreatedTokenView> {
-    let token = Token {
-        user: new.user.unwrap_or_default(),
-        description: new.description.unwrap_or_default(),
-        roles: bindings(new.roles),
-        ..Token::default()
-    };
-    let request = CreateTokenRequest {
-        request_id: call.id(),
-        token: Some(token),
-        valid_ms: new.valid_ms.unwrap_or_default(),
-        secret: String::new(),
-    };
-    answer(call.api.create_token(call.with(request))).await
+    let request = call.change::<rpc::CreateToken>(new.into());
+    answer(call.api.create_token(request)).await
 }
 
 /// Revoke a token, or end a session
 #[utoipa::path(delete, path = "/tokens/{id}", responses((status = 200, body = TokenView)))]
 async fn revoke_token(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<TokenView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .revoke_token(call.with(RevokeTokenRequest { request_id, id })),
-    )
-    .await
-}
-
-/// A new token with which machines join the cluster.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-struct NewJoinToken {
-    /// Lifetime of the join token, in milliseconds; at most a week. Default: one hour.
-    valid_ms: Option<u64>,
-    /// Number of machines that can join with the token, at most 1000. Default: 1.
-    uses: Option<u32>,
-    /// Let the machines join as controllers too, not only as hosts.
-    controller: bool,
+    let request = RevokeTokenRequest { request_id, id };
+    answer(call.api.revoke_token(call.with(request))).await
 }
 
 /// Create a token with which a new machine joins the cluster
@@ -322,14 +225,8 @@ struct NewJoinToken {
 /// The secret `text` is returned only once. Pass it to `ctl join` on the new machine.
 #[utoipa::path(post, path = "/join-tokens", request_body = Option<NewJoinToken>, responses((status = 200, body = CreatedJoinTokenView)))]
 async fn create_join_token(call: Call, Input(new): Input<NewJoinToken>) -> Answer<CreatedJoinTokenView> {
-    let request = CreateJoinTokenRequest {
-        request_id: call.id(),
-        valid_ms: new.valid_ms.unwrap_or_default(),
-        uses: new.uses.unwrap_or_default(),
-        controller: new.controller,
-        ..CreateJoinTokenRequest::default()
-    };
-    answer(call.api.create_join_token(call.with(request))).await
+    let request = call.change::<rpc::CreateJoinToken>(new.into());
+    answer(call.api.create_join_token(request)).await
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

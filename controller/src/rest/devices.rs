@@ -5,12 +5,12 @@ use drover_proto::v1::{
     AttachDiskToVmRequest, AttachNicToVmRequest, DetachDiskFromVmRequest, DetachNicFromVmRequest,
 };
 use drover_views::VmView;
+use drover_views::requests::{NewDisk, NewNic};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Rest;
 use super::request::{Answer, At, Call, Input, Nothing, answer};
-use super::vm_spec::{NewDisk, NewNic};
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()

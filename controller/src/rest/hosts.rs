@@ -2,14 +2,16 @@
 
 use axum::Json;
 use axum::response::IntoResponse;
+use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest,
-    GetHostRequest, Host, ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest,
-    SetHostLabelsRequest, UncordonHostRequest,
+    AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, GetHostRequest, Host,
+    ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest, SetHostLabelsRequest,
+    UncordonHostRequest,
 };
 use drover_state::Revised;
-use drover_views::{DrainPlanView, HostChecksView, HostView, OnStuck};
+use drover_views::requests::{Drain, LabelChange};
+use drover_views::{DrainPlanView, HostChecksView, HostView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -17,7 +19,6 @@ use utoipa_axum::routes;
 
 use super::Rest;
 use super::error::RestError;
-use super::labels::LabelChange;
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, tagged};
 
@@ -107,11 +108,8 @@ async fn change_host(call: Call, At(name): At<String>, Input(change): Input<Host
 #[utoipa::path(delete, path = "/hosts/{host}", responses((status = 200, body = HostView)))]
 async fn remove_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .remove_host(call.with(RemoveHostRequest { request_id, name })),
-    )
-    .await
+    let request = RemoveHostRequest { request_id, name };
+    answer(call.api.remove_host(call.with(request))).await
 }
 
 /// The options of a cordon.
@@ -137,24 +135,8 @@ async fn cordon_host(call: Call, At(name): At<String>, Input(cordon): Input<Cord
 #[utoipa::path(post, path = "/hosts/{host}/uncordon", responses((status = 200, body = HostView)))]
 async fn uncordon_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .uncordon_host(call.with(UncordonHostRequest { request_id, name })),
-    )
-    .await
-}
-
-/// The options of a drain.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"reason": "new disks", "on_stuck": "wait"}))]
-struct Drain {
-    /// Reason for the drain, shown as the reason of the host's cordon.
-    reason: Option<String>,
-    /// Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes.
-    deadline_ms: Option<u64>,
-    /// Action for a VM that cannot be migrated. Default: `fail`.
-    on_stuck: Option<OnStuck>,
+    let request = UncordonHostRequest { request_id, name };
+    answer(call.api.uncordon_host(call.with(request))).await
 }
 
 /// Migrate all VMs away from a host
@@ -162,23 +144,14 @@ struct Drain {
 /// The request returns immediately. The host is safe to reboot when its `drain.phase` is `empty`.
 #[utoipa::path(post, path = "/hosts/{host}/drain", request_body = Option<Drain>, responses((status = 200, body = HostView)))]
 async fn drain_host(call: Call, At(name): At<String>, Input(drain): Input<Drain>) -> Answer<HostView> {
-    let request = DrainHostRequest {
-        request_id: call.id(),
-        name,
-        reason: drain.reason.unwrap_or_default(),
-        within_ms: drain.deadline_ms.unwrap_or_default(),
-        on_stuck: drain.on_stuck.map(v1::OnStuck::from).unwrap_or_default().into(),
-    };
-    answer(call.api.drain_host(call.with(request))).await
+    let request = call.change::<rpc::DrainHost>(drain.request(name));
+    answer(call.api.drain_host(request)).await
 }
 
 /// Show the migrations that a drain would perform
 #[utoipa::path(get, path = "/hosts/{host}/drain-plan", responses((status = 200, body = DrainPlanView)))]
 async fn plan_drain(call: Call, At(name): At<String>) -> Answer<DrainPlanView> {
-    let request = DrainHostRequest {
-        name,
-        ..DrainHostRequest::default()
-    };
+    let request = Drain::default().request(name);
     answer(call.api.plan_drain(call.with(request))).await
 }
 
@@ -186,11 +159,8 @@ async fn plan_drain(call: Call, At(name): At<String>) -> Answer<DrainPlanView> {
 #[utoipa::path(post, path = "/hosts/{host}/abort-drain", responses((status = 200, body = HostView)))]
 async fn abort_drain(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .abort_drain(call.with(AbortDrainRequest { request_id, name })),
-    )
-    .await
+    let request = AbortDrainRequest { request_id, name };
+    answer(call.api.abort_drain(call.with(request))).await
 }
 
 /// The VMs to migrate back to a drained host.
@@ -221,20 +191,14 @@ async fn restore_host(call: Call, At(name): At<String>, Input(vms): Input<HostRe
 #[utoipa::path(post, path = "/hosts/{host}/confirm-off", responses((status = 200, body = HostView)))]
 async fn confirm_host_off(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .confirm_host_off(call.with(ConfirmHostOffRequest { request_id, name })),
-    )
-    .await
+    let request = ConfirmHostOffRequest { request_id, name };
+    answer(call.api.confirm_host_off(call.with(request))).await
 }
 
 /// End the quarantine of a host
 #[utoipa::path(post, path = "/hosts/{host}/release", responses((status = 200, body = HostView)))]
 async fn release_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .release_host(call.with(ReleaseHostRequest { request_id, name })),
-    )
-    .await
+    let request = ReleaseHostRequest { request_id, name };
+    answer(call.api.release_host(call.with(request))).await
 }

@@ -1,13 +1,15 @@
 //! Migrations and their dry runs.
 
 use axum::Json;
+use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit,
-    ListMigrationsRequest, MigrateVmRequest, Migration, MigrationOptions, PostcopyMigrationRequest,
+    CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit, ListMigrationsRequest,
+    MigrateVmRequest, Migration, PostcopyMigrationRequest,
 };
-use drover_views::{Compression, DryRunView, MigrationView};
-use serde::{Deserialize, Serialize};
+use drover_views::requests::NewMigration;
+use drover_views::{DryRunView, MigrationView};
+use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -56,68 +58,13 @@ fn number(id: &str) -> u64 {
         .unwrap_or_default()
 }
 
-/// A new migration.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-#[schema(example = json!({"vm": "web", "to": "host2"}))]
-struct NewMigration {
-    /// Name of the VM to migrate.
-    #[schema(required = true)]
-    vm: String,
-    /// Name of the target host. Default: chosen by placement.
-    to: Option<String>,
-    /// Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
-    upgrade: bool,
-    /// Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
-    max_downtime_ms: Option<u32>,
-    /// Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds.
-    /// Default: no limit.
-    deadline_ms: Option<u64>,
-    /// Bandwidth limit, in MiB per second. Default: no limit.
-    bandwidth_mib_s: Option<u64>,
-    /// Number of TCP streams for pages, at most 16. Default: chosen by the source.
-    streams: Option<u32>,
-    /// Send pages unencrypted. Requires the cluster's setting `allow_plaintext`.
-    plaintext: bool,
-    /// Compression of the pages.
-    compression: Compression,
-    /// Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
-    /// throttle.
-    max_throttle_percent: Option<u32>,
-    /// If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
-    /// if either host or the network fails during post-copy.
-    allow_postcopy: bool,
-}
-
-impl NewMigration {
-    fn options(&self) -> MigrationOptions {
-        MigrationOptions {
-            max_downtime_ms: self.max_downtime_ms.unwrap_or_default(),
-            deadline_ms: self.deadline_ms.unwrap_or_default(),
-            bandwidth_mib_s: self.bandwidth_mib_s.unwrap_or_default(),
-            streams: self.streams.unwrap_or_default(),
-            plaintext: self.plaintext,
-            compression: v1::Compression::from(self.compression).into(),
-            max_throttle_percent: self.max_throttle_percent.unwrap_or_default(),
-            allow_postcopy: self.allow_postcopy,
-            ..MigrationOptions::default()
-        }
-    }
-}
-
 /// Migrate a running VM to another host
 ///
 /// The request returns immediately; `GET /migrations/{id}` shows the progress.
 #[utoipa::path(post, path = "/migrations", request_body = NewMigration, responses((status = 200, body = MigrationView)))]
 async fn migrate_vm(call: Call, Input(new): Input<NewMigration>) -> Answer<MigrationView> {
-    let request = MigrateVmRequest {
-        request_id: call.id(),
-        options: Some(new.options()),
-        vm: new.vm,
-        to: new.to.unwrap_or_default(),
-        upgrade: new.upgrade,
-    };
-    answer(call.api.migrate_vm(call.with(request))).await
+    let request = call.change::<rpc::MigrateVm>(new.into());
+    answer(call.api.migrate_vm(request)).await
 }
 
 /// Show a migration with its progress or receipt
@@ -134,22 +81,16 @@ async fn get_migration(call: Call, At(id): At<String>) -> Answer<MigrationView> 
 #[utoipa::path(post, path = "/migrations/{id}/cancel", responses((status = 200, body = MigrationView)))]
 async fn cancel_migration(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<MigrationView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .cancel_migration(call.with(CancelMigrationRequest { request_id, id })),
-    )
-    .await
+    let request = CancelMigrationRequest { request_id, id };
+    answer(call.api.cancel_migration(call.with(request))).await
 }
 
 /// Switch a migration that was started with `allow_postcopy` to post-copy now
 #[utoipa::path(post, path = "/migrations/{id}/postcopy", responses((status = 200, body = MigrationView)))]
 async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<MigrationView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .postcopy_migration(call.with(PostcopyMigrationRequest { request_id, id })),
-    )
-    .await
+    let request = PostcopyMigrationRequest { request_id, id };
+    answer(call.api.postcopy_migration(call.with(request))).await
 }
 
 list_query! { ForecastQuery of "forecasts" {

@@ -7,6 +7,7 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::header::{CONTENT_TYPE, ETAG, HeaderName, IF_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
+use drover_proto::rpc::Rpc;
 use drover_proto::{ApiError, Code};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Deserializer, Error as _};
@@ -42,6 +43,14 @@ impl Call {
         let mut request = tonic::Request::new(message);
         request.extensions_mut().insert(self.caller.clone());
         request
+    }
+
+    /// Like [`Call::with`], and fills in the id of this change.
+    pub(super) fn change<R: Rpc>(&self, mut request: R::Request) -> tonic::Request<R::Request> {
+        if let Some(id) = R::request_id(&mut request) {
+            id.clone_from(&self.id);
+        }
+        self.with(request)
     }
 
     /// The id of this change: the same one again gets the first answer.
@@ -241,15 +250,6 @@ fn in_words(problem: &str) -> String {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Nothing {}
-
-/// For `#[serde(default, deserialize_with = …)]`: tells `null`, which takes something away, from a missing field.
-pub(super) fn present<'de, D, T>(input: D) -> Result<Option<Option<T>>, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de>,
-{
-    Option::deserialize(input).map(Some)
-}
 
 /// For parameters of a query, which are texts.
 pub(super) fn number<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {

@@ -2,14 +2,15 @@
 
 use axum::Json;
 use axum::response::IntoResponse;
+use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, ChangeVmRequest, CreateVmRequest, DeleteVmRequest, ExplainPlacementRequest, GetHostRequest,
-    GetVmRequest, ListVmsRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest,
-    StartVmRequest, StopVmRequest, Vm, VmPriority,
+    DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest, ListVmsRequest,
+    ShutdownVmRequest, StartVmRequest, StopVmRequest, Vm,
 };
 use drover_state::Revised;
-use drover_views::{ExplanationView, Priority, RestartPolicy, VmState, VmView};
+use drover_views::requests::{NewVm, VmChange};
+use drover_views::{ExplanationView, VmState, VmView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -17,11 +18,8 @@ use utoipa_axum::routes;
 
 use super::Rest;
 use super::error::RestError;
-use super::labels::LabelChange;
 use super::list::{ListQuery, Page, list_query};
-use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, present, tagged};
-use super::rules::{NewPlacementRule, placement_rules, rules_field};
-use super::vm_spec::NewVm;
+use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, tagged};
 use crate::api::is_asked_for;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
@@ -70,14 +68,15 @@ async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmV
 /// Create a VM, and optionally start it
 #[utoipa::path(post, path = "/vms", request_body = NewVm, responses((status = 200, body = VmView)))]
 async fn create_vm(call: Call, Input(new): Input<NewVm>) -> Answer<VmView> {
-    let field = rules_field(new.placement_rules.as_deref());
-    let request = CreateVmRequest {
-        request_id: call.id(),
-        start: new.start,
-        spec: Some(new.try_into()?),
-    };
-    let created: Answer<VmView> = answer(call.api.create_vm(call.with(request))).await;
+    let field = rules_field(new.placement_rules.is_some());
+    let request = call.change::<rpc::CreateVm>(new.try_into()?);
+    let created: Answer<VmView> = answer(call.api.create_vm(request)).await;
     created.map_err(|error| error.rename_field("rules", field))
+}
+
+/// The field to name if the cluster rejects a placement rule.
+fn rules_field(are_objects: bool) -> &'static str {
+    if are_objects { "placement_rules" } else { "rules" }
 }
 
 /// Show a VM
@@ -102,95 +101,33 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
     Ok(tagged(&revision, view))
 }
 
-/// Changes to a VM. Absent fields stay unchanged.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"restart": "on-failure", "labels": {"team": "web", "old": null}}))]
-struct VmChange {
-    /// Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
-    vcpus: Option<u32>,
-    /// Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
-    memory_mib: Option<u64>,
-    /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
-    /// stopped.
-    cpu_profile: Option<String>,
-    /// Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
-    memory_target_mib: Option<u64>,
-    /// Restart policy.
-    restart: Option<RestartPolicy>,
-    /// Priority for placement when capacity is short.
-    priority: Option<Priority>,
-    /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
-    #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<String>)]
-    host: Option<Option<String>>,
-    /// Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
-    /// `placement_rules`.
-    rules: Option<Vec<String>>,
-    /// Placement rules that replace all current rules. Cannot be combined with `rules`.
-    placement_rules: Option<Vec<NewPlacementRule>>,
-    /// Labels to set or remove. Other labels stay unchanged.
-    #[serde(default)]
-    #[schema(required = false)]
-    labels: LabelChange,
-}
-
 /// Change a VM
 ///
-/// The change is applied in three steps: first size, CPU profile, host, rules and labels, then `restart` and `priority`,
-/// then `memory_target_mib`. If a step is refused, the earlier steps remain applied. `If-Match` guards only the first.
+/// The change is applied in steps: the CPU profile; size, host, rules and labels; `restart` and `priority`;
+/// `memory_target_mib`. If a step is refused, the earlier steps remain applied. `If-Match` guards only the first.
 #[utoipa::path(patch, path = "/vms/{vm}", request_body = VmChange, responses((status = 200, body = VmView)))]
 async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<VmChange>) -> Answer<VmView> {
-    let (set_labels, remove_labels) = change.labels.split();
-    let field = rules_field(change.placement_rules.as_deref());
-    let rules = placement_rules(change.rules, change.placement_rules)?;
-    let of_vm = ChangeVmRequest {
-        vm: name.clone(),
-        vcpus: change.vcpus.unwrap_or_default(),
-        memory_mib: change.memory_mib.unwrap_or_default(),
-        cpu_profile: change.cpu_profile.unwrap_or_default(),
-        host: change.host.map(Option::unwrap_or_default),
-        clear_rules: rules.is_some(),
-        rules: rules.unwrap_or_default(),
-        set_labels,
-        remove_labels,
-        ..ChangeVmRequest::default()
-    };
-    let nothing = ChangeVmRequest {
-        vm: name.clone(),
-        ..ChangeVmRequest::default()
-    };
+    let field = rules_field(change.placement_rules.is_some());
+    let steps = change.steps(&name)?;
     let mut changed = None;
-    if of_vm != nothing {
-        let request = ChangeVmRequest {
-            request_id: call.id(),
-            ..of_vm
-        };
-        let result = message(call.api.change_vm(call.with(request))).await;
+    if let Some(request) = steps.cpu_profile {
+        let request = call.change::<rpc::UpdateVm>(request);
+        changed = Some(message(call.api.update_vm(request)).await?);
+        call.next_step();
+    }
+    if let Some(request) = steps.spec {
+        let result = message(call.api.change_vm(call.change::<rpc::ChangeVm>(request))).await;
         changed = Some(result.map_err(|error| error.rename_field("rules", field))?);
         call.next_step();
     }
-    if change.restart.is_some() || change.priority.is_some() {
-        let request = SetVmAvailabilityRequest {
-            request_id: call.id(),
-            vm: name.clone(),
-            restart: change
-                .restart
-                .map(v1::RestartPolicy::from)
-                .unwrap_or_default()
-                .into(),
-            priority: change.priority.map(VmPriority::from).unwrap_or_default().into(),
-        };
-        changed = Some(message(call.api.set_vm_availability(call.with(request))).await?);
+    if let Some(request) = steps.availability {
+        let request = call.change::<rpc::SetVmAvailability>(request);
+        changed = Some(message(call.api.set_vm_availability(request)).await?);
         call.next_step();
     }
-    if let Some(memory_mib) = change.memory_target_mib {
-        let request = SetVmMemoryRequest {
-            request_id: call.id(),
-            vm: name.clone(),
-            memory_mib,
-        };
-        changed = Some(message(call.api.set_vm_memory(call.with(request))).await?);
+    if let Some(request) = steps.memory {
+        let request = call.change::<rpc::SetVmMemory>(request);
+        changed = Some(message(call.api.set_vm_memory(request)).await?);
     }
     match changed {
         Some(vm) => Ok(Json(vm.into())),
@@ -208,11 +145,8 @@ async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<Vm
 #[utoipa::path(delete, path = "/vms/{vm}", responses((status = 200, body = VmView)))]
 async fn delete_vm(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<VmView> {
     let request_id = call.id();
-    answer(
-        call.api
-            .delete_vm(call.with(DeleteVmRequest { request_id, name })),
-    )
-    .await
+    let request = DeleteVmRequest { request_id, name };
+    answer(call.api.delete_vm(call.with(request))).await
 }
 
 /// Start a VM

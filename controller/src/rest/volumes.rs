@@ -4,12 +4,12 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    CreateVolumeRequest, DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, ResizeVolumeRequest,
-    Volume,
+    DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, ResizeVolumeRequest, Volume,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
 use drover_views::VolumeView;
+use drover_views::requests::NewVolume;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -61,43 +61,13 @@ async fn list_volumes(call: Call, Params(query): Params<VolumeQuery>) -> Answer<
     Ok(Json(page))
 }
 
-/// A new volume: empty, copied from an image, or on an NBD export.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"name": "data", "size_bytes": 10_737_418_240_u64}))]
-struct NewVolume {
-    /// Name of the volume: 1 to 63 lower-case letters, digits and inner hyphens.
-    name: String,
-    /// Name of the pool that stores the volume. Default: `default`.
-    pool: Option<String>,
-    /// Size of the volume, in bytes; a multiple of 1 MiB, at most 64 TiB. Required for an empty volume. With `image`,
-    /// the default is the size of the image's disk.
-    size_bytes: Option<u64>,
-    /// Name of the image to copy into the volume.
-    image: Option<String>,
-    /// URI of an NBD export that stores the volume, as `nbd://HOST:PORT/NAME`. Cannot be combined with `pool` or
-    /// `image`.
-    export: Option<String>,
-}
-
 /// Create a volume
 ///
 /// A volume created from an image has the state `filling` until a host has copied the image.
 #[utoipa::path(post, path = "/volumes", request_body = NewVolume, responses((status = 200, body = VolumeView)))]
 async fn create_volume(call: Call, Input(new): Input<NewVolume>) -> Answer<VolumeView> {
-    let volume = Volume {
-        name: new.name,
-        pool: new.pool.unwrap_or_default(),
-        size_bytes: new.size_bytes.unwrap_or_default(),
-        image: new.image.unwrap_or_default(),
-        export: new.export.unwrap_or_default(),
-        ..Volume::default()
-    };
-    let request = CreateVolumeRequest {
-        request_id: call.id(),
-        volume: Some(volume),
-    };
-    answer(call.api.create_volume(call.with(request))).await
+    let request = call.change::<rpc::CreateVolume>(new.into());
+    answer(call.api.create_volume(request)).await
 }
 
 /// Show a volume

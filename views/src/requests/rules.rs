@@ -1,35 +1,41 @@
 //! Placement rules in requests: as objects in `placement_rules`, or as text in `rules`.
 
-use drover_proto::v1;
-use drover_views::PlacementRuleKind;
+use drover_proto::{ApiError, v1};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::error::RestError;
+use super::invalid;
+use crate::PlacementRuleKind;
 
 /// Suffix of a preference in the text form.
 const PREFERRED: &str = " (preferred)";
 
 /// A placement rule for a VM.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"kind": "apart", "name": "db", "preferred": true}))]
-pub(super) struct NewPlacementRule {
+pub struct NewPlacementRule {
     /// Kind of the rule.
-    kind: PlacementRuleKind,
+    pub kind: PlacementRuleKind,
     /// Name of the group; for the kind `on`, a host label such as `rack=a`.
-    name: String,
+    pub name: String,
     /// Make the rule only a preference, which ranks the suitable hosts and excludes none.
     #[serde(default)]
-    preferred: bool,
+    pub preferred: bool,
 }
 
 impl From<NewPlacementRule> for v1::PlacementRule {
     fn from(rule: NewPlacementRule) -> Self {
+        let NewPlacementRule {
+            kind,
+            name,
+            preferred,
+        } = rule;
+        let kind = v1::PlacementRuleKind::from(kind).into();
         Self {
-            kind: v1::PlacementRuleKind::from(rule.kind).into(),
-            name: rule.name,
-            preferred: rule.preferred,
+            kind,
+            name,
+            preferred,
         }
     }
 }
@@ -38,36 +44,27 @@ impl From<NewPlacementRule> for v1::PlacementRule {
 pub(super) fn placement_rules(
     texts: Option<Vec<String>>,
     objects: Option<Vec<NewPlacementRule>>,
-) -> Result<Option<Vec<v1::PlacementRule>>, RestError> {
+) -> Result<Option<Vec<v1::PlacementRule>>, ApiError> {
     let rules: Vec<NewPlacementRule> = match (texts, objects) {
         (None, None) => return Ok(None),
         (None, Some(objects)) => objects,
         (Some(texts), None) => texts.iter().map(|text| parse(text)).collect::<Result<_, _>>()?,
         (Some(_), Some(_)) => {
             let message = "placement_rules and rules are both given; leave one of them out";
-            return Err(RestError::invalid("placement_rules", message));
+            return Err(invalid("placement_rules", message));
         }
     };
     Ok(Some(rules.into_iter().map(v1::PlacementRule::from).collect()))
 }
 
-/// The field to name if the cluster rejects a rule.
-pub(super) fn rules_field(objects: Option<&[NewPlacementRule]>) -> &'static str {
-    if objects.is_some() {
-        "placement_rules"
-    } else {
-        "rules"
-    }
-}
-
-fn parse(text: &str) -> Result<NewPlacementRule, RestError> {
+fn parse(text: &str) -> Result<NewPlacementRule, ApiError> {
     let stripped = text.strip_suffix(PREFERRED);
     let (kind, name) = stripped.unwrap_or(text).split_once(' ').unwrap_or_default();
     let Some(kind) = PlacementRuleKind::parse(kind) else {
         let message = format!(
             "invalid rule {text:?}, expected \"together GROUP\", \"apart GROUP\" or \"on KEY=VALUE\", perhaps with \"{PREFERRED}\" at the end"
         );
-        return Err(RestError::invalid("rules", message));
+        return Err(invalid("rules", message));
     };
     Ok(NewPlacementRule {
         kind,
@@ -78,10 +75,10 @@ fn parse(text: &str) -> Result<NewPlacementRule, RestError> {
 
 #[cfg(test)]
 mod tests {
-    use drover_views::VmView;
     use serde_json::{from_value, json, to_value};
 
     use super::*;
+    use crate::SpecView;
 
     #[test]
     fn both_forms_of_an_answer_are_accepted_and_mean_the_same() {
@@ -98,11 +95,7 @@ mod tests {
             rules: rules.unwrap(),
             ..v1::VmSpec::default()
         };
-        let vm = v1::Vm {
-            spec: Some(spec),
-            ..v1::Vm::default()
-        };
-        let spec = to_value(VmView::from(vm).spec).unwrap();
+        let spec = to_value(SpecView::from(spec)).unwrap();
         assert_eq!((&spec["rules"], &spec["placement_rules"]), (&texts, &objects));
     }
 
@@ -115,11 +108,9 @@ mod tests {
 
     #[test]
     fn both_forms_at_once_are_rejected() {
-        let (status, message) = placement_rules(Some(vec![]), Some(vec![]))
-            .unwrap_err()
-            .into_parts();
-        assert_eq!(status.as_u16(), 400);
-        assert!(message.contains("leave one of them out"), "{message}");
+        let error = placement_rules(Some(vec![]), Some(vec![])).unwrap_err();
+        assert_eq!(error.field, "placement_rules");
+        assert!(error.message.contains("leave one of them out"), "{error}");
     }
 
     #[test]

@@ -1,0 +1,79 @@
+//! The request that starts a migration or a VMM upgrade.
+
+use drover_proto::v1;
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use crate::Compression;
+
+/// A new migration.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schema(example = json!({"vm": "web", "to": "host2"}))]
+pub struct NewMigration {
+    /// Name of the VM to migrate.
+    #[schema(required = true)]
+    pub vm: String,
+    /// Name of the target host. Default: chosen by placement.
+    pub to: Option<String>,
+    /// Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
+    pub upgrade: bool,
+    /// Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
+    pub max_downtime_ms: Option<u32>,
+    /// Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds.
+    /// Default: no limit.
+    pub deadline_ms: Option<u64>,
+    /// Bandwidth limit, in MiB per second. Default: no limit.
+    pub bandwidth_mib_s: Option<u64>,
+    /// Number of TCP streams for pages, at most 16. Default: chosen by the source.
+    pub streams: Option<u32>,
+    /// Send pages unencrypted. Requires the cluster's setting `allow_plaintext`.
+    pub plaintext: bool,
+    /// Compression of the pages.
+    pub compression: Compression,
+    /// Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
+    /// throttle.
+    pub max_throttle_percent: Option<u32>,
+    /// If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
+    /// if either host or the network fails during post-copy.
+    pub allow_postcopy: bool,
+}
+
+impl From<NewMigration> for v1::MigrateVmRequest {
+    fn from(new: NewMigration) -> Self {
+        let NewMigration {
+            vm,
+            to,
+            upgrade,
+            max_downtime_ms,
+            deadline_ms,
+            bandwidth_mib_s,
+            streams,
+            plaintext,
+            compression,
+            max_throttle_percent,
+            allow_postcopy,
+        } = new;
+        let options = v1::MigrationOptions {
+            max_downtime_ms: max_downtime_ms.unwrap_or_default(),
+            deadline_ms: deadline_ms.unwrap_or_default(),
+            bandwidth_mib_s: bandwidth_mib_s.unwrap_or_default(),
+            streams: streams.unwrap_or_default(),
+            plaintext,
+            compression: v1::Compression::from(compression).into(),
+            max_throttle_percent: max_throttle_percent.unwrap_or_default(),
+            allow_postcopy,
+            // Set by the cluster.
+            commit_us: 0,
+            pause_us: 0,
+            state_us: 0,
+        };
+        Self {
+            request_id: String::new(),
+            vm,
+            to: to.unwrap_or_default(),
+            options: Some(options),
+            upgrade,
+        }
+    }
+}

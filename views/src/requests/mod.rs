@@ -1,0 +1,39 @@
+//! Requests as users make them: REST reads these types from JSON, and `ctl` builds them from its arguments. So their
+//! defaults, and the checks that the cluster cannot make, exist once.
+//!
+//! A conversion destructures its input and names every field of its output, so that a forgotten field is a compile
+//! error. It leaves `request_id` empty for the sender.
+
+mod access;
+mod drain;
+mod labels;
+mod migration;
+mod network;
+mod rules;
+mod vm;
+mod volume;
+
+use drover_proto::{ApiError, Code};
+use serde::{Deserialize, Deserializer};
+
+pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
+pub use self::drain::Drain;
+pub use self::labels::LabelChange;
+pub use self::migration::NewMigration;
+pub use self::network::{NetworkChange, NewNetwork};
+pub use self::rules::NewPlacementRule;
+pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm, VmChange, VmChangeSteps};
+pub use self::volume::NewVolume;
+
+/// For `#[serde(default, deserialize_with = …)]`: distinguishes `null`, which removes a value, from a missing field.
+pub fn present<'de, D, T>(input: D) -> Result<Option<Option<T>>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    Option::deserialize(input).map(Some)
+}
+
+fn invalid(field: &str, message: impl Into<String>) -> ApiError {
+    ApiError::new(Code::InvalidArgument, message).field(field)
+}

@@ -1,0 +1,136 @@
+//! Requests that create or change a network.
+
+use drover_proto::v1;
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use super::present;
+use crate::NetworkKind;
+
+/// A new network.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schema(example = json!({"name": "lan", "nat": true}))]
+pub struct NewNetwork {
+    /// Name of the network: 1 to 63 lower-case letters, digits and inner hyphens.
+    #[schema(required = true)]
+    pub name: String,
+    /// Kind of the network. Default: `vxlan` with `nat`, otherwise `bridge`.
+    pub kind: Option<NetworkKind>,
+    /// VXLAN network identifier, 1 to 16777215. Required for the kind `vxlan`, except with `nat`, where the cluster can
+    /// choose one.
+    pub vni: Option<u32>,
+    /// UDP port of the VXLAN tunnels. Default: 4789.
+    pub port: Option<u32>,
+    /// IPv4 subnet from which VMs get addresses, such as `10.1.0.0/24`. Default: a free subnet with `nat`, otherwise
+    /// none.
+    pub subnet: Option<String>,
+    /// IPv4 address of the gateway, which is never assigned to a VM. Default: the first host address of the subnet.
+    pub gateway: Option<String>,
+    /// Maximum transmission unit, in bytes; 576 to 9000. Default: 1500; for the kind `vxlan`, what the
+    /// tunnels of the hosts carry, typically 1450.
+    pub mtu: Option<u32>,
+    /// Allow VMs to send with any source address.
+    pub allow_spoofing: bool,
+    /// Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`. Default: the whole subnet.
+    pub range: Option<String>,
+    /// Addresses and address ranges that are never assigned to a VM.
+    pub excluded: Vec<String>,
+    /// IP addresses of the DNS servers for VMs.
+    pub dns: Vec<String>,
+    /// Name of the host network that carries this network as a VLAN. Requires `vlan`.
+    pub trunk: Option<String>,
+    /// VLAN ID, 1 to 4094. Requires `trunk`.
+    pub vlan: Option<u32>,
+    /// Allow VMs to send frames with VLAN tags.
+    pub allow_vlan_tags: bool,
+    /// Allow VMs to answer DHCP requests.
+    pub allow_dhcp_server: bool,
+    /// Let VMs reach external networks through NAT on one of the hosts, and get their addresses by DHCP.
+    pub nat: bool,
+}
+
+impl From<NewNetwork> for v1::CreateNetworkRequest {
+    fn from(new: NewNetwork) -> Self {
+        let NewNetwork {
+            name,
+            kind,
+            vni,
+            port,
+            subnet,
+            gateway,
+            mtu,
+            allow_spoofing,
+            range,
+            excluded,
+            dns,
+            trunk,
+            vlan,
+            allow_vlan_tags,
+            allow_dhcp_server,
+            nat,
+        } = new;
+        let kind = match kind {
+            Some(kind) => kind,
+            None if nat => NetworkKind::Vxlan,
+            None => NetworkKind::Bridge,
+        };
+        let network = v1::Network {
+            name,
+            kind: v1::NetworkKind::from(kind).into(),
+            vni: vni.unwrap_or_default(),
+            port: port.unwrap_or_default(),
+            subnet: subnet.unwrap_or_default(),
+            gateway: gateway.unwrap_or_default(),
+            mtu: mtu.unwrap_or_default(),
+            allow_spoofing,
+            range: range.unwrap_or_default(),
+            excluded,
+            dns,
+            trunk: trunk.unwrap_or_default(),
+            vlan: vlan.unwrap_or_default(),
+            allow_vlan_tags,
+            allow_dhcp_server,
+            nat,
+            // Set by the cluster.
+            created_ms: 0,
+            vms: Vec::new(),
+            hosts: Vec::new(),
+            guarded: false,
+            gateway_host: String::new(),
+        };
+        Self {
+            request_id: String::new(),
+            network: Some(network),
+        }
+    }
+}
+
+/// Changes to the address assignment of a network. Absent fields stay unchanged, and VMs keep their addresses.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkChange {
+    /// Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`; null selects the whole subnet.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>)]
+    pub range: Option<Option<String>>,
+    /// Addresses and address ranges that are never assigned to a VM. Replaces the current list.
+    pub excluded: Option<Vec<String>>,
+    /// IP addresses of the DNS servers for VMs that are created later. Replaces the current list.
+    pub dns: Option<Vec<String>>,
+}
+
+impl NetworkChange {
+    /// The request that changes the network `name`.
+    pub fn request(self, name: String) -> v1::SetNetworkRequest {
+        let Self { range, excluded, dns } = self;
+        let list = |values: Vec<String>| v1::TextList { values };
+        v1::SetNetworkRequest {
+            request_id: String::new(),
+            name,
+            range: range.map(Option::unwrap_or_default),
+            excluded: excluded.map(list),
+            dns: dns.map(list),
+        }
+    }
+}

@@ -1,0 +1,424 @@
+//! Requests that create or change a VM. The keys are those of `spec` in answers.
+
+use drover_proto::{ApiError, v1};
+use serde::{Deserialize, Deserializer};
+use utoipa::ToSchema;
+
+use super::rules::placement_rules;
+use super::{LabelChange, NewPlacementRule, invalid, present};
+use crate::{Priority, RestartPolicy};
+
+/// A new VM.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"name": "web", "vcpus": 2, "memory_mib": 1024, "disks": [{"volume": "web"}], "nics": [{"network": "lan"}], "restart": "on-failure", "start": true}))]
+pub struct NewVm {
+    /// Name of the VM: 1 to 63 lower-case letters, digits and inner hyphens.
+    pub name: String,
+    /// Number of vCPUs, 1 to 32. Default: 1.
+    #[serde(default = "NewVm::default_vcpus")]
+    pub vcpus: u32,
+    /// Memory size, in MiB; 16 to 1048576. Default: 256.
+    #[serde(default = "NewVm::default_memory_mib")]
+    pub memory_mib: u64,
+    /// Name of the kernel image. If absent, the VM boots from its first disk.
+    pub kernel: Option<String>,
+    /// Name of the initrd image. Requires `kernel`.
+    pub initrd: Option<String>,
+    /// Kernel command line, at most 2048 bytes. If the VM boots from its disk, this is appended to the command line
+    /// configured there.
+    pub cmdline: Option<String>,
+    /// CPU profile: `cluster` (the features that all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
+    /// Default: `cluster`, or `baseline` until all controllers support `cluster`.
+    pub cpu_profile: Option<String>,
+    /// Restart policy. Default: `never`.
+    pub restart: Option<RestartPolicy>,
+    /// Priority for placement when capacity is short. Default: `normal`.
+    pub priority: Option<Priority>,
+    /// Name of the only host on which the VM starts. Default: chosen by placement.
+    pub host: Option<String>,
+    /// Placement rules as text, such as `together web`, `apart db (preferred)` or `on rack=a`. Cannot be combined with
+    /// `placement_rules`.
+    pub rules: Option<Vec<String>>,
+    /// Placement rules, at most 16. Cannot be combined with `rules`.
+    pub placement_rules: Option<Vec<NewPlacementRule>>,
+    /// Labels such as `team=web`, at most 16. Roles can be limited to the VMs with a label.
+    #[serde(default)]
+    pub labels: Vec<String>,
+    /// Disks of the VM, at most 24.
+    #[serde(default)]
+    pub disks: Vec<NewDisk>,
+    /// NICs of the VM, at most 4.
+    #[serde(default)]
+    pub nics: Vec<NewNic>,
+    /// Add a memory balloon, through which the guest can be asked to release memory. Default: true.
+    pub balloon: Option<bool>,
+    /// Add a virtio console in addition to the serial port.
+    #[serde(default)]
+    pub virtio_console: bool,
+    /// Add a vsock device, through which users can connect to ports of the guest.
+    #[serde(default)]
+    pub vsock: bool,
+    /// Configuration for cloud-init. If absent, a VM that boots from its disk gets a seed disk with its name and
+    /// addresses.
+    pub cloud_init: Option<NewCloudInit>,
+    /// Create no seed disk for cloud-init, for a guest that is already configured. Cannot be combined with
+    /// `cloud_init`.
+    #[serde(default)]
+    pub no_cloud_init: bool,
+    /// Start the VM after creating it.
+    #[serde(default)]
+    pub start: bool,
+}
+
+impl NewVm {
+    /// Number of vCPUs if the request has none.
+    pub fn default_vcpus() -> u32 {
+        1
+    }
+
+    /// Memory size if the request has none, in MiB.
+    pub fn default_memory_mib() -> u64 {
+        256
+    }
+}
+
+impl TryFrom<NewVm> for v1::CreateVmRequest {
+    type Error = ApiError;
+
+    fn try_from(new: NewVm) -> Result<Self, ApiError> {
+        let NewVm {
+            name,
+            vcpus,
+            memory_mib,
+            kernel,
+            initrd,
+            cmdline,
+            cpu_profile,
+            restart,
+            priority,
+            host,
+            rules,
+            placement_rules: rule_objects,
+            labels,
+            disks,
+            nics,
+            balloon,
+            virtio_console,
+            vsock,
+            cloud_init,
+            no_cloud_init,
+            start,
+        } = new;
+        if no_cloud_init && cloud_init.is_some() {
+            let message = "no_cloud_init is true, but cloud_init is given; leave one of them out";
+            return Err(invalid("no_cloud_init", message));
+        }
+        let kernel = kernel.unwrap_or_default();
+        // Without a seed disk a cloud image has no network.
+        let default_seed = (kernel.is_empty() && !no_cloud_init).then(NewCloudInit::default);
+        let balloon = match balloon {
+            None | Some(true) => v1::Balloon::On,
+            Some(false) => v1::Balloon::Off,
+        };
+        let spec = v1::VmSpec {
+            name,
+            vcpus,
+            memory_mib,
+            kernel,
+            initrd: initrd.unwrap_or_default(),
+            cmdline: cmdline.unwrap_or_default(),
+            cpu_profile: cpu_profile.unwrap_or_default(),
+            restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
+            priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
+            host: host.unwrap_or_default(),
+            rules: placement_rules(rules, rule_objects)?.unwrap_or_default(),
+            labels,
+            disks: disks.into_iter().map(v1::VmDisk::from).collect(),
+            nics: nics.into_iter().map(v1::VmNic::from).collect(),
+            balloon: balloon.into(),
+            virtio_console,
+            vsock,
+            cloud_init: cloud_init.or(default_seed).map(v1::CloudInit::from),
+            // Set by the cluster.
+            devices_revision: 0,
+            cloud_init_revision: 0,
+            cloud_init_instance: 0,
+            memory_target_mib: 0,
+            memory_revision: 0,
+            rng: false,
+            uuid: String::new(),
+        };
+        Ok(Self {
+            request_id: String::new(),
+            spec: Some(spec),
+            start,
+        })
+    }
+}
+
+/// A disk to attach to a VM.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"volume": "data"}))]
+pub struct NewDisk {
+    /// Name of the volume.
+    pub volume: String,
+    /// Make the disk read-only for the guest.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Serial number that the guest sees, at most 20 printable ASCII characters without spaces. Default: the beginning
+    /// of the volume's name.
+    pub serial: Option<String>,
+}
+
+impl From<NewDisk> for v1::VmDisk {
+    fn from(disk: NewDisk) -> Self {
+        let NewDisk {
+            volume,
+            read_only,
+            serial,
+        } = disk;
+        Self {
+            volume,
+            read_only,
+            serial: serial.unwrap_or_default(),
+            slot: 0,
+            attach_revision: 0,
+            detach_revision: 0,
+        }
+    }
+}
+
+/// A NIC to attach to a VM.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"network": "lan"}))]
+pub struct NewNic {
+    /// Name of the network.
+    pub network: String,
+    /// IPv4 address within the network's subnet. Default: assigned by the cluster, if the network has a subnet.
+    pub ip: Option<String>,
+    /// MAC address. Default: assigned by the cluster.
+    pub mac: Option<String>,
+}
+
+impl From<NewNic> for v1::VmNic {
+    fn from(NewNic { network, ip, mac }: NewNic) -> Self {
+        Self {
+            network,
+            ip: ip.unwrap_or_default(),
+            mac: mac.unwrap_or_default(),
+            slot: 0,
+            attach_revision: 0,
+            detach_revision: 0,
+            unplugged: false,
+        }
+    }
+}
+
+/// The cloud-init configuration of a new VM.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct NewCloudInit {
+    /// User data for cloud-init, at most 16 KiB. It may contain secrets, so REST answers never include it.
+    #[serde(deserialize_with = "text_as_bytes")]
+    #[schema(value_type = String, default = "", write_only)]
+    pub user_data: Vec<u8>,
+    /// Host name of the guest. Default: the name of the VM.
+    pub hostname: String,
+    /// Public SSH keys that may log in to the guest, as lines of `authorized_keys`.
+    pub ssh_keys: Vec<String>,
+    /// Network configuration for cloud-init, at most 8 KiB. Default: generated from the NICs and their addresses.
+    pub network_config: String,
+}
+
+/// JSON has the user data as text; a file for `ctl` may also be compressed.
+fn text_as_bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error> {
+    String::deserialize(input).map(String::into_bytes)
+}
+
+/// Its user data may hold secrets.
+impl std::fmt::Debug for NewCloudInit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NewCloudInit").finish_non_exhaustive()
+    }
+}
+
+impl From<NewCloudInit> for v1::CloudInit {
+    fn from(new: NewCloudInit) -> Self {
+        let NewCloudInit {
+            user_data,
+            hostname,
+            ssh_keys,
+            network_config,
+        } = new;
+        Self {
+            user_data,
+            hostname,
+            ssh_keys,
+            network_config,
+            user_data_bytes: 0,
+        }
+    }
+}
+
+/// Changes to a VM. Absent fields stay unchanged.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"restart": "on-failure", "labels": {"team": "web", "old": null}}))]
+pub struct VmChange {
+    /// Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
+    pub vcpus: Option<u32>,
+    /// Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
+    pub memory_mib: Option<u64>,
+    /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
+    /// stopped.
+    pub cpu_profile: Option<String>,
+    /// Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
+    pub memory_target_mib: Option<u64>,
+    /// Restart policy.
+    pub restart: Option<RestartPolicy>,
+    /// Priority for placement when capacity is short.
+    pub priority: Option<Priority>,
+    /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>)]
+    pub host: Option<Option<String>>,
+    /// Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
+    /// `placement_rules`.
+    pub rules: Option<Vec<String>>,
+    /// Placement rules that replace all current rules. Cannot be combined with `rules`.
+    pub placement_rules: Option<Vec<NewPlacementRule>>,
+    /// Add the rules to the current ones instead. Not available in JSON.
+    #[serde(skip)]
+    pub keep_rules: bool,
+    /// Labels to set or remove. Other labels stay unchanged.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub labels: LabelChange,
+}
+
+/// The requests of a [`VmChange`], in the order in which they are sent. A step that changes nothing is `None`.
+#[derive(Debug)]
+pub struct VmChangeSteps {
+    /// CPU profile, which only `UpdateVm` can change.
+    pub cpu_profile: Option<v1::UpdateVmRequest>,
+    /// Size, host, rules and labels.
+    pub spec: Option<v1::ChangeVmRequest>,
+    /// Restart policy and priority.
+    pub availability: Option<v1::SetVmAvailabilityRequest>,
+    /// Balloon target.
+    pub memory: Option<v1::SetVmMemoryRequest>,
+}
+
+impl VmChange {
+    /// The requests that change the VM `vm`.
+    pub fn steps(self, vm: &str) -> Result<VmChangeSteps, ApiError> {
+        let Self {
+            vcpus,
+            memory_mib,
+            cpu_profile,
+            memory_target_mib,
+            restart,
+            priority,
+            host,
+            rules,
+            placement_rules: rule_objects,
+            keep_rules,
+            labels,
+        } = self;
+        let rules = placement_rules(rules, rule_objects)?;
+        let (set_labels, remove_labels) = labels.split();
+        let mut spec = v1::ChangeVmRequest {
+            request_id: String::new(),
+            vm: String::new(),
+            vcpus: vcpus.unwrap_or_default(),
+            memory_mib: memory_mib.unwrap_or_default(),
+            host: host.map(Option::unwrap_or_default),
+            clear_rules: rules.is_some() && !keep_rules,
+            rules: rules.unwrap_or_default(),
+            set_labels,
+            remove_labels,
+        };
+        let changes_spec = spec != v1::ChangeVmRequest::default();
+        vm.clone_into(&mut spec.vm);
+        let availability = v1::SetVmAvailabilityRequest {
+            request_id: String::new(),
+            vm: vm.to_owned(),
+            restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
+            priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
+        };
+        let set_profile = |cpu_profile: String| v1::UpdateVmRequest {
+            request_id: String::new(),
+            vm: vm.to_owned(),
+            cpu_profile,
+            vcpus: 0,
+            memory_mib: 0,
+            host: None,
+            clear_rules: false,
+            rules: Vec::new(),
+            set_labels: Vec::new(),
+            remove_labels: Vec::new(),
+            restart: v1::RestartPolicy::Unspecified.into(),
+            priority: v1::VmPriority::Unspecified.into(),
+            memory_target_mib: None,
+            kernel: None,
+            initrd: None,
+            cmdline: None,
+            clear_cloud_init: false,
+            cloud_init: None,
+        };
+        Ok(VmChangeSteps {
+            cpu_profile: cpu_profile.map(set_profile),
+            spec: changes_spec.then_some(spec),
+            availability: (restart.is_some() || priority.is_some()).then_some(availability),
+            memory: memory_target_mib.map(|memory_mib| v1::SetVmMemoryRequest {
+                request_id: String::new(),
+                vm: vm.to_owned(),
+                memory_mib,
+            }),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_vm_has_defaults_and_a_seed_disk_only_if_it_boots_from_a_disk() {
+        for (body, has_seed) in [
+            (json!({"name": "web"}), true),
+            (json!({"name": "web", "kernel": "linux"}), false),
+            (json!({"name": "web", "no_cloud_init": true}), false),
+        ] {
+            let request = v1::CreateVmRequest::try_from(from_value::<NewVm>(body).unwrap());
+            let spec = request.unwrap().spec.unwrap();
+            assert_eq!((spec.vcpus, spec.memory_mib), (1, 256));
+            assert_eq!(spec.balloon(), v1::Balloon::On);
+            assert_eq!(spec.cloud_init.is_some(), has_seed);
+        }
+    }
+
+    #[test]
+    fn a_change_has_only_the_steps_that_it_needs() {
+        let steps = |body| from_value::<VmChange>(body).unwrap().steps("web").unwrap();
+        let priority = steps(json!({"priority": "high"}));
+        assert!(priority.spec.is_none() && priority.availability.is_some() && priority.memory.is_none());
+        let spec = steps(json!({"rules": []})).spec.unwrap();
+        assert!(spec.clear_rules && spec.vm == "web");
+        let profile = steps(json!({"cpu_profile": "host"}));
+        assert_eq!(profile.cpu_profile.unwrap().cpu_profile, "host");
+        assert!(profile.spec.is_none());
+    }
+
+    #[test]
+    fn no_log_has_user_data() {
+        let new: NewCloudInit = from_value(json!({"user_data": "password: x"})).unwrap();
+        assert_eq!(new.user_data, b"password: x");
+        assert_eq!(format!("{new:?}"), "NewCloudInit { .. }");
+    }
+}
