@@ -1,60 +1,21 @@
-//! The grammar of the command line and its help texts.
+//! The top level of the command line. Each subject declares its subcommands and their arguments where it runs them.
 
-mod access;
-mod ca;
-mod cluster;
-mod controller;
-mod dev;
-mod help;
-mod host;
-mod image;
-mod migrate;
-mod network;
-mod parse;
-mod placement;
-mod pool;
-mod setup;
-mod snapshot;
-mod vm;
-mod volume;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 
-use std::path::PathBuf;
-use std::time::Duration;
+use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
-
-pub use self::access::{AuditArgs, CreateTokenArgs, SetUserArgs, TokenCommand, UserCommand};
-pub use self::ca::{CaCommand, CaRole};
-pub use self::cluster::ClusterCommand;
-pub use self::controller::ControllerCommand;
-pub use self::dev::{DevCommand, HostsCommand, NamedImage, StateDir};
-use self::help::{Group, grouped};
-pub use self::host::{DrainArgs, HostCommand, MaintenanceArgs, MaintenanceCommand, SetHostArgs};
-pub use self::image::{ImageCommand, ImportArgs};
-pub use self::migrate::{MigrateArgs, MigrationCommand, MigrationState};
-pub use self::network::{NetworkArgs, NetworkCommand, SetNetworkArgs};
-pub use self::parse::parse_name;
-pub use self::placement::{PlacementCommand, PolicyCommand, RuleArgs, Switch};
-pub use self::pool::PoolCommand;
-pub use self::setup::{InitArgs, JoinArgs, JoinTokenArgs, MachineArgs};
-pub use self::snapshot::SnapshotCommand;
-use self::vm::VM_GROUPS;
-pub use self::vm::{
-    BalloonMode, CloudArgs, ConsoleArgs, CreateArgs, Priority, Restart, SetArgs, ShutdownArgs, UpgradeArgs,
-    VmActionArgs, VmCommand,
+use crate::commands::{
+    Global, Session, audit, ca, cluster, controller, events, host, image, maintenance, migrate, network,
+    placement, pool, token, user, vm, volume,
 };
-pub use self::volume::VolumeCommand;
-use crate::failure::AFTER_HELP;
-use crate::units::parse_duration;
-
-/// How long a command waits for a VM's state by default.
-const WAIT_DEFAULT: &str = "60s";
-
-/// Heading of the options that every command takes.
-const GLOBAL: &str = "Global options";
+use crate::failure::{AFTER_HELP, CliError, Result};
+use crate::help::{Group, grouped};
+use crate::wait::TimeoutArg;
+use crate::{dev, setup, support};
 
 /// How `ctl --help` groups the commands.
-const COMMAND_GROUPS: &[Group] = &[
+pub const COMMAND_GROUPS: &[Group] = &[
     (
         "Virtual machines",
         &["vm", "migrate", "migration", "volume", "network", "image"],
@@ -87,97 +48,76 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Options that every command takes.
-#[derive(Clone, Debug, Args)]
-pub struct Global {
-    /// Output format: table or json
-    #[arg(short, long, value_enum, hide_possible_values = true, default_value_t, global = true, value_name = "FORMAT", help_heading = GLOBAL)]
-    pub output: Format,
-    /// Print only names in lists, and nothing for actions
-    #[arg(short, long, global = true, help_heading = GLOBAL)]
-    pub quiet: bool,
-    /// Context file [default: this machine's cluster]
-    #[arg(long, global = true, env = "DROVER_CONTEXT", hide_env_values = true, value_name = "FILE", help_heading = GLOBAL)]
-    pub context: Option<PathBuf>,
-}
-
-/// The output format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// Tables and sentences, for people
-    #[default]
-    Table,
-    /// JSON, for scripts
-    Json,
-}
-
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a cluster for development on this machine: 3 controllers and 3 hosts
     #[command(subcommand)]
-    Dev(DevCommand),
+    Dev(dev::DevCommand),
     /// Create a cluster, show its status, change its policy, back it up
     #[command(subcommand)]
-    Cluster(ClusterCommand),
+    Cluster(cluster::ClusterCommand),
     /// Add, replace and remove controllers, or change the leader
     #[command(subcommand)]
-    Controller(ControllerCommand),
+    Controller(controller::ControllerCommand),
     /// List, drain, restore, label and remove hosts
     #[command(subcommand)]
-    Host(HostCommand),
+    Host(host::HostCommand),
     /// Run rolling maintenance: drain, service and restore each host
     #[command(subcommand)]
-    Maintenance(MaintenanceCommand),
+    Maintenance(maintenance::MaintenanceCommand),
     /// Explain the placement of a VM
     #[command(subcommand)]
-    Placement(PlacementCommand),
+    Placement(placement::PlacementCommand),
     /// Show which migrations would balance the load of the hosts
     Balance {
         /// Migrate the VMs
         #[arg(long)]
         apply: bool,
+        /// How long to wait
+        #[command(flatten)]
+        timeout: TimeoutArg,
     },
     /// List, import and delete the kernel and disk images of the hosts
     #[command(subcommand)]
-    Image(ImageCommand),
+    Image(image::ImageCommand),
     /// Create, run, change and use VMs
-    #[command(subcommand, help_template = grouped::<VmCommand>(VM_GROUPS))]
-    Vm(VmCommand),
+    #[command(subcommand, help_template = grouped::<vm::VmCommand>(vm::VM_GROUPS))]
+    Vm(vm::VmCommand),
     /// List VMs: `ctl vm list`
     #[command(hide = true)]
     Ps,
     /// Create, resize and delete volumes, which hold the data of VM disks
     #[command(subcommand)]
-    Volume(VolumeCommand),
+    Volume(volume::VolumeCommand),
     /// Prepare a folder of this host as storage for volumes
     #[command(subcommand)]
-    Pool(PoolCommand),
+    Pool(pool::PoolCommand),
     /// Create, change and delete networks for VMs
     #[command(subcommand)]
-    Network(NetworkCommand),
+    Network(network::NetworkCommand),
     /// Migrate a running VM to another host
-    Migrate(MigrateArgs),
+    Migrate(migrate::MigrateArgs),
     /// List, follow and cancel migrations
     #[command(subcommand)]
-    Migration(MigrationCommand),
+    Migration(migrate::MigrationCommand),
     /// Show the cluster's events
-    Events(EventsArgs),
+    Events(events::EventsArgs),
     /// Create the cluster's CA and issue identities for controllers, hosts and users
     #[command(subcommand)]
-    Ca(CaCommand),
+    Ca(ca::CaCommand),
     /// Create users and change their roles and passwords
     #[command(subcommand)]
-    User(UserCommand),
+    User(user::UserCommand),
     /// Create, list and revoke API tokens
     #[command(subcommand)]
-    Token(TokenCommand),
+    Token(token::TokenCommand),
     /// Show your identity and roles
     Whoami,
     /// Show the audit log
-    Audit(AuditArgs),
+    Audit(audit::AuditArgs),
     /// Set this machine up as a member of an existing cluster
-    Join(JoinArgs),
+    Join(setup::JoinArgs),
     /// Collect the cluster's state and this machine's logs, without secrets
     SupportBundle {
         /// File to create
@@ -198,28 +138,6 @@ pub enum Command {
     },
 }
 
-/// How to wait for the change of a VM.
-#[derive(Debug, Args)]
-pub struct WaitArgs {
-    /// Do not wait for the result
-    #[arg(long)]
-    pub no_wait: bool,
-    /// Stop waiting after this time
-    #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
-    pub timeout: Duration,
-}
-
-/// `ctl events …`
-#[derive(Debug, Args)]
-pub struct EventsArgs {
-    /// Wait for new events until Ctrl-C
-    #[arg(short, long)]
-    pub follow: bool,
-    /// Only events after this sequence number
-    #[arg(long, default_value_t = 0, value_name = "SEQ")]
-    pub after: u64,
-}
-
 /// The shells that have a completion script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Shell {
@@ -231,14 +149,72 @@ pub enum Shell {
     Fish,
 }
 
+/// Runs a command. Only those that use a cluster read the context.
+pub async fn run(Cli { global, command }: Cli) -> Result<()> {
+    let (global, out) = (&global, global.out());
+    let open = || Session::open(global);
+    match command {
+        Command::Dev(command) => dev::run(&command, out).await,
+        Command::Cluster(command) => cluster::run(global, command).await,
+        Command::Controller(command) => controller::run(&open().await?, command).await,
+        Command::Host(command) => host::run(global, command).await,
+        Command::Maintenance(command) => maintenance::run(open().await?, &command).await,
+        Command::Placement(command) => placement::run(&open().await?, command).await,
+        Command::Balance { apply, timeout } => placement::balance(&open().await?, apply, timeout).await,
+        Command::Image(command) => image::run(&open().await?, command).await,
+        Command::Vm(command) => {
+            let session = open().await?;
+            dev::warn_if_unbootable(&command, global.context.as_deref(), out);
+            vm::run(&session, command).await
+        }
+        Command::Ps => vm::list(&open().await?).await,
+        Command::Volume(command) => volume::run(&open().await?, command).await,
+        Command::Pool(command) => pool::run(&command, out),
+        Command::Network(command) => network::run(&open().await?, command).await,
+        Command::Migrate(args) => migrate::migrate(&open().await?, args).await,
+        Command::Migration(command) => migrate::run(&open().await?, command).await,
+        Command::Events(args) => events::run(&open().await?, &args).await,
+        Command::Ca(command) => ca::run(global, &command).await,
+        Command::User(command) => user::run(&open().await?, command).await,
+        Command::Token(command) => token::run(&open().await?, command).await,
+        Command::Whoami => user::who_am_i(&open().await?).await,
+        Command::Audit(args) => audit::run(&open().await?, &args).await,
+        Command::Join(args) => setup::join(&args, out).await,
+        Command::SupportBundle { file } => support::bundle(global, &file, out).await,
+        Command::Man { dir } => manual(&dir),
+        Command::Completion { shell } => completion(shell),
+    }
+}
+
+fn completion(shell: Shell) -> Result<()> {
+    let shell = match shell {
+        Shell::Bash => clap_complete::Shell::Bash,
+        Shell::Zsh => clap_complete::Shell::Zsh,
+        Shell::Fish => clap_complete::Shell::Fish,
+    };
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "ctl", &mut script);
+    io::stdout()
+        .write_all(&script)
+        .map_err(|error| CliError::output(&error))
+}
+
+fn manual(dir: &Path) -> Result<()> {
+    std::fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .map_err(|error| CliError::io(dir.display(), &error))
+}
+
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
+    use std::time::Duration;
 
-    use super::parse::parse_image;
+    use drover_views::{Compression, RestartPolicy};
+
     use super::*;
+    use crate::output::Format;
 
-    fn parse(line: &str) -> Result<Cli, clap::Error> {
+    fn parse(line: &str) -> std::result::Result<Cli, clap::Error> {
         Cli::try_parse_from(line.split_whitespace())
     }
 
@@ -275,7 +251,7 @@ mod tests {
                 (args.throttle, args.streams, args.plaintext),
                 (Some(90), Some(4), true)
             );
-            assert_eq!(args.compression, migrate::Compression::Auto);
+            assert_eq!(args.compression, Compression::Auto);
         }
     }
 
@@ -283,12 +259,12 @@ mod tests {
     fn a_vm_takes_sizes_with_units_and_has_defaults() {
         let cli = parse("ctl vm create vm1 --image probe --memory 1GiB --restart on-failure --start --wait")
             .unwrap();
-        let Command::Vm(VmCommand::Create(args)) = cli.command else {
+        let Command::Vm(vm::VmCommand::Create(args)) = cli.command else {
             panic!("{:?}", cli.command)
         };
         assert_eq!(
             (args.memory, args.vcpus, args.restart),
-            (1024, 1, Restart::OnFailure)
+            (1024, 1, Some(RestartPolicy::OnFailure))
         );
         assert_eq!(args.cpu_profile, None);
         assert_eq!(args.timeout, Duration::from_secs(60));
@@ -311,6 +287,7 @@ mod tests {
             "ctl network create lan --port 4789",
             "ctl network create lan --gateway 10.0.0.1",
             "ctl network create lan --vxlan many",
+            "ctl vm create vm1 --image probe --restart always",
             "ctl volume create data",
             "ctl volume create data --size some",
             "ctl vm create vm1 --image probe --cpu-profile pentium",
@@ -375,20 +352,5 @@ mod tests {
             let command = |line| format!("{:?}", parse(line).unwrap().command);
             assert_eq!(command(typed), command(meant), "{typed}");
         }
-    }
-
-    #[test]
-    fn an_image_is_a_name_and_a_path() {
-        let image = parse_image("linux-6.1=/boot/vmlinuz=x").unwrap();
-        assert_eq!(
-            image,
-            NamedImage {
-                name: "linux-6.1".to_owned(),
-                path: PathBuf::from("/boot/vmlinuz=x")
-            }
-        );
-        assert!(parse_image("a b=/x").unwrap_err().contains("a b"));
-        assert!(parse_image(".hidden=/x").is_err());
-        assert!(parse_image("x=").is_err());
     }
 }

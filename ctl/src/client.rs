@@ -12,31 +12,30 @@
 //! A mutating request keeps its `request_id` over all attempts, so that an attempt whose answer got lost counts once.
 //! Console input has no such id: an attempt whose outcome is unknown is not repeated.
 
-mod access;
 mod channels;
-pub mod connect;
-mod controllers;
-mod hosts;
-mod images;
 pub mod joining;
-mod placement;
-mod snapshots;
+mod reads;
+pub mod streams;
 
 use std::error::Error;
 use std::fs::File;
 use std::io::Read;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use drover_pki::tls_fault;
 use drover_proto::codes::CODE_KEY;
-use drover_proto::v1::controller_client::ControllerClient;
-use drover_proto::{ApiError, Code, v1};
+use drover_proto::rpc::{self, Method, Rpc};
+use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, v1};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use self::channels::{channels, endpoint_port};
 use crate::context::{Context, Identity};
@@ -44,9 +43,9 @@ use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 
 /// A controller that does not answer a call by then counts as not answering; long polls get this on top.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a guest is watched for a dry run, and a little more.
-const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit of a check of a host, which waits for its agent and then for the probes of other hosts.
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a cluster that answers may be without a leader: several elections.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nobody at all may answer.
@@ -84,8 +83,11 @@ impl RetryPolicy {
     };
 }
 
-/// The generated client of a controller.
-type Grpc = ControllerClient<InterceptedService<Channel, Bearer>>;
+/// The connection to a controller.
+type Service = InterceptedService<Channel, Bearer>;
+
+/// One call to one controller. It is boxed so that the retry loop is not compiled for each method.
+type Attempt<T> = Pin<Box<dyn Future<Output = std::result::Result<Response<T>, Status>>>>;
 
 /// Adds the token to every call, if there is one.
 #[derive(Clone)]
@@ -103,7 +105,7 @@ impl Interceptor for Bearer {
 /// One controller.
 struct Peer {
     addr: String,
-    grpc: Grpc,
+    service: Service,
 }
 
 /// How a call to one controller failed.
@@ -146,13 +148,12 @@ impl Client {
             }
         };
         let peer = |(addr, channel): (&String, Channel)| {
-            let grpc = ControllerClient::with_interceptor(channel, bearer.clone())
-                .max_decoding_message_size(ANSWER_BYTES_MAX);
+            let service = InterceptedService::new(channel, bearer.clone());
             let addr = match endpoint_port(addr) {
                 Some(_) => addr.clone(),
                 None => format!("{addr}, port 443 because the context names none"),
             };
-            Peer { addr, grpc }
+            Peer { addr, service }
         };
         Ok(Self {
             peers: context.controllers.iter().zip(channels).map(peer).collect(),
@@ -166,12 +167,33 @@ impl Client {
         self.outage = Some(Outage { limit, out });
     }
 
+    /// Calls a method. The `request_id` of a change is filled in here.
+    pub async fn ask<R: Rpc>(&self, request: R::Request) -> Result<R::Response> {
+        self.ask_with::<R>(request, RetryPolicy::default(), CALL_TIMEOUT)
+            .await
+    }
+
+    /// [`Client::ask`] with a retry policy and a time limit for each attempt. A long poll gets its wait on top.
+    pub async fn ask_with<R: Rpc>(
+        &self,
+        mut request: R::Request,
+        policy: RetryPolicy,
+        timeout: Duration,
+    ) -> Result<R::Response> {
+        if let Some(id) = R::request_id(&mut request) {
+            *id = request_id()?;
+        }
+        let timeout = timeout + Duration::from_millis(u64::from(R::wait_ms(&request)));
+        let ask = |service: Service| unary::<R>(service, request.clone());
+        self.call(policy, timeout, &ask).await
+    }
+
     /// Asks the controllers in turn until one has an answer.
     async fn call<T>(
         &self,
         policy: RetryPolicy,
         timeout: Duration,
-        ask: impl AsyncFn(Grpc) -> std::result::Result<Response<T>, Status>,
+        ask: &dyn Fn(Service) -> Attempt<T>,
     ) -> Result<T> {
         let begun = Instant::now();
         let mut is_noted = false;
@@ -179,7 +201,7 @@ impl Client {
             let mut no_leader = None;
             let mut misses = Vec::new();
             for turn in 0..self.peers.len() {
-                match self.attempt(turn, timeout, &ask).await {
+                match self.attempt(turn, timeout, ask).await {
                     Ok(answer) => return Ok(answer),
                     Err((_, CallError::Refused(fault))) => return Err(fault.into()),
                     Err((_, CallError::NoLeader(fault))) => no_leader = Some(fault),
@@ -211,11 +233,11 @@ impl Client {
         &self,
         turn: usize,
         timeout: Duration,
-        ask: &impl AsyncFn(Grpc) -> std::result::Result<Response<T>, Status>,
+        ask: &dyn Fn(Service) -> Attempt<T>,
     ) -> std::result::Result<T, (&str, CallError)> {
         let index = (self.preferred.load(Ordering::Relaxed) + turn) % self.peers.len();
         let peer = &self.peers[index];
-        match tokio::time::timeout(timeout, ask(peer.grpc.clone())).await {
+        match tokio::time::timeout(timeout, ask(peer.service.clone())).await {
             Ok(Ok(answer)) => {
                 self.preferred.store(index, Ordering::Relaxed);
                 Ok(answer.into_inner())
@@ -228,452 +250,6 @@ impl Client {
         }
     }
 
-    /// The controllers and who leads.
-    pub async fn cluster(&self, allow_stale: bool, policy: RetryPolicy) -> Result<v1::Cluster> {
-        let request = v1::GetClusterRequest {
-            allow_stale,
-            with_spare: false,
-        };
-        self.call(policy, CALL_TIMEOUT, async |mut grpc| {
-            grpc.get_cluster(request).await
-        })
-        .await
-    }
-
-    /// [`Client::cluster`] with whether it could lose hosts.
-    pub async fn cluster_with_spare(&self) -> Result<v1::Cluster> {
-        let request = v1::GetClusterRequest {
-            allow_stale: false,
-            with_spare: true,
-        };
-        self.plain(async |mut grpc| grpc.get_cluster(request).await).await
-    }
-
-    /// The hosts.
-    pub async fn hosts(&self, policy: RetryPolicy) -> Result<Vec<v1::Host>> {
-        let request = v1::ListHostsRequest { allow_stale: false };
-        let answer = self
-            .call(policy, CALL_TIMEOUT, async |mut grpc| {
-                grpc.list_hosts(request).await
-            })
-            .await?;
-        Ok(answer.hosts)
-    }
-
-    /// One host.
-    pub async fn host(&self, name: &str) -> Result<v1::Host> {
-        let request = v1::GetHostRequest {
-            name: name.to_owned(),
-            allow_stale: false,
-        };
-        self.plain(async |mut grpc| grpc.get_host(request.clone()).await)
-            .await
-    }
-
-    /// The VMs.
-    pub async fn vms(&self, policy: RetryPolicy) -> Result<Vec<v1::Vm>> {
-        let answer = self
-            .call(policy, CALL_TIMEOUT, async |mut grpc| {
-                grpc.list_vms(v1::ListVmsRequest::default()).await
-            })
-            .await?;
-        Ok(answer.vms)
-    }
-
-    /// One VM.
-    pub async fn vm(&self, name: &str) -> Result<v1::Vm> {
-        self.vm_shown(name, false).await
-    }
-
-    /// One VM, with its user data for cloud-init if that is asked for.
-    pub async fn vm_shown(&self, name: &str, with_user_data: bool) -> Result<v1::Vm> {
-        let request = v1::GetVmRequest {
-            name: name.to_owned(),
-            allow_stale: false,
-            with_user_data,
-        };
-        self.plain(async |mut grpc| grpc.get_vm(request.clone()).await)
-            .await
-    }
-
-    /// Creates a VM.
-    pub async fn create_vm(&self, spec: v1::VmSpec, start: bool) -> Result<v1::Vm> {
-        let request = v1::CreateVmRequest {
-            request_id: request_id()?,
-            spec: Some(spec),
-            start,
-        };
-        self.plain(async |mut grpc| grpc.create_vm(request.clone()).await)
-            .await
-    }
-
-    /// Wants a VM running.
-    pub async fn start_vm(&self, name: &str) -> Result<v1::Vm> {
-        let request = v1::StartVmRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.start_vm(request.clone()).await)
-            .await
-    }
-
-    /// Wants a VM stopped.
-    pub async fn stop_vm(&self, name: &str) -> Result<v1::Vm> {
-        let request = v1::StopVmRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.stop_vm(request.clone()).await)
-            .await
-    }
-
-    /// Wants a VM gone.
-    pub async fn delete_vm(&self, name: &str) -> Result<v1::Vm> {
-        let request = v1::DeleteVmRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.delete_vm(request.clone()).await)
-            .await
-    }
-
-    /// Asks a VM's guest to shut down; it is stopped if that takes longer than `force_after`.
-    pub async fn shutdown_vm(&self, name: &str, force_after: Option<Duration>) -> Result<v1::Vm> {
-        // The least that is not "never".
-        let ms = |length: Duration| u64::try_from(length.as_millis()).unwrap_or(u64::MAX).max(1);
-        let request = v1::ShutdownVmRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-            force_after_ms: force_after.map_or(0, ms),
-        };
-        self.plain(async |mut grpc| grpc.shutdown_vm(request.clone()).await)
-            .await
-    }
-
-    /// Changes how much of its memory a VM's guest is to have.
-    pub async fn set_vm_memory(&self, vm: &str, memory_mib: u64) -> Result<v1::Vm> {
-        let request = v1::SetVmMemoryRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            memory_mib,
-        };
-        self.plain(async |mut grpc| grpc.set_vm_memory(request.clone()).await)
-            .await
-    }
-
-    /// Changes what becomes of a VM when it fails or its host is lost; unspecified stays as it is.
-    pub async fn set_vm_availability(
-        &self,
-        vm: &str,
-        restart: v1::RestartPolicy,
-        priority: v1::VmPriority,
-    ) -> Result<v1::Vm> {
-        let request = v1::SetVmAvailabilityRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            restart: restart.into(),
-            priority: priority.into(),
-        };
-        self.plain(async |mut grpc| grpc.set_vm_availability(request.clone()).await)
-            .await
-    }
-
-    /// Gives a VM a disk.
-    pub async fn attach_disk(&self, vm: &str, disk: v1::VmDisk) -> Result<v1::Vm> {
-        let request = v1::AttachDiskToVmRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            disk: Some(disk),
-        };
-        self.plain(async |mut grpc| grpc.attach_disk(request.clone()).await)
-            .await
-    }
-
-    /// Wants a VM without a disk.
-    pub async fn detach_disk(&self, vm: &str, volume: &str) -> Result<v1::Vm> {
-        let request = v1::DetachDiskFromVmRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            volume: volume.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.detach_disk(request.clone()).await)
-            .await
-    }
-
-    /// Gives a VM a NIC.
-    pub async fn attach_nic(&self, vm: &str, nic: v1::VmNic) -> Result<v1::Vm> {
-        let request = v1::AttachNicToVmRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            nic: Some(nic),
-        };
-        self.plain(async |mut grpc| grpc.attach_nic(request.clone()).await)
-            .await
-    }
-
-    /// Wants a VM without a NIC.
-    pub async fn detach_nic(&self, vm: &str, nic: &str) -> Result<v1::Vm> {
-        let request = v1::DetachNicFromVmRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            nic: nic.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.detach_nic(request.clone()).await)
-            .await
-    }
-
-    /// Grows a volume.
-    pub async fn resize_volume(&self, name: &str, size_bytes: u64) -> Result<v1::Volume> {
-        let request = v1::ResizeVolumeRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-            size_bytes,
-        };
-        self.plain(async |mut grpc| grpc.resize_volume(request.clone()).await)
-            .await
-    }
-
-    /// Creates a volume.
-    pub async fn create_volume(&self, volume: v1::Volume) -> Result<v1::Volume> {
-        let request = v1::CreateVolumeRequest {
-            request_id: request_id()?,
-            volume: Some(volume),
-        };
-        self.plain(async |mut grpc| grpc.create_volume(request.clone()).await)
-            .await
-    }
-
-    /// All volumes, by name.
-    pub async fn volumes(&self) -> Result<Vec<v1::Volume>> {
-        let request = v1::ListVolumesRequest { allow_stale: false };
-        Ok(self
-            .plain(async |mut grpc| grpc.list_volumes(request).await)
-            .await?
-            .volumes)
-    }
-
-    /// Creates a network.
-    pub async fn create_network(&self, network: v1::Network) -> Result<v1::Network> {
-        let request = v1::CreateNetworkRequest {
-            request_id: request_id()?,
-            network: Some(network),
-        };
-        self.plain(async |mut grpc| grpc.create_network(request.clone()).await)
-            .await
-    }
-
-    /// Changes what a network gives out.
-    pub async fn set_network(&self, mut request: v1::SetNetworkRequest) -> Result<v1::Network> {
-        request.request_id = request_id()?;
-        self.plain(async |mut grpc| grpc.set_network(request.clone()).await)
-            .await
-    }
-
-    /// All networks, by name.
-    pub async fn networks(&self) -> Result<Vec<v1::Network>> {
-        let request = v1::ListNetworksRequest { allow_stale: false };
-        Ok(self
-            .plain(async |mut grpc| grpc.list_networks(request).await)
-            .await?
-            .networks)
-    }
-
-    /// Deletes a network.
-    pub async fn delete_network(&self, name: &str) -> Result<v1::Network> {
-        let request = v1::DeleteNetworkRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.delete_network(request.clone()).await)
-            .await
-    }
-
-    /// Forgets a volume, and has what it holds removed, or not.
-    pub async fn delete_volume(&self, name: &str, remove_content: bool) -> Result<v1::Volume> {
-        let request = v1::DeleteVolumeRequest {
-            request_id: request_id()?,
-            name: name.to_owned(),
-            remove_content,
-        };
-        self.plain(async |mut grpc| grpc.delete_volume(request.clone()).await)
-            .await
-    }
-
-    /// Moves a VM; `to` empty: placement picks.
-    pub async fn migrate(&self, vm: &str, to: &str, options: v1::MigrationOptions) -> Result<v1::Migration> {
-        self.plan_migration(vm, to, options, false).await
-    }
-
-    /// Replaces a VM's VMM by the one that is installed on its host.
-    pub async fn upgrade(&self, vm: &str, options: v1::MigrationOptions) -> Result<v1::Migration> {
-        self.plan_migration(vm, "", options, true).await
-    }
-
-    async fn plan_migration(
-        &self,
-        vm: &str,
-        to: &str,
-        options: v1::MigrationOptions,
-        upgrade: bool,
-    ) -> Result<v1::Migration> {
-        let request = v1::MigrateVmRequest {
-            request_id: request_id()?,
-            vm: vm.to_owned(),
-            to: to.to_owned(),
-            options: Some(options),
-            upgrade,
-        };
-        self.plain(async |mut grpc| grpc.migrate_vm(request.clone()).await)
-            .await
-    }
-
-    /// What moving a VM would be like; nothing is moved.
-    pub async fn forecast_migration(
-        &self,
-        vm: &str,
-        to: &str,
-        options: v1::MigrationOptions,
-    ) -> Result<v1::MigrationForecast> {
-        self.dry_run(v1::MigrateVmRequest {
-            vm: vm.to_owned(),
-            to: to.to_owned(),
-            options: Some(options),
-            ..Default::default()
-        })
-        .await
-    }
-
-    /// What speaks against an upgrade; nothing is replaced.
-    pub async fn check_upgrade(
-        &self,
-        vm: &str,
-        options: v1::MigrationOptions,
-    ) -> Result<v1::MigrationForecast> {
-        self.dry_run(v1::MigrateVmRequest {
-            vm: vm.to_owned(),
-            options: Some(options),
-            upgrade: true,
-            ..Default::default()
-        })
-        .await
-    }
-
-    async fn dry_run(&self, request: v1::MigrateVmRequest) -> Result<v1::MigrationForecast> {
-        self.call(
-            RetryPolicy::default(),
-            CALL_TIMEOUT + FORECAST_TIMEOUT,
-            async |mut grpc| grpc.forecast_migration(request.clone()).await,
-        )
-        .await
-    }
-
-    /// Migrations, the newest first; `vm` empty: all.
-    pub async fn migrations(&self, vm: &str) -> Result<Vec<v1::Migration>> {
-        let request = v1::ListMigrationsRequest {
-            vm: vm.to_owned(),
-            allow_stale: false,
-        };
-        Ok(self
-            .plain(async |mut grpc| grpc.list_migrations(request.clone()).await)
-            .await?
-            .migrations)
-    }
-
-    /// One migration.
-    pub async fn migration(&self, id: &str) -> Result<v1::Migration> {
-        let request = v1::GetMigrationRequest {
-            id: id.to_owned(),
-            allow_stale: false,
-        };
-        self.plain(async |mut grpc| grpc.get_migration(request.clone()).await)
-            .await
-    }
-
-    /// Waits up to `wait` for a migration to become other than what `seen` names, 0 for nothing. A controller that knows no such
-    /// call answers at once, and names nothing.
-    pub async fn watch_migration(
-        &self,
-        id: &str,
-        seen: u64,
-        wait: Duration,
-    ) -> Result<v1::WatchMigrationResponse> {
-        let request = v1::WatchMigrationRequest {
-            id: id.to_owned(),
-            seen,
-            wait_ms: wait_ms(wait),
-        };
-        let plain = v1::GetMigrationRequest {
-            id: id.to_owned(),
-            allow_stale: false,
-        };
-        self.call(
-            RetryPolicy::default(),
-            CALL_TIMEOUT + wait,
-            async |mut grpc| match grpc.watch_migration(request.clone()).await {
-                Err(status) if status.code() == GrpcCode::Unimplemented => {
-                    let answer = grpc.get_migration(plain.clone()).await?;
-                    Ok(answer.map(|migration| v1::WatchMigrationResponse {
-                        migration: Some(migration),
-                        seen: 0,
-                    }))
-                }
-                answer => answer,
-            },
-        )
-        .await
-    }
-
-    /// Asks for a migration's abort.
-    pub async fn cancel_migration(&self, id: &str) -> Result<v1::Migration> {
-        let request = v1::CancelMigrationRequest {
-            request_id: request_id()?,
-            id: id.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.cancel_migration(request.clone()).await)
-            .await
-    }
-
-    /// Asks a migration to go on by post-copy now.
-    pub async fn postcopy_migration(&self, id: &str) -> Result<v1::Migration> {
-        let request = v1::PostcopyMigrationRequest {
-            request_id: request_id()?,
-            id: id.to_owned(),
-        };
-        self.plain(async |mut grpc| grpc.postcopy_migration(request.clone()).await)
-            .await
-    }
-
-    /// Events after `after_seq`, waiting up to `wait` for one.
-    pub async fn events(&self, after_seq: u64, wait: Duration) -> Result<v1::ListEventsResponse> {
-        let request = v1::ListEventsRequest {
-            after_seq,
-            wait_ms: wait_ms(wait),
-            limit: 0,
-        };
-        self.call(RetryPolicy::default(), CALL_TIMEOUT + wait, async |mut grpc| {
-            grpc.list_events(request).await
-        })
-        .await
-    }
-
-    /// Console bytes from `offset` on, waiting up to `wait` for one.
-    pub async fn read_console(
-        &self,
-        vm: &str,
-        offset: u64,
-        wait: Duration,
-    ) -> Result<v1::ReadConsoleResponse> {
-        let request = v1::ReadConsoleRequest {
-            vm: vm.to_owned(),
-            offset,
-            max_bytes: 0,
-            wait_ms: wait_ms(wait),
-            epoch: 0,
-        };
-        let ask = async |mut grpc: Grpc| grpc.read_console(request.clone()).await;
-        self.call(RetryPolicy::default(), CALL_TIMEOUT + wait, ask).await
-    }
-
     /// Offers console input; `Ok(None)` when it is unknown whether it arrived. Tried once.
     pub async fn write_console(&self, vm: &str, data: &[u8]) -> Result<Option<u32>> {
         let request = v1::WriteConsoleRequest {
@@ -681,7 +257,7 @@ impl Client {
             data: data.to_vec(),
             epoch: 0,
         };
-        let ask = async |mut grpc: Grpc| grpc.write_console(request.clone()).await;
+        let ask = |service: Service| unary::<rpc::WriteConsole>(service, request.clone());
         let mut last = ApiError::new(Code::NoLeader, "no controller answers");
         for turn in 0..self.peers.len() {
             match self.attempt(turn, CALL_TIMEOUT, &ask).await {
@@ -694,18 +270,27 @@ impl Client {
         }
         Err(last.into())
     }
-
-    /// A call with the usual patience.
-    async fn plain<T>(
-        &self,
-        ask: impl AsyncFn(Grpc) -> std::result::Result<Response<T>, Status>,
-    ) -> Result<T> {
-        self.call(RetryPolicy::default(), CALL_TIMEOUT, ask).await
-    }
 }
 
-fn wait_ms(wait: Duration) -> u32 {
-    u32::try_from(wait.as_millis()).unwrap_or(u32::MAX)
+fn unary<R: Rpc>(service: Service, request: R::Request) -> Attempt<R::Response> {
+    Box::pin(async move {
+        let mut grpc = ready(service, R::METHOD).await?;
+        let path = PathAndQuery::from_static(R::METHOD.path);
+        let codec = ProstCodec::<R::Request, R::Response>::new();
+        grpc.unary(Request::new(request), path, codec).await
+    })
+}
+
+/// A connection that can take a call of `method`.
+async fn ready(service: Service, method: Method) -> std::result::Result<Grpc<Service>, Status> {
+    let bytes_max = match method == rpc::GetBackup::METHOD {
+        true => BACKUP_MESSAGE_BYTES_MAX,
+        false => ANSWER_BYTES_MAX,
+    };
+    let mut grpc = Grpc::new(service).max_decoding_message_size(bytes_max);
+    let readiness = grpc.ready().await;
+    readiness.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
+    Ok(grpc)
 }
 
 /// What an attempt's status means for the next one.

@@ -4,10 +4,10 @@
 
 use std::io::{self, Write};
 
+use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 
-use crate::args::Format;
 use crate::failure::{CliError, Result};
 use crate::text::readable;
 
@@ -31,6 +31,16 @@ pub trait Detailed: Serialize {
 pub trait Streamed: Serialize {
     /// The line.
     fn line(&self) -> String;
+}
+
+/// The output format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Tables and sentences, for people
+    #[default]
+    Table,
+    /// JSON, for scripts
+    Json,
 }
 
 /// Where results go, and in which form.

@@ -107,6 +107,24 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(help)
 }
 
+/// A length of time in milliseconds, as requests have it.
+pub fn to_ms(length: Duration) -> u64 {
+    u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A length of time that may be in days.
+pub fn parse_days(text: &str) -> Result<Duration, String> {
+    let expected = || "expected a whole number with a unit, e.g. 12h or 90d".to_owned();
+    let Some(days) = text.trim().strip_suffix('d') else {
+        return parse_duration(text).map_err(|_| expected());
+    };
+    let days: u64 = days.trim().parse().map_err(|_| expected())?;
+    days.checked_mul(24 * 3600)
+        .filter(|&seconds| seconds > 0)
+        .map(Duration::from_secs)
+        .ok_or_else(expected)
+}
+
 /// Unix milliseconds as a UTC instant, RFC 3339 to the millisecond; empty for 0, which means "never".
 pub fn instant(unix_ms: u64) -> String {
     if unix_ms == 0 {
@@ -130,6 +148,15 @@ pub fn instant(unix_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokens_are_valid_for_days() {
+        assert_eq!(parse_days("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert_eq!(parse_days("12h"), Ok(Duration::from_secs(12 * 3600)));
+        for text in ["90", "d", "0d", "-1d", "1y", "18446744073709551615d"] {
+            assert!(parse_days(text).unwrap_err().contains("90d"), "{text}");
+        }
+    }
 
     #[test]
     fn a_bare_size_is_mib_and_units_are_binary() {

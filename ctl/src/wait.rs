@@ -1,18 +1,111 @@
-//! Waiting for a state: the cluster is asked again and again until it is there, the time is over or Ctrl-C is pressed.
+//! Waiting for a state: the cluster is polled until the state is reached, the time is over or Ctrl-C is pressed.
+//!
+//! A wait says on standard error what it is waiting for and why, and again whenever the reason changes.
 
 use std::time::{Duration, Instant};
 
-use crate::failure::{CliError, Result};
+use clap::Args;
+use drover_views::BytesView;
 
-/// How long to wait, and how often to ask.
-#[derive(Clone, Debug)]
+use crate::bar::Bar;
+use crate::failure::{CliError, Result};
+use crate::output::Output;
+use crate::units::parse_duration;
+
+/// Default of `--timeout` for changes that take seconds.
+pub const WAIT_DEFAULT: &str = "60s";
+/// How often a state that is waited for is asked for.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A wait that is shorter than this is not worth a line.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// How to wait for the change of a VM.
+#[derive(Debug, Args)]
+pub struct WaitArgs {
+    /// Do not wait for the result
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Stop waiting after this time
+    #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
+    pub timeout: Duration,
+}
+
+/// The option of a command whose wait depends on the amount of data.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct TimeoutArg {
+    /// Stop waiting after this time [default: no limit]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    timeout: Option<Duration>,
+}
+
+impl TimeoutArg {
+    /// The deadline, counted from now.
+    pub fn deadline(self) -> Deadline {
+        Deadline::after(self.timeout)
+    }
+}
+
+/// The end of a time limit, which several waits of a command can share.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    begun: Instant,
+    timeout: Option<Duration>,
+}
+
+impl Deadline {
+    /// The deadline `timeout` from now; `None` for no limit.
+    pub fn after(timeout: impl Into<Option<Duration>>) -> Self {
+        Self {
+            begun: Instant::now(),
+            timeout: timeout.into(),
+        }
+    }
+
+    /// No limit.
+    pub fn never() -> Self {
+        Self::after(None::<Duration>)
+    }
+
+    /// Whether the time is over.
+    pub fn has_passed(self) -> bool {
+        self.timeout
+            .is_some_and(|timeout| self.begun.elapsed() >= timeout)
+    }
+
+    /// Resolves when the time is over.
+    pub async fn passed(self) {
+        match self.timeout {
+            Some(timeout) => tokio::time::sleep(timeout.saturating_sub(self.begun.elapsed())).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// The error of a wait for `what` that has reached the deadline. `sequel` says what happens now.
+    pub fn error(self, what: &str, sequel: &str) -> CliError {
+        let seconds = self.timeout.unwrap_or_default().as_secs_f32();
+        CliError::timed_out(format!(
+            "timed out after {seconds} s waiting for {what}; {sequel}"
+        ))
+    }
+}
+
+/// What to wait for, and how.
+#[derive(Debug)]
 pub struct Wait {
-    /// After this the wait fails with the message of [`WaitStatus::Pending`]; `None`: it never does.
-    pub timeout: Option<Duration>,
+    /// Where notes go.
+    pub out: Output,
+    /// Completes "waiting for …".
+    pub what: String,
+    /// When to give up.
+    pub deadline: Deadline,
+    /// What happens if the wait ends early, for the error's message.
+    pub sequel: String,
     /// Between an answer and the next request.
     pub interval: Duration,
-    /// The error's message after Ctrl-C; `None`: the wait leaves Ctrl-C to its caller.
-    pub on_interrupt: Option<String>,
+    /// Time before the first note.
+    pub notice_delay: Duration,
+    /// Whether Ctrl-C ends the wait with an error. Afterwards it no longer ends the process by itself.
+    pub handles_interrupt: bool,
 }
 
 /// What an answer means for a wait.
@@ -20,43 +113,91 @@ pub struct Wait {
 pub enum WaitStatus {
     /// The state is reached.
     Done,
-    /// Not yet; the error's message if the time is over now.
+    /// Not yet, for this reason; empty if none is known.
     Pending(String),
+    /// Not yet, data is being copied.
+    Progress(BytesView),
     /// It will not be reached.
     Failed(CliError),
 }
 
 impl Wait {
+    /// A wait for an operation that the cluster continues without `ctl`.
+    pub fn new(out: Output, what: impl Into<String>, deadline: Deadline) -> Self {
+        Self {
+            out,
+            what: what.into(),
+            deadline,
+            sequel: "the operation continues".to_owned(),
+            interval: POLL_INTERVAL,
+            notice_delay: NOTICE_DELAY,
+            handles_interrupt: true,
+        }
+    }
+
     /// Asks until `status` says that the state is reached, and returns that answer. Asks at least once, whatever the timeout.
     pub async fn until<T>(
         self,
         ask: impl AsyncFn() -> Result<T>,
         mut status: impl FnMut(&T) -> WaitStatus,
     ) -> Result<T> {
-        let begun = Instant::now();
+        let mut notes = Notes {
+            begun: Instant::now(),
+            last: String::new(),
+            bar: None,
+        };
         let poll = async {
             loop {
                 let answer = ask().await?;
-                match status(&answer) {
-                    WaitStatus::Done => return Ok(answer),
-                    WaitStatus::Failed(failure) => return Err(failure),
-                    WaitStatus::Pending(message)
-                        if self.timeout.is_some_and(|timeout| begun.elapsed() >= timeout) =>
-                    {
-                        return Err(CliError::timed_out(message));
-                    }
-                    WaitStatus::Pending(_) => tokio::time::sleep(self.interval).await,
+                if self.is_done(status(&answer), &mut notes)? {
+                    return Ok::<T, CliError>(answer);
                 }
+                tokio::time::sleep(self.interval).await;
             }
-        };
-        let Some(message) = &self.on_interrupt else {
-            return poll.await;
         };
         tokio::select! {
             ended = poll => ended,
-            _ = tokio::signal::ctrl_c() => Err(CliError::interrupted(message)),
+            _ = tokio::signal::ctrl_c(), if self.handles_interrupt => {
+                Err(CliError::interrupted(format!("stopped waiting for {}; {}", self.what, self.sequel)))
+            }
         }
     }
+
+    /// Reports a status; an error if the wait has failed or timed out.
+    fn is_done(&self, status: WaitStatus, notes: &mut Notes) -> Result<bool> {
+        let mut subject = self.what.clone();
+        match status {
+            WaitStatus::Done => return Ok(true),
+            WaitStatus::Failed(failure) => return Err(failure),
+            WaitStatus::Progress(progress) => {
+                let label = format!("waiting for {subject}:");
+                let bar = notes.bar.get_or_insert_with(|| Bar::new(self.out, &label));
+                bar.show(&label, Some(progress));
+            }
+            WaitStatus::Pending(why) => {
+                if !why.is_empty() {
+                    subject = format!("{subject}: {why}");
+                }
+                if notes.last != subject && notes.begun.elapsed() >= self.notice_delay {
+                    // Clears a bar from the terminal.
+                    notes.bar = None;
+                    self.out.note(&format!("waiting for {subject}"));
+                    notes.last.clone_from(&subject);
+                }
+            }
+        }
+        if self.deadline.has_passed() {
+            return Err(self.deadline.error(&subject, &self.sequel));
+        }
+        Ok(false)
+    }
+}
+
+/// What a wait has shown so far.
+struct Notes {
+    begun: Instant,
+    last: String,
+    bar: Option<Bar>,
 }
 
 #[cfg(test)]
@@ -65,15 +206,23 @@ mod tests {
 
     use super::*;
     use crate::failure::Exit;
+    use crate::output::Format;
+
+    fn wait(timeout: Option<Duration>) -> Wait {
+        let out = Output {
+            format: Format::Table,
+            quiet: true,
+        };
+        Wait {
+            interval: Duration::ZERO,
+            handles_interrupt: false,
+            ..Wait::new(out, "three", Deadline::after(timeout))
+        }
+    }
 
     /// Waits for the third answer, with this timeout; returns also how often it asked.
     async fn third(timeout: Option<Duration>) -> (Result<u32>, u32) {
         let asked = Cell::new(0);
-        let wait = Wait {
-            timeout,
-            interval: Duration::ZERO,
-            on_interrupt: None,
-        };
         let ask = async || {
             asked.set(asked.get() + 1);
             Ok(asked.get())
@@ -82,7 +231,7 @@ mod tests {
             3 => WaitStatus::Done,
             _ => WaitStatus::Pending(format!("only {number}")),
         };
-        let ended = wait.until(ask, status).await;
+        let ended = wait(timeout).until(ask, status).await;
         (ended, asked.get())
     }
 
@@ -97,18 +246,16 @@ mod tests {
         let (ended, asked) = third(Some(Duration::ZERO)).await;
         let failure = ended.unwrap_err();
         assert_eq!((failure.exit, asked), (Exit::TimedOut, 1));
-        assert_eq!(failure.message, "only 1");
+        assert_eq!(
+            failure.message,
+            "timed out after 0 s waiting for three: only 1; the operation continues"
+        );
     }
 
     #[tokio::test]
     async fn a_state_that_will_not_come_ends_the_wait() {
-        let wait = Wait {
-            timeout: None,
-            interval: Duration::ZERO,
-            on_interrupt: None,
-        };
         let status = |(): &()| WaitStatus::Failed(CliError::new(Exit::Refused, "vm_state", "stopped"));
-        let ended = wait.until(async || Ok(()), status).await;
+        let ended = wait(None).until(async || Ok(()), status).await;
         assert_eq!(ended.unwrap_err().exit, Exit::Refused);
     }
 }

@@ -2,16 +2,38 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use clap::Args;
+use drover_proto::rpc;
 use drover_proto::v1::{AuditRecord, ListAuditRequest};
 use drover_views::AuditView;
 
 use super::Session;
-use crate::args::{AuditArgs, Format};
 use crate::failure::Result;
-use crate::output::{Output, Streamed};
+use crate::output::{Format, Output, Streamed};
+use crate::units::{parse_days, to_ms};
 
 /// Between two looks for new records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// `ctl audit …`
+#[derive(Debug, Args)]
+pub struct AuditArgs {
+    /// Wait for new changes until Ctrl-C
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only changes by this user
+    #[arg(long)]
+    pub user: Option<String>,
+    /// Only changes to this object, e.g. vm/web or host/host1
+    #[arg(long, value_name = "KIND/NAME")]
+    pub of: Option<String>,
+    /// Only changes within this time, e.g. 2h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = parse_days)]
+    pub since: Option<Duration>,
+    /// Print each change as a JSON object on one line, for archiving
+    #[arg(long)]
+    pub export: bool,
+}
 
 /// `ctl audit`
 pub async fn run(session: &Session, args: &AuditArgs) -> Result<()> {
@@ -52,7 +74,7 @@ pub async fn run(session: &Session, args: &AuditArgs) -> Result<()> {
 fn since_ms(since: Option<Duration>) -> u64 {
     let Some(since) = since else { return 0 };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
+    to_ms(now.saturating_sub(since))
 }
 
 /// All records since then, oldest first, and the number of the newest one. The cluster gives the newest first.
@@ -63,7 +85,7 @@ async fn past(session: &Session, asked: &ListAuditRequest, since_ms: u64) -> Res
             before_seq,
             ..asked.clone()
         };
-        let answer = session.client.audit(&page).await?;
+        let answer = session.client.ask::<rpc::ListAudit>(page).await?;
         let last_seq = *last_seq.get_or_insert(answer.last_seq);
         let is_recent = |record: &AuditRecord| record.time_ms >= since_ms;
         let oldest = answer
@@ -89,7 +111,7 @@ async fn follow(session: &Session, asked: &ListAuditRequest, mut last: u64, line
             after_seq: Some(last),
             ..asked.clone()
         };
-        let answer = session.client.audit(&page).await?;
+        let answer = session.client.ask::<rpc::ListAudit>(page).await?;
         for record in answer.records.into_iter().map(AuditView::from) {
             lines.stream(&record, &record.line())?;
             last = record.seq;

@@ -1,18 +1,73 @@
-//! `ctl ca`: the cluster's certificate authority and the identities it issues. Works on files only, but for [`entrust`].
+//! `ctl ca`: the cluster's certificate authority and the identities it issues. Works on files only, except for `ctl ca entrust`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::{Subcommand, ValueEnum};
 use drover_pki::{ClusterCa, IdentityKind};
-use drover_proto::ApiError;
+use drover_proto::{ApiError, rpc, v1};
 use drover_views::ClusterView;
 
-use super::Session;
-use crate::args::{CaCommand, CaRole};
+use super::{Global, Session};
+use crate::client::Client;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 
 /// `ctl ca …`
-pub fn run(command: &CaCommand, out: Output) -> Result<()> {
+#[derive(Debug, Subcommand)]
+pub enum CaCommand {
+    /// Create the CA of a new cluster: ca.pem and ca.key
+    Create {
+        /// Folder for the CA
+        dir: PathBuf,
+        /// ID of the cluster: lower-case letters, digits and '-'
+        #[arg(long, value_name = "ID")]
+        cluster: String,
+    },
+    /// Issue an identity: ca.pem, NAME.pem and NAME.key
+    Issue {
+        /// Folder of the CA
+        dir: PathBuf,
+        /// Kind of identity: controller, host, user or monitor (only reads metrics)
+        #[arg(long, value_enum, hide_possible_values = true)]
+        role: CaRole,
+        /// Name of the controller, host, user or monitor
+        #[arg(long)]
+        name: String,
+        /// Folder for the files
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Create a CA that replaces the current one; the cluster trusts both during the transition
+    Renew {
+        /// Folder of the current CA
+        dir: PathBuf,
+        /// Folder for the new CA
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Give the CA's key to the controllers, so that they renew all certificates
+    Entrust {
+        /// Folder of the CA
+        dir: PathBuf,
+    },
+}
+
+/// What an identity is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum CaRole {
+    /// A drover-controller
+    Controller,
+    /// A drover-agent and its VMMs
+    Host,
+    /// A person or a script with ctl
+    User,
+    /// A monitoring system that only reads metrics
+    Monitor,
+}
+
+/// `ctl ca …`
+pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
+    let out = global.out();
     match command {
         CaCommand::Create { dir, cluster } => {
             check_vacant(dir)?;
@@ -24,8 +79,7 @@ pub fn run(command: &CaCommand, out: Output) -> Result<()> {
             let ca = ClusterCa::load(dir).and_then(|ca| ca.successor());
             save(&ca.map_err(ApiError::from)?, folder, out)
         }
-        // It asks the cluster.
-        CaCommand::Entrust { .. } => Ok(()),
+        CaCommand::Entrust { dir } => entrust(&Session::open(global).await?, dir).await,
         CaCommand::Issue {
             dir,
             role,
@@ -88,9 +142,23 @@ fn save(ca: &ClusterCa, dir: &Path, out: Output) -> Result<()> {
 }
 
 /// `ctl ca entrust DIR`
-pub async fn entrust(session: &Session, dir: &Path) -> Result<()> {
+async fn entrust(session: &Session, dir: &Path) -> Result<()> {
     let ca = ClusterCa::load(dir).map_err(ApiError::from)?;
-    let cluster = session.client.set_authority(&ca).await?;
+    let cluster = set_authority(&session.client, &ca).await?;
     let sentence = "the controllers now renew the certificates of all hosts and controllers";
     session.out.done(&ClusterView::from(cluster), sentence)
+}
+
+/// Gives the CA with its key to the controllers.
+pub async fn set_authority(client: &Client, ca: &ClusterCa) -> Result<v1::Cluster> {
+    let request = v1::SetAuthorityRequest {
+        request_id: String::new(),
+        authority: Some(v1::Authority {
+            certificate: ca.cert_pem().to_owned(),
+            chain: ca.chain_pem().to_owned(),
+            key: ca.key_pem(),
+            key_id: Vec::new(),
+        }),
+    };
+    client.ask::<rpc::SetAuthority>(request).await
 }

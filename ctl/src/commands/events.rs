@@ -1,16 +1,27 @@
 //! `ctl events`: what happened, and with `--follow` what happens.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use clap::Args;
 use drover_views::EventView;
 
 use super::{Session, not_too_soon};
-use crate::args::EventsArgs;
 use crate::failure::Result;
 use crate::output::{Streamed, print};
 
 /// One long poll.
-const WAIT: Duration = Duration::from_secs(20);
+const WAIT_MS: u32 = 20_000;
+
+/// `ctl events …`
+#[derive(Debug, Args)]
+pub struct EventsArgs {
+    /// Wait for new events until Ctrl-C
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only events after this sequence number
+    #[arg(long, default_value_t = 0, value_name = "SEQ")]
+    pub after: u64,
+}
 
 /// `ctl events`
 pub async fn run(session: &Session, args: &EventsArgs) -> Result<()> {
@@ -25,9 +36,9 @@ async fn report(session: &Session, args: &EventsArgs) -> Result<()> {
     let mut after = args.after;
     let mut past = Vec::new();
     loop {
-        let wait = if args.follow { WAIT } else { Duration::ZERO };
+        let wait_ms = if args.follow { WAIT_MS } else { 0 };
         let asked = Instant::now();
-        let answer = session.client.events(after, wait).await?;
+        let answer = session.client.events(after, wait_ms).await?;
         let caught_up = answer.events.is_empty();
         for event in answer.events {
             after = after.max(event.seq);

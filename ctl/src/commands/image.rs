@@ -13,20 +13,22 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use drover_proto::{Code, v1};
+use clap::{Args, Subcommand};
+use drover_proto::{Code, rpc, v1};
 use drover_views::units::bytes;
-use drover_views::{BytesView, ImageChangeView, ImageOnHostView, ReasonView};
+use drover_views::{BytesView, ImageChangeView, ImageOnHostView, ImageView, ReasonView};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
-use super::bar::Bar;
-use super::{POLL_INTERVAL, Session, objects};
-use crate::args::{ImageCommand, ImportArgs};
+use super::{Session, host};
+use crate::bar::Bar;
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
+use crate::units::parse_duration;
+use crate::wait::{Deadline, Wait, WaitStatus};
 
 /// Bytes of one message; controllers take no more.
 const PIECE_BYTES: usize = 128 << 10;
@@ -40,18 +42,76 @@ const CURL_ERROR_BYTES_MAX: u64 = 1024;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(360);
 /// How long to wait until the hosts have reported a new image. Nothing is wrong if that takes longer.
 const REPORTED_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the hosts may take to remove a large file.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// `ctl image …`
-pub async fn run(session: &Session, command: &ImageCommand) -> Result<()> {
+#[derive(Debug, Subcommand)]
+pub enum ImageCommand {
+    /// List images with their problems and hosts
+    #[command(alias = "ls")]
+    List,
+    /// Copy an image to all hosts that are up
+    Import(ImportArgs),
+    /// Delete an image from all hosts, unless a VM boots from it
+    #[command(alias = "rm")]
+    Delete {
+        /// Name of the image
+        image: String,
+    },
+}
+
+/// `ctl image import …`
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// File, or http:// or https:// URL (requires curl)
+    #[arg(value_name = "FILE|URL")]
+    pub source: String,
+    /// Name on the hosts [default: name of the file]
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Import only if the content has this SHA-256 digest
+    #[arg(long, value_name = "DIGEST", value_parser = parse_sha256)]
+    pub sha256: Option<String>,
+    /// Replace an existing image with the same name
+    #[arg(long)]
+    pub replace: bool,
+    /// Cancel the import after this time [default: no limit]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    pub timeout: Option<Duration>,
+}
+
+fn parse_sha256(text: &str) -> std::result::Result<String, String> {
+    if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(text.to_ascii_lowercase());
+    }
+    Err("expected 64 hexadecimal digits".to_owned())
+}
+
+/// `ctl image …`
+pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
     match command {
-        ImageCommand::List => objects::image_list(session).await,
-        ImageCommand::Import(args) => tokio::select! {
-            ended = import(session, args) => ended,
-            _ = tokio::signal::ctrl_c() => Err(CliError::interrupted("import cancelled")),
-        },
+        ImageCommand::List => session
+            .out
+            .list(&ImageView::of_hosts(&host::views(session).await?)),
+        ImageCommand::Import(args) => {
+            let deadline = Deadline::after(args.timeout);
+            // The image comes from this process, so the import cannot continue without it.
+            let sequel = "it was cancelled, and the same command repeats it";
+            tokio::select! {
+                ended = import(session, &args) => ended,
+                () = deadline.passed() => Err(deadline.error("the import", sequel)),
+                _ = tokio::signal::ctrl_c() => Err(CliError::interrupted("import cancelled")),
+            }
+        }
         ImageCommand::Delete { image } => {
-            let answer = session.client.delete_image(image).await?;
-            let view = change_view(image, answer.hosts, Vec::new());
+            let request = v1::DeleteImageRequest {
+                request_id: String::new(),
+                name: image.clone(),
+            };
+            let client = &session.client;
+            let answer = client.ask_with::<rpc::DeleteImage>(request, RetryPolicy::default(), REMOVE_TIMEOUT);
+            let view = change_view(&image, answer.await?.hosts, Vec::new());
             finish(session, &view, "deleted from")
         }
     }
@@ -437,21 +497,27 @@ async fn wait_until_reported(
     view: &ImageChangeView,
     blake3: &str,
 ) -> Result<Vec<v1::Image>> {
-    let until = Instant::now() + REPORTED_TIMEOUT;
-    let is_it = |image: &v1::Image| image.name == view.name && (blake3.is_empty() || image.blake3 == blake3);
-    let is_expected = |spec: &v1::HostSpec| {
+    let limit = Deadline::after(REPORTED_TIMEOUT);
+    let is_it = |image: &&v1::Image| image.name == view.name && (blake3.is_empty() || image.blake3 == blake3);
+    let is_expected = |spec: &&v1::HostSpec| {
         let mut hosts = view.hosts.iter().filter(|on_host| on_host.reason.is_none());
         hosts.any(|on_host| on_host.host == spec.name)
     };
-    loop {
-        let hosts = session.client.hosts(RetryPolicy::default()).await?;
-        let expected = hosts.into_iter().filter_map(|host| host.spec).filter(is_expected);
-        let reports: Vec<_> = expected.map(|spec| spec.images.into_iter().find(is_it)).collect();
-        if reports.iter().all(Option::is_some) || Instant::now() >= until {
-            return Ok(reports.into_iter().flatten().collect());
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let reports = |hosts: &[v1::Host]| -> Vec<Option<v1::Image>> {
+        let specs = hosts.iter().filter_map(|host| host.spec.as_ref());
+        let expected = specs.filter(is_expected);
+        expected
+            .map(|spec| spec.images.iter().find(is_it).cloned())
+            .collect()
+    };
+    let status = |hosts: &Vec<v1::Host>| match reports(hosts).contains(&None) && !limit.has_passed() {
+        true => WaitStatus::Pending(String::new()),
+        false => WaitStatus::Done,
+    };
+    let wait = Wait::new(session.out, "the hosts to report the image", Deadline::never());
+    let ask = async || session.client.hosts(RetryPolicy::default()).await;
+    let hosts = wait.until(ask, status).await?;
+    Ok(reports(&hosts).into_iter().flatten().collect())
 }
 
 /// Prints the result; an error if a host has failed.
@@ -488,6 +554,7 @@ mod tests {
             name: name.map(str::to_owned),
             sha256: None,
             replace: false,
+            timeout: None,
         };
         name_of(&args).ok()
     }

@@ -16,23 +16,27 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use clap::{Args, Subcommand};
+use drover_proto::rpc;
 use drover_proto::v1::{self, HostState};
-use drover_views::MemberRole;
+use drover_views::requests::Drain;
+use drover_views::{MemberRole, OnStuck};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::drain::{emptied, returned};
-use super::{POLL_INTERVAL, Session, upgrade};
-use crate::args::MaintenanceArgs;
+use super::Session;
+use super::host::drain::{emptied, returned};
+use super::vm::upgrade;
 use crate::client::RetryPolicy;
 use crate::context::{default_dev_dir, env_path};
 use crate::dev::process;
 use crate::failure::{CliError, Exit, Result};
 use crate::text::quoted;
-use crate::wait::{Wait, WaitStatus};
+use crate::units::parse_duration;
+use crate::wait::{Deadline, POLL_INTERVAL, Wait, WaitStatus};
 
 /// Of a run's cordons.
 const REASON: &str = "maintenance run";
@@ -42,6 +46,51 @@ const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Between SIGTERM and SIGKILL for a command that timed out; ssh restores the terminal in it.
 const KILL_GRACE: Duration = Duration::from_secs(2);
+
+/// What `ctl maintenance run --help` ends with.
+const MAINTENANCE_HELP: &str = "\
+The first failure stops the run; the same command continues it.
+
+Example:
+  ctl maintenance run --exec 'ssh root@$DROVER_ADDRESS \\
+    \"apt-get -y upgrade && systemd-run --on-active=2 systemctl reboot\"'";
+
+/// `ctl maintenance …`
+#[derive(Debug, Subcommand)]
+pub enum MaintenanceCommand {
+    /// Drain each host, run a command for it, wait until it is up, and migrate its VMs back
+    #[command(after_help = MAINTENANCE_HELP)]
+    Run(MaintenanceArgs),
+}
+
+/// `ctl maintenance run …`
+#[derive(Debug, Args)]
+pub struct MaintenanceArgs {
+    /// Command for each drained host, run by `sh -c` on this machine with $DROVER_HOST (name) and $DROVER_ADDRESS
+    #[arg(long, value_name = "COMMAND")]
+    pub exec: String,
+    /// Hosts, in this order [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "HOST,…")]
+    pub hosts: Vec<String>,
+    /// Only hosts with this label (see `ctl host set`)
+    #[arg(long, value_name = "KEY=VALUE", conflicts_with = "hosts")]
+    pub label: Option<String>,
+    /// Number of hosts at a time, 1 to 64; a host that also runs a controller is maintained alone
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), default_value_t = 1, value_name = "N")]
+    pub parallel: u32,
+    /// If a VM cannot be migrated: fail, wait or stop, as in `ctl host drain`
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
+    pub on_stuck: Option<OnStuck>,
+    /// Time to wait for a reboot to begin; a host that stays up longer counts as not rebooted
+    #[arg(long, value_parser = parse_duration, default_value = "20s", value_name = "DURATION")]
+    pub settle: Duration,
+    /// Timeout for the command, and for the host to be up again
+    #[arg(long, value_parser = parse_duration, default_value = "60m", value_name = "DURATION")]
+    pub timeout: Duration,
+    /// Discard an unfinished run and start this one
+    #[arg(long)]
+    pub anew: bool,
+}
 
 /// Where a run is.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +161,8 @@ impl Noted {
 }
 
 /// `ctl maintenance run`
-pub async fn run(mut session: Session, args: &MaintenanceArgs) -> Result<()> {
+pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<()> {
+    let MaintenanceCommand::Run(args) = command;
     let cluster = session.client.cluster(true, RetryPolicy::default()).await?.id;
     let known = session.client.hosts(RetryPolicy::default()).await?;
     // The cluster is there. What is looked after may take its controllers down for a while.
@@ -228,14 +278,15 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
             await_controllers(session, args).await?;
             refuse_if_cordoned(session, name).await?;
             session.out.note(&format!("draining {name}"));
-            let mut request = v1::DrainHostRequest {
-                name: name.to_owned(),
-                reason: REASON.to_owned(),
-                ..v1::DrainHostRequest::default()
+            let drain = Drain {
+                reason: Some(REASON.to_owned()),
+                deadline_ms: None,
+                on_stuck: args.on_stuck,
             };
-            request.set_on_stuck(args.on_stuck.map(v1::OnStuck::from).unwrap_or_default());
-            session.client.drain_host(request).await?;
-            let spec = emptied(session, name).await?.spec.unwrap_or_default();
+            let request = drain.request(name.to_owned());
+            session.client.ask::<rpc::DrainHost>(request).await?;
+            let host = emptied(session, name, Deadline::never()).await?;
+            let spec = host.spec.unwrap_or_default();
             session
                 .out
                 .note(&format!("{name} is drained; running the command"));
@@ -247,39 +298,37 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
         }
     };
     await_back(session, args, name, &boot_id).await?;
-    session.client.restore_host(name, &[], false).await?;
-    returned(session, name).await.map(drop)
+    let request = v1::RestoreHostRequest {
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    session.client.ask::<rpc::RestoreHost>(request).await?;
+    returned(session, name, Deadline::never()).await.map(drop)
 }
 
 /// A wait within a run. Ctrl-C is left to the caller.
-fn wait_for(args: &MaintenanceArgs) -> Wait {
+fn wait_for(session: &Session, args: &MaintenanceArgs, what: &str, sequel: &str) -> Wait {
     Wait {
-        timeout: Some(args.timeout),
+        sequel: sequel.to_owned(),
         interval: POLL_INTERVAL * 5,
-        on_interrupt: None,
+        notice_delay: Duration::ZERO,
+        handles_interrupt: false,
+        ..Wait::new(session.out, what, Deadline::after(args.timeout))
     }
 }
 
 /// A host may have a controller on it, too: the next one goes down only when all have come back.
 async fn await_controllers(session: &Session, args: &MaintenanceArgs) -> Result<()> {
-    let mut noted = false;
     let status = |cluster: &v1::Cluster| {
         let mut members = cluster.members.iter();
-        let Some(lost) = members.find(|member| member.role == MemberRole::Unreachable.as_str()) else {
-            return WaitStatus::Done;
-        };
-        if !std::mem::replace(&mut noted, true) {
-            session
-                .out
-                .note(&format!("waiting for controller {} to answer", lost.name));
+        match members.find(|member| member.role == MemberRole::Unreachable.as_str()) {
+            Some(lost) => WaitStatus::Pending(format!("{} does not answer", lost.name)),
+            None => WaitStatus::Done,
         }
-        WaitStatus::Pending(format!(
-            "controller {} does not answer; no host was drained",
-            lost.name
-        ))
     };
     let ask = async || session.client.cluster(false, RetryPolicy::default()).await;
-    wait_for(args).until(ask, status).await.map(drop)
+    let wait = wait_for(session, args, "all controllers", "the host was not drained");
+    wait.until(ask, status).await.map(drop)
 }
 
 /// What a person has cordoned is not given back by a run.
@@ -342,7 +391,6 @@ async fn kill(shell: &Child) -> CliError {
 
 /// Waits until the host is up, on a new boot or after it had the time to go down.
 async fn await_back(session: &Session, args: &MaintenanceArgs, name: &str, boot_id: &str) -> Result<()> {
-    session.out.note(&format!("waiting for {name} to be up"));
     let ask = async || {
         let asked = Instant::now();
         let host = session.client.host(name).await?;
@@ -363,7 +411,8 @@ async fn await_back(session: &Session, args: &MaintenanceArgs, name: &str, boot_
         if is_up && (is_anew || since.elapsed() >= args.settle) {
             return WaitStatus::Done;
         }
-        WaitStatus::Pending("timed out waiting for the host to be up".to_owned())
+        WaitStatus::Pending(if is_up { "" } else { "it is down" }.to_owned())
     };
-    wait_for(args).until(ask, status).await.map(drop)
+    let wait = wait_for(session, args, &format!("{name} to be up"), "it stays drained");
+    wait.until(ask, status).await.map(drop)
 }

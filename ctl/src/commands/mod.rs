@@ -1,50 +1,61 @@
-//! One file a noun: what each command asks of the cluster and how it waits for the end.
+//! A file or folder for each subject: its subcommands with their arguments and help texts, and what they ask of the cluster.
 
 pub mod audit;
-pub mod backup;
-mod bar;
 pub mod ca;
-mod change;
-mod cloud;
-mod connect;
-pub mod console;
+pub mod cluster;
 pub mod controller;
-mod devices;
-pub mod drain;
-mod dry_run;
 pub mod events;
-mod follow;
 pub mod host;
-pub mod host_check;
 pub mod image;
 pub mod maintenance;
-mod memory;
 pub mod migrate;
 pub mod network;
-pub mod objects;
 pub mod password;
 pub mod placement;
 pub mod pool;
-mod progress;
-mod snapshot;
-mod terminal;
 pub mod token;
-pub mod upgrade;
 pub mod user;
 pub mod vm;
 pub mod volume;
 
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Instant;
 
-use crate::args::Global;
+use clap::Args;
+
 use crate::client::Client;
 use crate::context::{self, Context};
 use crate::failure::Result;
-use crate::output::Output;
+use crate::output::{Format, Output};
 use crate::setup::root_context;
+use crate::wait::POLL_INTERVAL;
 
-/// How often a state that is waited for is asked for.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Heading of the options that every command takes.
+const GLOBAL: &str = "Global options";
+
+/// Options that every command takes.
+#[derive(Clone, Debug, Args)]
+pub struct Global {
+    /// Output format: table or json
+    #[arg(short, long, value_enum, hide_possible_values = true, default_value_t, global = true, value_name = "FORMAT", help_heading = GLOBAL)]
+    pub output: Format,
+    /// Print only names in lists, and nothing for actions
+    #[arg(short, long, global = true, help_heading = GLOBAL)]
+    pub quiet: bool,
+    /// Context file [default: this machine's cluster]
+    #[arg(long, global = true, env = "DROVER_CONTEXT", hide_env_values = true, value_name = "FILE", help_heading = GLOBAL)]
+    pub context: Option<PathBuf>,
+}
+
+impl Global {
+    /// Where results go, and in which form.
+    pub fn out(&self) -> Output {
+        Output {
+            format: self.output,
+            quiet: self.quiet,
+        }
+    }
+}
 
 /// What every command that talks to a cluster needs.
 pub struct Session {
@@ -61,10 +72,7 @@ impl Session {
         let token = std::env::var(context::TOKEN_VAR)
             .ok()
             .filter(|token| !token.is_empty());
-        let out = Output {
-            format: global.output,
-            quiet: global.quiet,
-        };
+        let out = global.out();
         let mut context = Context::load(&path, token)?;
         if path.as_os_str() == context::MACHINE_CONTEXT {
             root_context::refresh(&mut context, out).await?;
@@ -77,4 +85,16 @@ impl Session {
 /// Keeps a long poll that came back empty-handed at once from becoming a busy loop.
 async fn not_too_soon(asked: Instant) {
     tokio::time::sleep(POLL_INTERVAL.saturating_sub(asked.elapsed())).await;
+}
+
+/// The name of a cluster, machine, pool or network: a DNS label.
+pub fn parse_name(text: &str) -> std::result::Result<String, String> {
+    const BYTES_MAX: usize = 63;
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    if (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "invalid name {text:?}, expected 1 to {BYTES_MAX} characters of a-z, 0-9 and -"
+    ))
 }

@@ -1,25 +1,117 @@
 //! `ctl network create|list|show|set|delete`.
 
-use drover_proto::{ApiError, Code, v1};
-use drover_views::NetworkView;
+use clap::{ArgGroup, Args, Subcommand};
+use drover_proto::{ApiError, Code, rpc, v1};
+use drover_views::requests::{NetworkChange, NewNetwork};
+use drover_views::{NetworkKind, NetworkView};
 
 use super::Session;
-use crate::args::{NetworkArgs, NetworkCommand, SetNetworkArgs};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Result};
 
 /// `ctl network …`
-pub async fn run(session: &Session, command: &NetworkCommand) -> Result<()> {
+#[derive(Debug, Subcommand)]
+pub enum NetworkCommand {
+    /// Create a network for `ctl vm create --nic`
+    Create(NetworkArgs),
+    /// List networks
+    #[command(alias = "ls")]
+    List,
+    /// Show a network, its VMs and its hosts
+    Show {
+        /// Name of the network
+        network: String,
+    },
+    /// Change which addresses and DNS servers new NICs get; existing NICs keep theirs
+    Set(SetNetworkArgs),
+    /// Delete an unused network
+    #[command(alias = "rm")]
+    Delete {
+        /// Name of the network
+        network: String,
+    },
+}
+
+/// `ctl network create …`
+#[derive(Debug, Args)]
+pub struct NetworkArgs {
+    /// Name: lower-case letters, digits and '-'; for a bridge, its name in the hosts' configuration
+    pub name: String,
+    /// Connect the hosts by a VXLAN with this VNI, 1 to 16777215 [default: use a bridge on each host]
+    #[arg(long, value_name = "VNI")]
+    pub vxlan: Option<u32>,
+    /// Connect VMs to the outside through one of the hosts (NAT), with DHCP; subnet and VNI have defaults
+    #[arg(long, conflicts_with = "bridge")]
+    pub nat: bool,
+    /// UDP port of the VXLAN [default: 4789]
+    #[arg(long, requires = "vxlan", value_name = "PORT")]
+    pub port: Option<u32>,
+    /// Give each NIC an IPv4 address from this subnet, e.g. 10.1.0.0/24
+    #[arg(long, value_name = "CIDR")]
+    pub subnet: Option<String>,
+    /// Gateway address, never assigned to a NIC [default: first address of the subnet]
+    #[arg(long, requires = "subnet", value_name = "IP")]
+    pub gateway: Option<String>,
+    /// Use only this part of the subnet, e.g. 10.1.0.100-10.1.0.199 [default: all]
+    #[arg(long, requires = "subnet", value_name = "RANGE")]
+    pub range: Option<String>,
+    /// Exclude addresses that other machines use; can be repeated
+    #[arg(long, requires = "subnet", value_name = "IP|RANGE")]
+    pub exclude: Vec<String>,
+    /// DNS server for guests with cloud-init or DHCP; can be repeated [default: with --nat, the gateway host's servers]
+    #[arg(long, value_name = "IP")]
+    pub dns: Vec<String>,
+    /// Bridged network on which to create the VLAN
+    #[arg(long, requires = "vlan", conflicts_with = "vxlan", value_name = "NETWORK")]
+    pub bridge: Option<String>,
+    /// VLAN ID, 1 to 4094
+    #[arg(long, requires = "bridge", value_name = "ID")]
+    pub vlan: Option<u32>,
+    /// MTU in bytes [default: 1500; with --vxlan, the largest that all hosts support, up to 1450]
+    #[arg(long, value_name = "BYTES")]
+    pub mtu: Option<u32>,
+    /// Allow VMs to send from any source address, e.g. as routers
+    #[arg(long)]
+    pub allow_spoofing: bool,
+    /// Allow VMs to send frames with VLAN tags
+    #[arg(long)]
+    pub allow_vlan_tags: bool,
+    /// Allow VMs to answer DHCP requests
+    #[arg(long)]
+    pub allow_dhcp_server: bool,
+}
+
+/// `ctl network set …`
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["range", "exclude", "dns"])))]
+pub struct SetNetworkArgs {
+    /// Name of the network
+    pub network: String,
+    /// Use only this part of the subnet; "" for all of it
+    #[arg(long, value_name = "RANGE")]
+    pub range: Option<String>,
+    /// Replace the excluded addresses; "" for none; can be repeated
+    #[arg(long, value_name = "IP|RANGE")]
+    pub exclude: Vec<String>,
+    /// Replace the DNS servers for new VMs; "" for none; can be repeated
+    #[arg(long, value_name = "IP")]
+    pub dns: Vec<String>,
+}
+
+/// `ctl network …`
+pub async fn run(session: &Session, command: NetworkCommand) -> Result<()> {
+    let (client, request_id) = (&session.client, String::new());
     match command {
         NetworkCommand::Create(args) => {
-            let view = NetworkView::from(session.client.create_network(asked(args)).await?);
+            let request = NewNetwork::from(args).into();
+            let view = NetworkView::from(client.ask::<rpc::CreateNetwork>(request).await?);
             let sentence = format!("{} created: {}", view.name, view.what());
             session.out.done(&view, &sentence)
         }
         NetworkCommand::List => session.out.list(&networks(session).await?),
         NetworkCommand::Show { network } => {
             let found = networks(session).await?;
-            let found = found.iter().find(|view| view.name == *network);
+            let found = found.iter().find(|view| view.name == network);
             let view = found.ok_or_else(|| {
                 let message = format!("network {network:?} not found");
                 CliError::from(ApiError::new(Code::NetworkNotFound, message).field("name"))
@@ -27,66 +119,85 @@ pub async fn run(session: &Session, command: &NetworkCommand) -> Result<()> {
             session.out.show(view)
         }
         NetworkCommand::Set(args) => {
-            let view = NetworkView::from(session.client.set_network(change(args)).await?);
+            let view = NetworkView::from(client.ask::<rpc::SetNetwork>(change(args)).await?);
             let sentence = format!("{} assigns {}", view.name, view.gives_out());
             session.out.done(&view, &sentence)
         }
-        NetworkCommand::Delete { network } => {
-            let view = NetworkView::from(session.client.delete_network(network).await?);
+        NetworkCommand::Delete { network: name } => {
+            let request = v1::DeleteNetworkRequest { request_id, name };
+            let view = NetworkView::from(client.ask::<rpc::DeleteNetwork>(request).await?);
             session.out.done(&view, &format!("{} deleted", view.name))
         }
     }
 }
 
-fn asked(args: &NetworkArgs) -> v1::Network {
-    let kind = if args.vxlan.is_some() || args.nat {
-        v1::NetworkKind::Vxlan
-    } else {
-        v1::NetworkKind::Bridge
-    };
-    v1::Network {
-        name: args.name.clone(),
-        kind: kind.into(),
-        vni: args.vxlan.unwrap_or_default(),
-        port: args.port.unwrap_or_default(),
-        subnet: args.subnet.clone().unwrap_or_default(),
-        gateway: args.gateway.clone().unwrap_or_default(),
-        mtu: args.mtu.unwrap_or_default(),
-        allow_spoofing: args.allow_spoofing,
-        range: args.range.clone().unwrap_or_default(),
-        excluded: args.exclude.clone(),
-        dns: args.dns.clone(),
-        trunk: args.bridge.clone().unwrap_or_default(),
-        vlan: args.vlan.unwrap_or_default(),
-        allow_vlan_tags: args.allow_vlan_tags,
-        nat: args.nat,
-        allow_dhcp_server: args.allow_dhcp_server,
-        ..v1::Network::default()
+impl From<NetworkArgs> for NewNetwork {
+    fn from(args: NetworkArgs) -> Self {
+        let NetworkArgs {
+            name,
+            vxlan,
+            nat,
+            port,
+            subnet,
+            gateway,
+            range,
+            exclude,
+            dns,
+            bridge,
+            vlan,
+            mtu,
+            allow_spoofing,
+            allow_vlan_tags,
+            allow_dhcp_server,
+        } = args;
+        Self {
+            name,
+            kind: vxlan.and(Some(NetworkKind::Vxlan)),
+            vni: vxlan,
+            port,
+            subnet,
+            gateway,
+            mtu,
+            allow_spoofing,
+            range,
+            excluded: exclude,
+            dns,
+            trunk: bridge,
+            vlan,
+            allow_vlan_tags,
+            allow_dhcp_server,
+            nat,
+        }
     }
 }
 
-fn change(args: &SetNetworkArgs) -> v1::SetNetworkRequest {
+fn change(args: SetNetworkArgs) -> v1::SetNetworkRequest {
+    let SetNetworkArgs {
+        network,
+        range,
+        exclude,
+        dns,
+    } = args;
     // One empty value takes away what was there.
-    let list = |values: &[String]| {
+    let list = |values: &[String]| -> Option<Vec<String>> {
         let given = values.iter().filter(|value| !value.is_empty()).cloned();
-        (!values.is_empty()).then(|| v1::TextList {
-            values: given.collect(),
-        })
+        (!values.is_empty()).then(|| given.collect())
     };
-    v1::SetNetworkRequest {
-        name: args.network.clone(),
-        range: args.range.clone(),
-        excluded: list(&args.exclude),
-        dns: list(&args.dns),
-        ..v1::SetNetworkRequest::default()
-    }
+    let change = NetworkChange {
+        range: range.map(Some),
+        excluded: list(&exclude),
+        dns: list(&dns),
+    };
+    change.request(network)
 }
 
 async fn networks(session: &Session) -> Result<Vec<NetworkView>> {
-    let (networks, hosts) = (
-        session.client.networks().await?,
-        session.client.hosts(RetryPolicy::default()).await?,
-    );
+    let client = &session.client;
+    let networks = client
+        .ask::<rpc::ListNetworks>(Default::default())
+        .await?
+        .networks;
+    let hosts = client.hosts(RetryPolicy::default()).await?;
     let mut views: Vec<NetworkView> = networks.into_iter().map(NetworkView::from).collect();
     let names = views
         .iter()

@@ -1,17 +1,29 @@
-//! `ctl placement`, `ctl balance` and `ctl cluster set`: where VMs are to be, and why.
+//! `ctl placement` and `ctl balance`: where VMs are to be, and why.
 
-use drover_proto::v1;
-use drover_views::{BalanceMoveView, ClusterView, ExplanationView, MigrationPhase, MigrationView};
+use clap::Subcommand;
+use drover_proto::{rpc, v1};
+use drover_views::requests::NewMigration;
+use drover_views::{BalanceMoveView, ExplanationView, MigrationPhase};
 
 use super::{Session, migrate};
-use crate::args::{PlacementCommand, PolicyCommand, Switch};
-use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
+use crate::wait::TimeoutArg;
+
+/// `ctl placement …`
+#[derive(Debug, Subcommand)]
+pub enum PlacementCommand {
+    /// Show which hosts are suitable for a VM, and why others are not
+    Explain {
+        /// Name of the VM
+        vm: String,
+    },
+}
 
 /// `ctl placement explain`
-pub async fn run(session: &Session, command: &PlacementCommand) -> Result<()> {
+pub async fn run(session: &Session, command: PlacementCommand) -> Result<()> {
     let PlacementCommand::Explain { vm } = command;
-    let view = ExplanationView::from(session.client.explain_placement(vm).await?);
+    let request = v1::ExplainPlacementRequest { vm: vm.clone() };
+    let view = ExplanationView::from(session.client.ask::<rpc::ExplainPlacement>(request).await?);
     if session.out.json() {
         return session.out.stream(&view, "");
     }
@@ -26,8 +38,9 @@ pub async fn run(session: &Session, command: &PlacementCommand) -> Result<()> {
 }
 
 /// `ctl balance`
-pub async fn balance(session: &Session, apply: bool) -> Result<()> {
-    let plan = session.client.plan_balance().await?;
+pub async fn balance(session: &Session, apply: bool, timeout: TimeoutArg) -> Result<()> {
+    let deadline = timeout.deadline();
+    let plan = session.client.ask::<rpc::PlanBalance>(Default::default()).await?;
     let moves: Vec<BalanceMoveView> = plan.moves.into_iter().map(BalanceMoveView::from).collect();
     if moves.is_empty() {
         return session
@@ -39,10 +52,14 @@ pub async fn balance(session: &Session, apply: bool) -> Result<()> {
         session.out.note("\n`ctl balance --apply` migrates them");
         return Ok(());
     }
-    for planned in &moves {
-        let options = v1::MigrationOptions::default();
-        let migration = session.client.migrate(&planned.vm, &planned.to, options).await?;
-        let (ended, _) = migrate::watch(session, MigrationView::from(migration)).await?;
+    for planned in moves {
+        let new = NewMigration {
+            vm: planned.vm,
+            to: Some(planned.to),
+            ..NewMigration::default()
+        };
+        let started = migrate::start(session, new).await?;
+        let (ended, _) = migrate::watch(session, started, deadline).await?;
         if ended.phase != MigrationPhase::Done {
             let message = format!(
                 "{}; the other VMs were not migrated. `ctl migration show {}` shows why",
@@ -53,19 +70,4 @@ pub async fn balance(session: &Session, apply: bool) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// `ctl cluster set`
-pub async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
-    let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
-    let mut policy = cluster.policy.unwrap_or_default();
-    match command {
-        PolicyCommand::FailuresToTolerate { hosts, enforce } => {
-            (policy.failures_to_tolerate, policy.enforce) = (*hosts, *enforce);
-        }
-        PolicyCommand::Balance { balance } => policy.balance = *balance == Switch::On,
-    }
-    let view = ClusterView::from(session.client.set_policy(policy).await?);
-    let sentence = view.policy_line();
-    session.out.done(&view, &sentence)
 }

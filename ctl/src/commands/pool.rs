@@ -3,13 +3,30 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 
-use crate::args::{PoolCommand, parse_name};
+use super::parse_name;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
+
+/// `ctl pool …`
+#[derive(Debug, Subcommand)]
+pub enum PoolCommand {
+    /// Initialize a folder on this host as a pool; needed only if `ctl host show` says so
+    Init {
+        /// Folder of the pool, as in the agent's configuration
+        folder: PathBuf,
+        /// Name of the pool
+        #[arg(long)]
+        name: String,
+        /// ID of the cluster, as in the agent's configuration
+        #[arg(long, value_name = "ID")]
+        cluster: String,
+    },
+}
 
 /// `ctl pool …`
 pub fn run(command: &PoolCommand, out: Output) -> Result<()> {

@@ -1,75 +1,102 @@
 //! `ctl volume create|resize|list|delete`.
 
-use drover_proto::{Code, v1};
+use clap::{Args, Subcommand};
+use drover_proto::{Code, rpc, v1};
+use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
-use super::bar::Bar;
-use super::{POLL_INTERVAL, Session};
-use crate::args::VolumeCommand;
+use super::Session;
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
+use crate::units::parse_mib;
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
 /// `ctl volume …`
-pub async fn run(session: &Session, command: &VolumeCommand) -> Result<()> {
+#[derive(Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// Create a volume for `ctl vm create --disk`
+    Create(CreateVolumeArgs),
+    /// Grow a volume; a running guest sees the new size
+    Resize {
+        /// Name of the volume
+        volume: String,
+        /// New size in MiB or with a unit, e.g. 20G (1G = 1GB = 1024 MiB), rounded up to whole MiB
+        #[arg(value_parser = parse_mib, value_name = "SIZE")]
+        size: u64,
+    },
+    /// List volumes and the VMs that use them
+    #[command(alias = "ls")]
+    List,
+    /// Delete an unused volume and its data; the data of an NBD export stays
+    #[command(alias = "rm")]
+    Delete {
+        /// Name of the volume
+        volume: String,
+        /// Keep the volume's file in the pool
+        #[arg(long, alias = "keep-content")]
+        keep_data: bool,
+    },
+}
+
+/// `ctl volume create …`
+#[derive(Debug, Args)]
+pub struct CreateVolumeArgs {
+    /// Name: lower-case letters, digits and '-'
+    pub name: String,
+    /// Size in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB; space is allocated on
+    /// write [default: size of the image]
+    #[arg(long, value_parser = parse_mib, value_name = "SIZE", required_unless_present_any = ["image", "nbd"])]
+    pub size: Option<u64>,
+    /// Import an image of kind `disk` or `qcow2` (see `ctl image list`)
+    #[arg(long)]
+    pub image: Option<String>,
+    /// Use an NBD export, nbd://HOST/NAME or nbd://HOST:PORT/NAME; its last 64 KiB are reserved
+    #[arg(long, value_name = "URI", conflicts_with_all = ["size", "image", "pool"])]
+    pub nbd: Option<String>,
+    /// Pool for the volume; the VM's hosts must have it (see `ctl host show`) [default: default]
+    #[arg(long)]
+    pub pool: Option<String>,
+    /// Do not wait for the import of the image
+    #[arg(long)]
+    pub no_wait: bool,
+    /// How long to wait
+    #[command(flatten)]
+    pub timeout: TimeoutArg,
+}
+
+/// `ctl volume …`
+pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
+    let client = &session.client;
     match command {
-        VolumeCommand::Create {
-            name,
-            size,
-            image,
-            nbd,
-            pool,
-            no_wait,
-        } => {
-            let volume = v1::Volume {
-                name: name.clone(),
-                pool: if nbd.is_none() {
-                    pool.clone()
-                } else {
-                    String::new()
-                },
-                export: nbd.clone().unwrap_or_default(),
-                size_bytes: size.unwrap_or(0).saturating_mul(1 << 20),
-                image: image.clone().unwrap_or_default(),
-                ..v1::Volume::default()
-            };
-            let created = VolumeView::from(session.client.create_volume(volume).await?);
-            if created.image != *image || created.export.is_some() != nbd.is_some() {
-                // It is empty, and nobody has it.
-                session.client.delete_volume(name, false).await?;
-                let message = "the controllers are too old for such volumes; upgrade them";
-                return Err(CliError::new(
-                    Exit::Refused,
-                    Code::ProtocolVersion.as_str(),
-                    message,
-                ));
-            }
-            let view = match no_wait {
-                true => created,
-                false => filled(session, created).await?,
-            };
-            session.out.done(&view, &view.sentence())?;
-            warn_if_promised(session, &view).await;
-            Ok(())
-        }
+        VolumeCommand::Create(args) => create(session, args).await,
         VolumeCommand::Resize { volume, size } => {
-            let bytes = size.saturating_mul(1 << 20);
-            let view = VolumeView::from(session.client.resize_volume(volume, bytes).await?);
+            let request = v1::ResizeVolumeRequest {
+                request_id: String::new(),
+                name: volume,
+                size_bytes: to_bytes(size),
+            };
+            let view = VolumeView::from(client.ask::<rpc::ResizeVolume>(request).await?);
             let sentence = format!("{} resized to {}", view.name, view.size());
             session.out.done(&view, &sentence)?;
             warn_if_promised(session, &view).await;
             Ok(())
         }
         VolumeCommand::List => {
-            let volumes = session.client.volumes().await?;
+            let volumes = client.volumes().await?;
+            let hosts = match client.hosts(RetryPolicy::default()).await {
+                // A user whose roles are limited to some VMs sees no hosts.
+                Err(failure) if failure.code == Code::Denied.as_str() => Vec::new(),
+                hosts => hosts?,
+            };
             let mut views: Vec<_> = volumes.into_iter().map(VolumeView::from).collect();
-            let space = VolumeView::pool_space(session.client.visible_hosts().await?, &views);
+            let space = VolumeView::pool_space(hosts, &views);
             views.iter_mut().for_each(|view| space.add_to(view));
             session.out.list(&views)?;
             space.lines().iter().for_each(|line| session.out.note(line));
             Ok(())
         }
         VolumeCommand::Delete { volume, keep_data } => {
-            let view = VolumeView::from(session.client.delete_volume(volume, !keep_data).await?);
+            let view = delete(session, &volume, !keep_data).await?;
             let VolumeView { name, pool, .. } = &view;
             let sentence = match keep_data {
                 _ if view.export.is_some() => {
@@ -84,6 +111,56 @@ pub async fn run(session: &Session, command: &VolumeCommand) -> Result<()> {
             session.out.done(&view, &sentence)
         }
     }
+}
+
+fn to_bytes(mib: u64) -> u64 {
+    mib.saturating_mul(1 << 20)
+}
+
+async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
+    let CreateVolumeArgs {
+        name,
+        size,
+        image,
+        nbd,
+        pool,
+        no_wait,
+        timeout,
+    } = args;
+    let source = (image.clone(), nbd.is_some());
+    let new = NewVolume {
+        name,
+        pool,
+        size_bytes: size.map(to_bytes),
+        image,
+        export: nbd,
+    };
+    let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(new.into()).await?);
+    if (view.image.clone(), view.export.is_some()) != source {
+        // It is empty, and nobody has it.
+        delete(session, &view.name, false).await?;
+        let message = "the controllers are too old for such volumes; upgrade them";
+        return Err(CliError::new(
+            Exit::Refused,
+            Code::ProtocolVersion.as_str(),
+            message,
+        ));
+    }
+    if !no_wait && view.state == VolumeState::Importing {
+        view = imported(session, &view, timeout.deadline()).await?;
+    }
+    session.out.done(&view, &view.sentence())?;
+    warn_if_promised(session, &view).await;
+    Ok(())
+}
+
+async fn delete(session: &Session, name: &str, remove_content: bool) -> Result<VolumeView> {
+    let request = v1::DeleteVolumeRequest {
+        request_id: String::new(),
+        name: name.to_owned(),
+        remove_content,
+    };
+    Ok(session.client.ask::<rpc::DeleteVolume>(request).await?.into())
 }
 
 /// Warns a person if the volumes of the pool may grow beyond its size. The volume was changed, so errors do not matter here.
@@ -104,40 +181,29 @@ async fn warn_if_promised(session: &Session, changed: &VolumeView) {
     }
 }
 
-/// Waits until the volume holds what its image does. Ctrl-C ends that, and deletes it.
-async fn filled(session: &Session, created: VolumeView) -> Result<VolumeView> {
-    let (name, content) = (created.name.clone(), created.content);
-    let is_it = |volume: &VolumeView| volume.name == name && volume.content == content;
-    let mut bar = Bar::new(session.out, &name);
-    let poll = async {
-        let mut view = created;
-        while view.state == VolumeState::Importing {
-            let what = match &view.pending_reason {
-                None => format!("{name} importing"),
-                Some(why) => format!("{name} import pending: {why}"),
-            };
-            bar.show(&what, view.progress);
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let volumes = session.client.volumes().await?;
-            let found = volumes.into_iter().map(VolumeView::from).find(is_it);
-            view = found.ok_or_else(|| {
-                let message = format!("{name} was deleted in the meantime");
-                CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
-            })?;
-        }
-        Ok(view)
+/// Waits until the image is copied into the volume. Ctrl-C ends that, and deletes the volume.
+async fn imported(session: &Session, created: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
+    let name = &created.name;
+    let ask = async || {
+        let mut views = session.client.volumes().await?.into_iter().map(VolumeView::from);
+        let found = views.find(|view| view.name == *name && view.content == created.content);
+        found.ok_or_else(|| {
+            let message = format!("{name} was deleted in the meantime");
+            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
+        })
     };
-    let ended = tokio::select! {
-        ended = poll => ended,
-        _ = tokio::signal::ctrl_c() => {
-            session.client.delete_volume(&name, true).await?;
+    let status = |view: &VolumeView| match (&view.reason, view.progress) {
+        (Some(reason), _) => WaitStatus::Failed(CliError::new(Exit::Failed, &reason.code, view.sentence())),
+        _ if view.state != VolumeState::Importing => WaitStatus::Done,
+        (None, Some(progress)) if view.pending_reason.is_none() => WaitStatus::Progress(progress),
+        (None, _) => WaitStatus::Pending(view.pending_reason.clone().unwrap_or_default()),
+    };
+    let wait = Wait::new(session.out, format!("the import of {name}"), deadline);
+    match wait.until(ask, status).await {
+        Err(failure) if failure.exit == Exit::Interrupted => {
+            delete(session, name, true).await?;
             Err(CliError::interrupted(format!("import cancelled, {name} deleted")))
         }
-    };
-    bar.finish();
-    let view = ended?;
-    match &view.reason {
-        Some(reason) => Err(CliError::new(Exit::Failed, &reason.code, view.sentence())),
-        None => Ok(view),
+        ended => ended,
     }
 }

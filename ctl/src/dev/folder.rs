@@ -25,7 +25,6 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::args::NamedImage;
 use crate::client::request_id;
 use crate::context::DEV_CONTEXT_FILE;
 use crate::failure::{CliError, Exit, Result};
@@ -285,6 +284,40 @@ pub fn write_json(path: &Path, value: &Value) -> Result<()> {
     replace(path, text.as_bytes()).map_err(|error| CliError::io(path.display(), &error))
 }
 
+/// `--image NAME=PATH`
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedImage {
+    /// The name by which VMs refer to it.
+    pub name: String,
+    /// The file to copy.
+    pub path: PathBuf,
+}
+
+/// `NAME=PATH`.
+pub fn parse_image(text: &str) -> std::result::Result<NamedImage, String> {
+    let (name, path) = text
+        .split_once('=')
+        .ok_or("expected NAME=PATH, e.g. linux=/boot/vmlinuz")?;
+    let is_valid = !name.is_empty()
+        && name.len() <= 63
+        && !name.starts_with('.')
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+    if !is_valid {
+        return Err(format!(
+            "invalid image name \"{name}\", expected 1 to 63 letters, digits, '.', '_' or '-', not beginning with '.'"
+        ));
+    }
+    if path.is_empty() {
+        return Err("missing path, expected NAME=PATH".to_owned());
+    }
+    Ok(NamedImage {
+        name: name.to_owned(),
+        path: PathBuf::from(path),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -383,5 +416,20 @@ mod tests {
                 .message
                 .contains("none")
         );
+    }
+
+    #[test]
+    fn an_image_is_a_name_and_a_path() {
+        let image = parse_image("linux-6.1=/boot/vmlinuz=x").unwrap();
+        assert_eq!(
+            image,
+            NamedImage {
+                name: "linux-6.1".to_owned(),
+                path: PathBuf::from("/boot/vmlinuz=x")
+            }
+        );
+        assert!(parse_image("a b=/x").unwrap_err().contains("a b"));
+        assert!(parse_image(".hidden=/x").is_err());
+        assert!(parse_image("x=").is_err());
     }
 }

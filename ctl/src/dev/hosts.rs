@@ -3,17 +3,29 @@
 
 use std::time::Duration;
 
+use clap::Subcommand;
+
 use super::answers::Ended;
 use super::daemons::{Daemon, Kind, Programs, Started, daemons, start_missing};
 use super::folder::Folder;
 use super::process::{self, ProcessId, not_ending};
 use super::{cgroups, network, status, vmms};
-use crate::args::HostsCommand;
 use crate::failure::Result;
 use crate::output::print;
 
 /// A daemon that has not ended so long after SIGTERM is killed.
 pub const GRACE: Duration = Duration::from_secs(5);
+
+/// `ctl dev hosts …`
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum HostsCommand {
+    /// Start the agents that are not running
+    Up,
+    /// Stop the agents, then the VMMs
+    Down,
+    /// Show agents and VMMs
+    Status,
+}
 
 /// `ctl dev hosts …`
 pub fn run(folder: &Folder, command: HostsCommand) -> Result<()> {

@@ -8,8 +8,8 @@ use std::path::Path;
 use drover_emulated_host::{Kernel, busybox, cache_dir, guest};
 
 use super::emulated::failed;
-use super::folder::{Folder, dev};
-use crate::args::{NamedImage, VmCommand};
+use super::folder::{Folder, NamedImage, dev};
+use crate::commands::vm::VmCommand;
 use crate::context;
 use crate::failure::Result;
 use crate::output::Output;
@@ -88,7 +88,7 @@ pub fn usage(has_network: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Format;
+    use crate::output::Format;
 
     const QUIET: Output = Output {
         format: Format::Table,

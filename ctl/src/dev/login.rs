@@ -7,13 +7,14 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use drover_proto::v1;
+use drover_proto::{rpc, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::folder::{Folder, dev, write_json};
 use super::retry::while_cluster_is_new;
 use crate::client::{Client, request_id};
+use crate::commands::user::create_admin;
 use crate::failure::{CliError, Result};
 
 /// The user's name, unless it is taken.
@@ -32,7 +33,7 @@ pub struct Login {
 
 /// Returns the cluster's log-in, and creates its user if that does not exist.
 pub async fn ensure(folder: &Folder, client: &Client) -> Result<Login> {
-    let users = client.users().await?;
+    let users = client.ask::<rpc::ListUsers>(Default::default()).await?.users;
     let login = stored_or_new(&folder.root.join("login.json"), &users)?;
     match users.iter().find(|user| user.name == login.user) {
         Some(user) if user.disabled || !user.has_password => Err(dev(format!(
@@ -41,17 +42,7 @@ pub async fn ensure(folder: &Folder, client: &Client) -> Result<Login> {
         ))),
         Some(_) => Ok(login),
         None => {
-            let role = v1::RoleBinding {
-                role: v1::Role::Admin.into(),
-                vms: String::new(),
-            };
-            let password = Some(login.password.clone());
-            let create = async || {
-                client
-                    .create_user(&login.user, vec![role.clone()], password.clone())
-                    .await
-            };
-            while_cluster_is_new(create).await?;
+            while_cluster_is_new(async || create_admin(client, &login.user, &login.password).await).await?;
             Ok(login)
         }
     }

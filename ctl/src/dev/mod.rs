@@ -25,23 +25,24 @@ mod vmms;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use drover_proto::v1;
+use clap::{Args, Subcommand};
+use drover_proto::{rpc, v1};
 
 use self::answers::Ended;
 use self::daemons::{Daemon, Kind, Programs, Started, daemons, own_folder, start_missing};
 use self::emulated::EmulatedHosts;
-use self::folder::{Folder, dev};
-use self::hosts::GRACE;
+use self::folder::{Folder, NamedImage, dev, parse_image};
+use self::hosts::{GRACE, HostsCommand};
 pub use self::linux::warn_if_unbootable;
 use self::process::not_ending;
-use crate::args::{DevCommand, NamedImage, StateDir};
 use crate::client::{Client, RetryPolicy};
 use crate::context::{self, Context};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
-use crate::wait::{Wait, WaitStatus};
+use crate::units::parse_duration;
+use crate::wait::{Deadline, Wait, WaitStatus};
 
 /// Between two checks of a cluster that starts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,6 +57,74 @@ const DOWN_RETRY_POLICY: RetryPolicy = RetryPolicy {
 };
 
 /// `ctl dev …`
+#[derive(Debug, Subcommand)]
+pub enum DevCommand {
+    /// Start the cluster, or restart its stopped processes
+    Up {
+        /// Folder of the cluster
+        #[command(flatten)]
+        dir: StateDir,
+        /// Copy an image to all hosts; can be repeated
+        #[arg(long = "image", value_name = "NAME=PATH", value_parser = parse_image)]
+        images: Vec<NamedImage>,
+        /// Do not add the Linux guest, whose kernel is downloaded once
+        #[arg(long)]
+        no_linux: bool,
+        /// Emulate the hosts even if /dev/kvm works [default: only without /dev/kvm]
+        #[arg(long)]
+        emulate: bool,
+        /// Fail if the cluster is not ready after this time
+        #[arg(long, value_parser = parse_duration, default_value = "90s", value_name = "DURATION")]
+        timeout: Duration,
+    },
+    /// Stop the VMs, hosts and controllers
+    Down {
+        /// Folder of the cluster
+        #[command(flatten)]
+        dir: StateDir,
+        /// Also delete the cluster's folder
+        #[arg(long)]
+        purge: bool,
+        /// End the VMMs if the VMs have not stopped after this time [default: 15s, or 60s on emulated hosts]
+        #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+        timeout: Option<Duration>,
+    },
+    /// Show the cluster's processes
+    Status {
+        /// Folder of the cluster
+        #[command(flatten)]
+        dir: StateDir,
+    },
+    /// Run a program on the emulated hosts, in the cluster's folder there
+    Exec {
+        /// Folder of the cluster
+        #[command(flatten)]
+        dir: StateDir,
+        /// Program with arguments, from busybox, e.g. `tail host1/daemon.log`
+        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        program: Vec<String>,
+    },
+    /// Start, stop or show only agents and VMMs; run by `ctl dev` on the emulated hosts
+    #[command(hide = true)]
+    Hosts {
+        /// Folder of the cluster
+        #[command(flatten)]
+        dir: StateDir,
+        /// Action
+        #[command(subcommand)]
+        command: HostsCommand,
+    },
+}
+
+/// Where the development cluster is.
+#[derive(Clone, Debug, Args)]
+pub struct StateDir {
+    /// Folder of the cluster [default: $XDG_STATE_HOME/drover/dev or ~/.local/state/drover/dev]
+    #[arg(long, env = context::DEV_DIR_VAR, hide_env_values = true, value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
+}
+
+/// `ctl dev …`
 pub async fn run(command: &DevCommand, out: Output) -> Result<()> {
     match command {
         DevCommand::Up {
@@ -65,7 +134,7 @@ pub async fn run(command: &DevCommand, out: Output) -> Result<()> {
             emulate,
             timeout,
         } => up(&root(dir)?, images, !no_linux, *emulate, *timeout, out).await,
-        DevCommand::Down { dir, purge } => down(&root(dir)?, *purge, out).await,
+        DevCommand::Down { dir, purge, timeout } => down(&root(dir)?, *purge, *timeout, out).await,
         DevCommand::Status { dir } => status::show(&existing(&root(dir)?)?, None, out).await,
         DevCommand::Exec { dir, program } => exec(&existing(&root(dir)?)?, program),
         DevCommand::Hosts { dir, command } => hosts::run(&existing(&root(dir)?)?, *command),
@@ -235,9 +304,6 @@ async fn ready(
     tokio::select! {
         outcome = watch(folder, images, timeout, out) => outcome?,
         failure = death(started) => return Err(failure),
-        _ = tokio::signal::ctrl_c() => {
-            return Err(CliError::interrupted("stopped waiting, the daemons keep running; `ctl dev down` stops them"));
-        }
     }
     started.iter_mut().try_for_each(Started::check)
 }
@@ -256,21 +322,14 @@ async fn death(started: &mut [Started]) -> CliError {
 async fn watch(folder: &Folder, images: &[String], timeout: Duration, out: Output) -> Result<()> {
     let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
     let wait = Wait {
-        timeout: Some(timeout),
+        sequel: "the daemons keep running, `ctl dev down` stops them".to_owned(),
         interval: POLL_INTERVAL,
-        on_interrupt: None,
+        notice_delay: Duration::ZERO,
+        ..Wait::new(out, "the cluster", Deadline::after(timeout))
     };
-    let mut reported = String::new();
-    let status = |(ready, state): &(bool, String)| {
-        if *ready {
-            return WaitStatus::Done;
-        }
-        if *state != reported {
-            out.note(state);
-            reported.clone_from(state);
-        }
-        let seconds = timeout.as_secs();
-        WaitStatus::Pending(format!("the cluster is not ready after {seconds} s: {state}"))
+    let status = |(ready, state): &(bool, String)| match ready {
+        true => WaitStatus::Done,
+        false => WaitStatus::Pending(state.clone()),
     };
     let ask = async || Ok(probe(&client, folder, images).await);
     wait.until(ask, status).await.map(drop)
@@ -280,7 +339,7 @@ async fn watch(folder: &Folder, images: &[String], timeout: Duration, out: Outpu
 async fn probe(client: &Client, folder: &Folder, images: &[String]) -> (bool, String) {
     let leader = match client.cluster(false, RetryPolicy::ONE_ROUND).await {
         Ok(cluster) if !cluster.leader.is_empty() => cluster.leader,
-        _ => return (false, "waiting for a leader".to_owned()),
+        _ => return (false, "it has no leader yet".to_owned()),
     };
     let hosts = client.hosts(RetryPolicy::ONE_ROUND).await.unwrap_or_default();
     let up = hosts.iter().filter(|host| host.state() == v1::HostState::Up);
@@ -296,7 +355,7 @@ async fn probe(client: &Client, folder: &Folder, images: &[String]) -> (bool, St
     )
 }
 
-async fn down(root: &Path, purge: bool, out: Output) -> Result<()> {
+async fn down(root: &Path, purge: bool, timeout: Option<Duration>, out: Output) -> Result<()> {
     let folder = existing(root)?;
     let lock = Folder::lock(root)?;
     let daemons = daemons(&folder);
@@ -309,7 +368,7 @@ async fn down(root: &Path, purge: bool, out: Output) -> Result<()> {
     };
     if !controllers.is_empty()
         && hosts_run
-        && let Err(failure) = stop_vms(&folder, out).await
+        && let Err(failure) = stop_vms(&folder, timeout, out).await
     {
         out.note(&format!(
             "cannot stop the VMs through the controllers ({failure}); stopping their VMMs"
@@ -336,14 +395,14 @@ async fn down(root: &Path, purge: bool, out: Output) -> Result<()> {
 }
 
 /// Stops every VM through the cluster, so that it knows; bounded.
-async fn stop_vms(folder: &Folder, out: Output) -> Result<()> {
+async fn stop_vms(folder: &Folder, timeout: Option<Duration>, out: Output) -> Result<()> {
     let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
-    let timeout = if folder.plan.emulated {
+    let default = if folder.plan.emulated {
         EMULATED_VMS_STOP_TIMEOUT
     } else {
         VMS_STOP_TIMEOUT
     };
-    let until = Instant::now() + timeout;
+    let deadline = Deadline::after(timeout.unwrap_or(default));
     let wanted: Vec<_> = client
         .vms(DOWN_RETRY_POLICY)
         .await?
@@ -356,20 +415,23 @@ async fn stop_vms(folder: &Folder, out: Output) -> Result<()> {
     }
     let names: Vec<_> = wanted.iter().map(|spec| spec.name.as_str()).collect();
     out.note(&format!("stopping {}", names.join(" ")));
-    for spec in &wanted {
-        client.stop_vm(&spec.name).await?;
+    for name in names {
+        let (request_id, name) = (String::new(), name.to_owned());
+        let request = v1::StopVmRequest { request_id, name };
+        client.ask::<rpc::StopVm>(request).await?;
     }
     let wait = Wait {
-        timeout: Some(until.saturating_duration_since(Instant::now())),
+        sequel: "some still run".to_owned(),
         interval: POLL_INTERVAL,
-        on_interrupt: None,
+        handles_interrupt: false,
+        ..Wait::new(out, "the VMs to stop", deadline)
     };
     let status = |vms: &Vec<v1::Vm>| {
         let stopped = |vm: &v1::Vm| matches!(vm.state(), v1::VmState::Stopped | v1::VmState::Failed);
         if vms.iter().all(stopped) {
             return WaitStatus::Done;
         }
-        WaitStatus::Pending(format!("VMs still run after {} s", timeout.as_secs()))
+        WaitStatus::Pending(String::new())
     };
     let ask = async || client.vms(DOWN_RETRY_POLICY).await;
     wait.until(ask, status).await.map(drop)

@@ -7,7 +7,9 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use drover_emulated_host::command;
-use drover_proto::v1;
+use drover_proto::rpc;
+use drover_views::NetworkKind;
+use drover_views::requests::NewNetwork;
 
 use super::folder::{Folder, dev};
 use super::retry::while_cluster_is_new;
@@ -86,23 +88,19 @@ pub async fn create(folder: &Folder, client: &Client) -> Result<()> {
         )));
     }
     while_cluster_is_new(async || {
-        let networks = client.networks().await?;
-        if networks.iter().any(|network| network.name == NETWORK) {
+        let answer = client.ask::<rpc::ListNetworks>(Default::default()).await?;
+        if answer.networks.iter().any(|network| network.name == NETWORK) {
             return Ok(());
         }
-        client.create_network(network()).await.map(drop)
+        let new = NewNetwork {
+            name: NETWORK.to_owned(),
+            kind: Some(NetworkKind::Bridge),
+            nat: true,
+            ..NewNetwork::default()
+        };
+        client.ask::<rpc::CreateNetwork>(new.into()).await.map(drop)
     })
     .await
-}
-
-fn network() -> v1::Network {
-    let mut network = v1::Network {
-        name: NETWORK.to_owned(),
-        nat: true,
-        ..v1::Network::default()
-    };
-    network.set_kind(v1::NetworkKind::Bridge);
-    network
 }
 
 fn ip(arguments: &[&str]) {

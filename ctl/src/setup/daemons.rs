@@ -12,22 +12,34 @@ use super::files::{Member, admin_client};
 use super::machine::unfit;
 use crate::client::joining::{check_own_host, is_registered};
 use crate::client::{Client, RetryPolicy};
-use crate::commands::host_check;
+use crate::commands::ca::set_authority;
+use crate::commands::host::check as host_check;
 use crate::failure::{CliError, Result};
 use crate::output::Output;
-use crate::wait::{Wait, WaitStatus};
+use crate::wait::{Deadline, Wait, WaitStatus};
 
-const WAIT: Wait = Wait {
-    timeout: Some(Duration::from_secs(60)),
-    interval: Duration::from_millis(200),
-    on_interrupt: None,
-};
+/// A wait within the set-up. Ctrl-C ends the process, and the same command continues.
+fn wait_for(what: &str, sequel: &str, timeout: Duration, out: Output) -> Wait {
+    Wait {
+        sequel: sequel.to_owned(),
+        interval: Duration::from_millis(200),
+        handles_interrupt: false,
+        ..Wait::new(out, what, Deadline::after(timeout))
+    }
+}
 
-pub async fn start(member: &Member, out: Output) -> Result<()> {
+fn done_if(is_done: &bool) -> WaitStatus {
+    match is_done {
+        true => WaitStatus::Done,
+        false => WaitStatus::Pending(String::new()),
+    }
+}
+
+pub async fn start(member: &Member, timeout: Duration, out: Output) -> Result<()> {
     systemctl(&["daemon-reload"])?;
     if member.controller {
         let client = admin_client()?;
-        start_unit("drover-controller", out, async || {
+        start_unit("drover-controller", timeout, out, async || {
             let cluster = client.cluster(false, RetryPolicy::ONE_ROUND).await;
             let mut members = cluster
                 .map(|cluster| cluster.members)
@@ -40,7 +52,7 @@ pub async fn start(member: &Member, out: Output) -> Result<()> {
     }
     if member.host {
         let context = member.host_context();
-        start_unit("drover-agent", out, async || {
+        start_unit("drover-agent", timeout, out, async || {
             is_registered(&context, &member.name).await
         })
         .await?;
@@ -50,18 +62,14 @@ pub async fn start(member: &Member, out: Output) -> Result<()> {
 }
 
 /// Restarts the agent with its new configuration. Its VMs keep running.
-pub async fn restart_agent(member: &Member, out: Output) -> Result<()> {
+pub async fn restart_agent(member: &Member, timeout: Duration, out: Output) -> Result<()> {
     systemctl(&["daemon-reload"])?;
     systemctl(&["restart", "drover-agent"])?;
     out.note("restarted drover-agent");
     let answers = async || Ok(TcpStream::connect(member.advertise).await.is_ok());
-    let status = |answers: &bool| match answers {
-        true => WaitStatus::Done,
-        false => {
-            WaitStatus::Pending("drover-agent does not start: see `journalctl -u drover-agent`".to_owned())
-        }
-    };
-    WAIT.until(answers, status).await.map(drop)
+    let sequel = "see `journalctl -u drover-agent`";
+    let wait = wait_for("drover-agent to start", sequel, timeout, out);
+    wait.until(answers, done_if).await.map(drop)
 }
 
 /// Checks this host, and prints its problems as a note.
@@ -82,29 +90,35 @@ pub async fn check(member: &Member, out: Output) -> Result<Option<HostChecksView
     Ok(checks)
 }
 
-async fn start_unit(unit: &str, out: Output, is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
+async fn start_unit(
+    unit: &str,
+    timeout: Duration,
+    out: Output,
+    is_ready: impl AsyncFn() -> Result<bool>,
+) -> Result<()> {
     out.note(&format!("starting {unit}"));
     systemctl(&["enable", "--now", unit])?;
-    let status = |is_ready: &bool| match is_ready {
-        true => WaitStatus::Done,
-        false => WaitStatus::Pending(format!(
-            "{unit} is not part of the cluster yet: see `journalctl -u {unit}`, check that the machines reach each other at ports 7001 and 7101, and repeat this command"
-        )),
-    };
-    WAIT.until(is_ready, status).await.map(drop)
+    let sequel = format!(
+        "see `journalctl -u {unit}`, check that the machines reach each other at ports 7001 and 7101, and repeat this command"
+    );
+    let wait = wait_for(&format!("{unit} to join the cluster"), &sequel, timeout, out);
+    wait.until(is_ready, done_if).await.map(drop)
 }
 
 /// Gives the CA to a new cluster, which takes it once it has raised its feature level.
-pub async fn entrust(client: &Client, ca: &ClusterCa) -> Result<()> {
-    let too_early = async || match client.set_authority(ca).await {
+pub async fn entrust(client: &Client, ca: &ClusterCa, timeout: Duration, out: Output) -> Result<()> {
+    let too_early = async || match set_authority(client, ca).await {
         Err(failure) if failure.code == Code::ProtocolVersion.as_str() => Ok(Some(failure.message)),
         done => done.map(|_| None),
     };
-    WAIT.until(too_early, |why| {
-        why.clone().map_or(WaitStatus::Done, WaitStatus::Pending)
-    })
-    .await
-    .map(drop)
+    let status = |why: &Option<String>| why.clone().map_or(WaitStatus::Done, WaitStatus::Pending);
+    let wait = wait_for(
+        "the cluster to accept its CA",
+        "repeat this command",
+        timeout,
+        out,
+    );
+    wait.until(too_early, status).await.map(drop)
 }
 
 fn systemctl(words: &[&str]) -> Result<()> {

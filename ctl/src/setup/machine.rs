@@ -5,12 +5,16 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use clap::Args;
 use drover_proto::pool_mark::MARK_FILE;
 use nix::unistd::{User, geteuid, gethostname};
 
-use crate::args::{MachineArgs, parse_name};
+use crate::commands::parse_name;
 use crate::failure::{CliError, Exit, Result};
+use crate::units::parse_duration;
+use crate::wait::WAIT_DEFAULT;
 
 pub const CONTROLLER_PORT: u16 = 7001;
 pub const AGENT_PORT: u16 = 7101;
@@ -21,6 +25,32 @@ const USER: &str = "drover";
 const CONTROLLER_USER: &str = "drover-controller";
 /// What `ProtectHome=yes` hides from the agent.
 const HIDDEN: [&str; 3] = ["/home", "/root", "/run/user"];
+
+/// What this machine is in the cluster.
+#[derive(Debug, Args)]
+pub struct MachineArgs {
+    /// Name of this machine in the cluster [default: its host name]
+    #[arg(long, value_parser = parse_name)]
+    pub name: Option<String>,
+    /// Address at which the other machines reach this one [default: detected from the routing table]
+    #[arg(long, value_name = "IP")]
+    pub address: Option<IpAddr>,
+    /// Shared storage for volumes, e.g. default=/mnt/shared; can be repeated
+    #[arg(long = "pool", value_name = "NAME=FOLDER", value_parser = parse_pair)]
+    pub pools: Vec<(String, String)>,
+    /// Existing bridge for a VM network, e.g. lan=br0; can be repeated
+    #[arg(long = "bridge", value_name = "NETWORK=BRIDGE", value_parser = parse_pair)]
+    pub bridges: Vec<(String, String)>,
+    /// Stop waiting for a daemon after this time
+    #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
+    pub timeout: Duration,
+}
+
+fn parse_pair(text: &str) -> std::result::Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(_, value)| !value.is_empty());
+    let (name, value) = pair.ok_or("expected NAME=VALUE")?;
+    Ok((parse_name(name)?, value.to_owned()))
+}
 
 /// This machine, and what is installed on it.
 pub struct Machine {

@@ -14,25 +14,55 @@ pub mod options;
 pub mod root_context;
 
 use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use drover_pki::{ClusterCa, IdentityKind, JoinText, SigningRequest};
-use drover_proto::{ApiError, v1};
+use drover_proto::{ApiError, rpc, v1};
 use drover_views::CreatedJoinTokenView;
+use drover_views::requests::NewJoinToken;
 use serde_json::json;
 
 use self::files::{Keys, Member};
-use self::machine::{API_PORT, CONTROLLER_PORT, Machine};
-use crate::args::{InitArgs, JoinArgs, JoinTokenArgs, MachineArgs};
+use self::machine::{API_PORT, CONTROLLER_PORT, Machine, MachineArgs};
 use crate::client::{Client, RetryPolicy, request_id};
 use crate::commands::token::join_hint;
-use crate::commands::{password, pool};
+use crate::commands::{parse_name, password, pool, user};
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 
 /// The first user.
 const ADMIN: &str = "admin";
+
+/// `ctl cluster init`
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// ID of the cluster [default: drover- and six random digits]
+    #[arg(long, value_name = "ID", value_parser = parse_name)]
+    pub cluster: Option<String>,
+    /// Number of controllers, including this machine
+    #[arg(long, default_value = "3", value_name = "N", value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|text| text.parse::<u32>()))]
+    pub controllers: u32,
+    /// File with the password of the user admin, or - for standard input [default: a random one]
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    /// This machine.
+    #[command(flatten)]
+    pub machine: MachineArgs,
+}
+
+/// `ctl join`
+#[derive(Debug, Args)]
+pub struct JoinArgs {
+    /// Join token from `ctl cluster init` or `ctl cluster join-token`, or - for standard input
+    pub token: String,
+    /// This machine.
+    #[command(flatten)]
+    pub machine: MachineArgs,
+}
 
 /// `ctl cluster init`
 pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
@@ -49,23 +79,25 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
         Some(member) => return Err(already_member(&member)),
         None => found(args)?,
     };
-    daemons::start(&member, out).await?;
+    daemons::start(&member, args.machine.timeout, out).await?;
     files::end_founding()?;
     let client = files::admin_client()?;
     let cluster = client.cluster(false, RetryPolicy::default()).await?;
     if !cluster.renews_certificates {
-        daemons::entrust(&client, &files::ca(&member.cluster_id)?).await?;
+        let ca = files::ca(&member.cluster_id)?;
+        daemons::entrust(&client, &ca, args.machine.timeout, out).await?;
     }
     let members = u32::try_from(cluster.members.len()).unwrap_or(u32::MAX);
     let missing = args.controllers.saturating_sub(members);
-    let wanted = JoinTokenArgs {
-        controller: missing > 0,
-        uses: missing.max(1),
-        valid: None,
+    let (controller, uses) = (missing > 0, missing.max(1));
+    let wanted = NewJoinToken {
+        valid_ms: None,
+        uses: Some(uses),
+        controller,
     };
     let checks = daemons::check(&member, out).await?;
     let hosts = client.hosts(RetryPolicy::default()).await?;
-    let token = CreatedJoinTokenView::from(client.create_join_token(&wanted).await?);
+    let token = CreatedJoinTokenView::from(client.ask::<rpc::CreateJoinToken>(wanted.into()).await?);
     // Last, since nothing may fail between a random password and its output.
     let password = first_user(&client, password).await?;
 
@@ -84,7 +116,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
     let text = format!(
         "{member}\nWeb console: {url}{}\n{}\n  {}",
         login.unwrap_or_default(),
-        join_hint(&wanted, &token),
+        join_hint(controller, uses, &token),
         options.join_command(&token.text, &hosts)
     );
     let result =
@@ -141,18 +173,14 @@ fn self_signed(ca: &ClusterCa, machine: &Machine, keys: &Keys) -> Result<v1::Joi
 
 /// Creates the first user if there is none; returns its password if that is a random one.
 async fn first_user(client: &Client, given: Option<String>) -> Result<Option<String>> {
-    if !client.users().await?.is_empty() {
+    let users = client.ask::<rpc::ListUsers>(Default::default()).await?.users;
+    if !users.is_empty() {
         return Ok(None);
     }
-    let random = given.is_none().then(request_id).transpose()?;
-    let role = v1::RoleBinding {
-        role: v1::Role::Admin.into(),
-        vms: String::new(),
-    };
-    client
-        .create_user(ADMIN, vec![role], given.or_else(|| random.clone()))
-        .await?;
-    Ok(random)
+    let is_random = given.is_none();
+    let password = given.map_or_else(request_id, Ok)?;
+    user::create_admin(client, ADMIN, &password).await?;
+    Ok(is_random.then_some(password))
 }
 
 /// `ctl join`
@@ -179,7 +207,7 @@ pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
             member
         }
     };
-    daemons::start(&member, out).await?;
+    daemons::start(&member, args.machine.timeout, out).await?;
     if member.controller {
         let cluster = files::admin_client()?
             .cluster(false, RetryPolicy::default())
@@ -193,7 +221,7 @@ pub async fn join(args: &JoinArgs, out: Output) -> Result<()> {
 }
 
 /// `ctl host enable-tunnels`
-pub async fn enable_tunnels(address: Option<IpAddr>, out: Output) -> Result<()> {
+pub async fn enable_tunnels(address: Option<IpAddr>, timeout: Duration, out: Output) -> Result<()> {
     machine::check_root()?;
     let _alone = files::lock()?;
     let Some(member) = Member::find()?.filter(|member| member.host) else {
@@ -209,7 +237,7 @@ pub async fn enable_tunnels(address: Option<IpAddr>, out: Output) -> Result<()> 
         return Err(CliError::usage(message));
     }
     let address = files::enable_tunnels(address, member.advertise.ip())?;
-    daemons::restart_agent(&member, out).await?;
+    daemons::restart_agent(&member, timeout, out).await?;
     let checks = daemons::check(&member, out).await?;
     let result = json!({"machine": member, "vxlan": address, "checks": checks});
     out.done(&result, &format!("{} has tunnels at {address}", member.name))
@@ -236,7 +264,7 @@ async fn ask(token: &JoinText, machine: &Machine, keys: &Keys) -> Result<v1::Joi
         controllers: vec![token.addr.to_string()],
         identity: Identity::Newcomer(token.servers()),
     };
-    Client::new(&context)?.join_cluster(&request).await
+    Client::new(&context)?.ask::<rpc::JoinCluster>(request).await
 }
 
 fn unchanged(member: Member, args: &MachineArgs, out: Output) -> Result<Member> {

@@ -7,7 +7,7 @@ use drover_pki::JoinText;
 use drover_proto::v1::Host;
 
 use super::files::{DIR, Member};
-use crate::args::MachineArgs;
+use super::machine::MachineArgs;
 use crate::failure::{CliError, Exit, Result};
 use crate::text::quoted;
 

@@ -10,12 +10,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use drover_pki::{Credentials, SigningRequest};
-use drover_proto::ApiError;
+use drover_proto::{ApiError, rpc, v1};
 use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 
 use super::files;
-use crate::client::{Client, RetryPolicy};
+use crate::client::{CALL_TIMEOUT, Client, RetryPolicy};
 use crate::context::{Context, Identity, MACHINE_CONTEXT};
 use crate::failure::Result;
 use crate::output::Output;
@@ -92,8 +92,10 @@ async fn renew(controllers: &[String], cluster_id: &str, policy: RetryPolicy) ->
         },
     };
     let key = SigningRequest::new().map_err(ApiError::from)?;
+    let signing_request = key.der().to_vec();
+    let request = v1::IssueAdminCertificateRequest { signing_request };
     let issued = Client::new(&as_controller)?
-        .issue_admin_certificate(&key, policy)
+        .ask_with::<rpc::IssueAdminCertificate>(request, policy, CALL_TIMEOUT)
         .await?;
     files::replace_admin(&issued, &key, cluster_id, &scratch)
 }

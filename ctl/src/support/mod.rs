@@ -10,9 +10,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use drover_proto::v1;
+use drover_proto::{rpc, v1};
 use drover_views::{
     AuditView, ClusterView, EventView, HostView, MigrationView, NetworkView, SnapshotView, VmView, VolumeView,
 };
@@ -21,9 +21,8 @@ use flate2::write::GzEncoder;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::args::Global;
 use crate::client::{Client, RetryPolicy};
-use crate::commands::Session;
+use crate::commands::{Global, Session};
 use crate::context;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
@@ -83,7 +82,9 @@ async fn cluster(client: &Client) -> Vec<Part> {
         ("hosts", views::<HostView, _>(hosts)),
     ];
     if answers {
-        let audit = client.audit(&v1::ListAuditRequest::default()).await;
+        let audit = client.ask::<rpc::ListAudit>(Default::default()).await;
+        let networks = client.ask::<rpc::ListNetworks>(Default::default()).await;
+        let snapshots = client.ask::<rpc::ListSnapshots>(Default::default()).await;
         parts.extend([
             (
                 "vms",
@@ -94,8 +95,14 @@ async fn cluster(client: &Client) -> Vec<Part> {
                 views::<MigrationView, _>(client.migrations("").await),
             ),
             ("volumes", views::<VolumeView, _>(client.volumes().await)),
-            ("networks", views::<NetworkView, _>(client.networks().await)),
-            ("snapshots", views::<SnapshotView, _>(client.snapshots("").await)),
+            (
+                "networks",
+                views::<NetworkView, _>(networks.map(|all| all.networks)),
+            ),
+            (
+                "snapshots",
+                views::<SnapshotView, _>(snapshots.map(|all| all.snapshots)),
+            ),
             ("events", views::<EventView, _>(events(client).await)),
             ("audit", views::<AuditView, _>(audit.map(|audit| audit.records))),
         ]);
@@ -106,10 +113,10 @@ async fn cluster(client: &Client) -> Vec<Part> {
 }
 
 async fn events(client: &Client) -> Result<Vec<v1::Event>> {
-    let first = client.events(0, Duration::ZERO).await?;
+    let first = client.events(0, 0).await?;
     let mut events = first.events;
     while let Some(last) = events.last().filter(|event| event.seq < first.last_seq) {
-        let more = client.events(last.seq, Duration::ZERO).await?.events;
+        let more = client.events(last.seq, 0).await?.events;
         if more.is_empty() {
             break;
         }

@@ -252,7 +252,10 @@ fn a_wait_that_runs_out_ends_with_7_and_the_state() {
         .insert("vm1".into(), (vm("vm1", VmState::Stopping), vec![]));
     let ended = fake.run("vm stop vm1 --timeout 300ms");
     assert_eq!(ended.code, Some(7), "{ended:?}");
-    assert!(ended.stderr.contains("vm1 is still stopping"), "{ended:?}");
+    assert!(
+        ended.stderr.contains("vm1 to be stopped: it is stopping"),
+        "{ended:?}"
+    );
     assert_eq!(fake.run("vm stop vm1 --no-wait").code, Some(0));
 }
 
@@ -283,10 +286,8 @@ fn a_vm_that_fails_to_start_ends_with_1_and_its_reason() {
         .insert("vm1".into(), (failing, vec![VmState::Starting, VmState::Failed]));
     let ended = fake.run("vm start vm1");
     assert_eq!(ended.code, Some(1), "{ended:?}");
-    assert_eq!(
-        ended.stderr,
-        "error: vm1 failed: no entry point [kernel_invalid]\n"
-    );
+    let error = "error: vm1 failed: no entry point [kernel_invalid]\n";
+    assert!(ended.stderr.ends_with(error), "{ended:?}");
 }
 
 /// Its phases were told as they came, and the receipt of [`done`] at the end.

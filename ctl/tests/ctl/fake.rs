@@ -43,6 +43,8 @@ pub struct State {
     pub kept: Vec<String>,
     /// Snapshots, each with the ones that the next reads show; one that is being deleted is gone with the next read.
     pub snapshots: Vec<(v1::Snapshot, Vec<v1::Snapshot>)>,
+    /// The VM that the next restore under a new name creates, with the states that the next reads show.
+    pub next_clone: Option<(v1::Vm, Vec<v1::VmState>)>,
     /// What was asked to be restored.
     pub restored: Vec<v1::RestoreVmRequest>,
     /// Hosts.
@@ -51,8 +53,6 @@ pub struct State {
     pub hidden_hosts: bool,
     /// What the next reads of a migration show; the last one stays.
     pub migration: Vec<v1::Migration>,
-    /// As a controller of an earlier version, which cannot hold a look until something changes.
-    pub knows_no_watching: bool,
     /// What a cancelled migration becomes.
     pub cancelled: Option<v1::Migration>,
     /// What a dry run finds.
@@ -511,6 +511,9 @@ impl Controller for Service {
         let request = request.into_inner();
         let mut state = self.enter("create_volume", &request.request_id)?;
         let mut volume = request.volume.unwrap_or_default();
+        if volume.pool.is_empty() && volume.export.is_empty() {
+            "default".clone_into(&mut volume.pool);
+        }
         if !volume.image.is_empty() {
             (volume.size_bytes, volume.importing) = (2 << 30, true);
         }
@@ -752,6 +755,21 @@ impl Controller for Service {
         answer(state, plan)
     }
 
+    async fn restart_vm(&self, _: Request<v1::RestartVmRequest>) -> Answer<v1::Vm> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
+    async fn update_vm(&self, request: Request<v1::UpdateVmRequest>) -> Answer<v1::Vm> {
+        let request = request.into_inner();
+        let mut state = self.enter("update_vm", &request.request_id)?;
+        let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
+            return Err(no_vm(&request.vm));
+        };
+        vm.spec.get_or_insert_default().cpu_profile = request.cpu_profile;
+        let vm = vm.clone();
+        answer(state, vm)
+    }
+
     async fn change_vm(&self, request: Request<v1::ChangeVmRequest>) -> Answer<v1::Vm> {
         let request = request.into_inner();
         let mut state = self.enter("change_vm", &request.request_id)?;
@@ -917,6 +935,9 @@ impl Controller for Service {
         let request = request.into_inner();
         let mut state = self.enter("delete_snapshot", &request.request_id)?;
         let at = find_snapshot(&state, &request.vm, &request.name)?;
+        if state.vms.values().any(|(vm, _)| vm.restore.is_some()) {
+            return Err(ApiError::new(Code::SnapshotInUse, "a restore needs the snapshot").into());
+        }
         state.snapshots[at].0.set_phase(v1::SnapshotPhase::Deleting);
         let deleted = state.snapshots[at].0.clone();
         answer(state, deleted)
@@ -930,6 +951,9 @@ impl Controller for Service {
         } else {
             &request.clone
         };
+        if let Some(clone) = state.next_clone.take() {
+            state.vms.insert(name.clone(), clone);
+        }
         let Some((vm, _)) = state.vms.get_mut(name) else {
             return Err(no_vm(name));
         };
@@ -1079,9 +1103,6 @@ impl Controller for Service {
     ) -> Answer<v1::WatchMigrationResponse> {
         let v1::WatchMigrationRequest { id, seen, .. } = request.into_inner();
         let mut state = self.enter("watch_migration", "")?;
-        if state.knows_no_watching {
-            return Err(Status::unimplemented("no such call"));
-        }
         let migration = state.next_sight(&id)?;
         Ok(Response::new(v1::WatchMigrationResponse {
             migration: Some(migration),

@@ -54,16 +54,6 @@ fn a_migration_is_followed_to_its_end_whose_exit_code_it_gives() {
 }
 
 #[test]
-fn a_controller_that_knows_no_watching_is_asked_again_and_again() {
-    let fake = Fake::start();
-    fake.state().knows_no_watching = true;
-    fake.state().migration = vec![migration(PreCopy), migration(PreCopy), done()];
-    let ended = fake.run("migration show m1 --follow");
-    assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert!(fake.calls("get_migration") >= 3);
-}
-
-#[test]
 fn ctrl_c_stops_following_and_nothing_else() {
     let fake = Fake::start();
     fake.state().migration = vec![migration(PreCopy)];

@@ -23,3 +23,4 @@ mod snapshot;
 mod support;
 mod terminal;
 mod volume;
+mod wait;

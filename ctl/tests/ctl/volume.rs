@@ -198,27 +198,17 @@ fn deleting_a_volume_tells_what_becomes_of_its_file_and_a_refusal_has_its_exit_c
 }
 
 #[test]
-fn a_vm_gets_a_balloon_where_every_host_knows_it_and_its_memory_is_set() {
+fn a_vm_gets_a_balloon_by_default_and_its_memory_is_set() {
     let fake = Fake::start();
-    let host = |device_model: u32| v1::Host {
-        spec: Some(v1::HostSpec {
-            name: format!("host{device_model}"),
-            device_model,
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
     let balloon = |name: &str| {
         let state = fake.state();
         state.vms[name].0.spec.as_ref().unwrap().balloon()
     };
-    for (name, hosts, more, want) in [
-        ("vm1", vec![5, 6], "", v1::Balloon::On),
-        ("vm2", vec![5, 4], "", v1::Balloon::Off),
-        ("vm3", vec![5, 4], "--balloon", v1::Balloon::On),
-        ("vm4", vec![5], "--balloon=off", v1::Balloon::Off),
+    for (name, more, want) in [
+        ("vm1", "", v1::Balloon::On),
+        ("vm2", "--balloon", v1::Balloon::On),
+        ("vm3", "--balloon=off", v1::Balloon::Off),
     ] {
-        fake.state().hosts = hosts.into_iter().map(host).collect();
         let ended = fake.run(&format!("vm create {name} --image probe {more}"));
         assert_eq!((ended.code, balloon(name)), (Some(0), want), "{name}: {ended:?}");
     }
@@ -250,6 +240,13 @@ fn what_becomes_of_a_vm_that_fails_is_said_when_it_is_created_and_changed_later(
     assert_eq!(of("vm create vm1 --image probe"), ["never", "normal"]);
     assert_eq!(of("vm set vm1 --restart on-failure"), ["on-failure", "normal"]);
     assert_eq!(of("vm set vm1 --priority high"), ["on-failure", "high"]);
+    let set = fake.run("vm set vm1 --cpu-profile host --vcpus 2 --apart db:should -o json");
+    let spec = &set.json()["spec"];
+    assert_eq!(
+        (&spec["cpu_profile"], &spec["vcpus"]),
+        (&json!("host"), &json!(2))
+    );
+    assert_eq!(spec["rules"], json!(["apart db (preferred)"]));
     let ended = fake.run("vm set vm1");
     assert_eq!(ended.code, Some(2), "{ended:?}");
     assert!(ended.stderr.contains("--priority"), "{ended:?}");

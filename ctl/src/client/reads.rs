@@ -1,0 +1,80 @@
+//! Reads that many commands need.
+
+use drover_proto::{Code, rpc, v1};
+
+use super::{CALL_TIMEOUT, Client, RetryPolicy};
+use crate::failure::Result;
+
+impl Client {
+    /// The controllers and the leader.
+    pub async fn cluster(&self, allow_stale: bool, policy: RetryPolicy) -> Result<v1::Cluster> {
+        let request = v1::GetClusterRequest {
+            allow_stale,
+            with_spare: false,
+        };
+        self.ask_with::<rpc::GetCluster>(request, policy, CALL_TIMEOUT)
+            .await
+    }
+
+    /// All hosts.
+    pub async fn hosts(&self, policy: RetryPolicy) -> Result<Vec<v1::Host>> {
+        let answer = self.ask_with::<rpc::ListHosts>(Default::default(), policy, CALL_TIMEOUT);
+        Ok(answer.await?.hosts)
+    }
+
+    /// One host.
+    pub async fn host(&self, name: &str) -> Result<v1::Host> {
+        let request = v1::GetHostRequest {
+            name: name.to_owned(),
+            allow_stale: false,
+        };
+        self.ask::<rpc::GetHost>(request).await
+    }
+
+    /// All VMs.
+    pub async fn vms(&self, policy: RetryPolicy) -> Result<Vec<v1::Vm>> {
+        let answer = self.ask_with::<rpc::ListVms>(Default::default(), policy, CALL_TIMEOUT);
+        Ok(answer.await?.vms)
+    }
+
+    /// One VM.
+    pub async fn vm(&self, name: &str) -> Result<v1::Vm> {
+        let request = v1::GetVmRequest {
+            name: name.to_owned(),
+            ..Default::default()
+        };
+        self.ask::<rpc::GetVm>(request).await
+    }
+
+    /// One VM; `None` if it does not exist.
+    pub async fn find_vm(&self, name: &str) -> Result<Option<v1::Vm>> {
+        match self.vm(name).await {
+            Err(failure) if failure.code == Code::VmNotFound.as_str() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// All volumes, by name.
+    pub async fn volumes(&self) -> Result<Vec<v1::Volume>> {
+        Ok(self.ask::<rpc::ListVolumes>(Default::default()).await?.volumes)
+    }
+
+    /// The migrations of a VM, or all if `vm` is empty; newest first.
+    pub async fn migrations(&self, vm: &str) -> Result<Vec<v1::Migration>> {
+        let request = v1::ListMigrationsRequest {
+            vm: vm.to_owned(),
+            allow_stale: false,
+        };
+        Ok(self.ask::<rpc::ListMigrations>(request).await?.migrations)
+    }
+
+    /// The events after `after_seq`, waiting up to `wait_ms` for one.
+    pub async fn events(&self, after_seq: u64, wait_ms: u32) -> Result<v1::ListEventsResponse> {
+        let request = v1::ListEventsRequest {
+            after_seq,
+            wait_ms,
+            limit: 0,
+        };
+        self.ask::<rpc::ListEvents>(request).await
+    }
+}

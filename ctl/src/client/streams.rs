@@ -1,0 +1,68 @@
+//! The calls with streams: to ports of guests, and of images.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_proto::v1::controller_client::ControllerClient;
+use drover_proto::{Code, v1};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::{Attempt, CallError, Client, RetryPolicy, Service, classify};
+use crate::failure::{CliError, Exit, Result};
+
+/// How long a guest may take to answer, and everybody between.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A stream to a port of a guest.
+pub struct Stream {
+    /// Where to send. The connection ends when this is dropped before a request that says `finished`.
+    pub requests: mpsc::Sender<v1::ConnectPortRequest>,
+    /// What comes.
+    pub answers: Streaming<v1::ConnectPortResponse>,
+}
+
+impl Client {
+    /// A stream to a port of a VM's guest. Nothing is sent before it is there, so another controller may be tried.
+    pub async fn connect_port(&self, vm: &str, port: u32) -> Result<Stream> {
+        let wanted = v1::ConnectPortRequest {
+            vm: vm.to_owned(),
+            port,
+            ..Default::default()
+        };
+        let ask = |service: Service| -> Attempt<Stream> {
+            let (requests, receiver) = mpsc::channel(1);
+            // It is the first of a channel that holds one.
+            let _ = requests.try_send(wanted.clone());
+            Box::pin(async move {
+                let mut grpc = ControllerClient::new(service);
+                let answers = grpc.connect_port(ReceiverStream::new(receiver)).await;
+                answers.map(|response| response.map(|answers| Stream { requests, answers }))
+            })
+        };
+        self.call(RetryPolicy::default(), CONNECT_TIMEOUT, &ask).await
+    }
+
+    /// Sends an image to the controller that answered last. It is not sent twice, because it may come from a pipe.
+    pub async fn import_image(
+        &self,
+        pieces: mpsc::Receiver<v1::ImportImageRequest>,
+    ) -> Result<v1::ImportImageResponse> {
+        let peer = &self.peers[self.preferred.load(Ordering::Relaxed) % self.peers.len()];
+        let mut grpc = ControllerClient::new(peer.service.clone());
+        let answer = grpc.import_image(ReceiverStream::new(pieces)).await;
+        Ok(answer.map_err(|status| broken(&status))?.into_inner())
+    }
+}
+
+/// Why a stream that was there has ended.
+pub fn broken(status: &Status) -> CliError {
+    match classify("the controller", status) {
+        CallError::Refused(fault) | CallError::NoLeader(fault) => fault.into(),
+        CallError::NotReached(why) | CallError::Unanswered(why) => {
+            let message = format!("connection lost, its controller does not answer: {why}");
+            CliError::new(Exit::Unreachable, Code::HostUnreachable.as_str(), message)
+        }
+    }
+}

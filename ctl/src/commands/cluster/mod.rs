@@ -1,0 +1,188 @@
+//! `ctl cluster …`: the cluster as a whole.
+
+mod backup;
+
+use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::{Subcommand, ValueEnum};
+use drover_proto::{Code, rpc, v1};
+use drover_views::ClusterView;
+
+use super::token::{JoinTokenArgs, create_join_token};
+use super::{Global, Session, host};
+use crate::client::RetryPolicy;
+use crate::failure::{CliError, Result};
+use crate::output::print;
+use crate::setup::{self, InitArgs};
+use crate::units::instant;
+
+/// A certificate that ends sooner is told of.
+const SOON_S: u64 = 60 * 86_400;
+
+/// `ctl cluster …`
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Set this machine up as the first member of a new cluster
+    Init(InitArgs),
+    /// Print a `ctl join` command to run on a new machine
+    JoinToken(JoinTokenArgs),
+    /// Show the controllers, and whether all VMs could restart if a host was lost
+    Status,
+    /// Change the placement policy
+    #[command(subcommand)]
+    Set(PolicyCommand),
+    /// Save the controllers' state to a file, to recover if all controllers are lost
+    Backup {
+        /// File to create
+        file: PathBuf,
+        /// Accept the state of any controller, even without a leader
+        #[arg(long)]
+        stale: bool,
+    },
+    /// Restore a backup into a newly formed cluster; VMs keep running
+    Restore {
+        /// File written by `ctl cluster backup`
+        #[arg(required_unless_present = "end")]
+        file: Option<PathBuf>,
+        /// Stop waiting for hosts that have not reported their VMs; they count as lost
+        #[arg(long, conflicts_with = "file")]
+        end: bool,
+    },
+}
+
+/// `ctl cluster set …`
+#[derive(Debug, Subcommand)]
+pub enum PolicyCommand {
+    /// Check that all VMs could restart after losing this many hosts
+    FailuresToTolerate {
+        /// Number of hosts; 0 turns the check off
+        hosts: u32,
+        /// Refuse starts, resizes and drains that would violate this (admission control)
+        #[arg(long)]
+        enforce: bool,
+    },
+    /// Balance the hosts' load automatically
+    Balance {
+        /// on: balance automatically; off: only by `ctl balance`
+        #[arg(hide_possible_values = true)]
+        balance: Switch,
+    },
+}
+
+/// On or off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    /// Balance automatically
+    On,
+    /// Balance only by `ctl balance`
+    Off,
+}
+
+/// `ctl cluster …`
+pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
+    let open = || Session::open(global);
+    match command {
+        ClusterCommand::Init(args) => setup::init(&args, global.out()).await,
+        ClusterCommand::JoinToken(args) => create_join_token(&open().await?, args).await,
+        ClusterCommand::Status => status(&open().await?).await,
+        ClusterCommand::Set(command) => set_policy(&open().await?, &command).await,
+        ClusterCommand::Backup { file, stale } => backup::backup(&open().await?, &file, stale).await,
+        ClusterCommand::Restore { file, .. } => match file {
+            Some(file) => backup::restore(&open().await?, &file).await,
+            None => backup::end_recovery(&open().await?).await,
+        },
+    }
+}
+
+/// `ctl cluster set`
+async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
+    let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
+    let mut policy = cluster.policy.unwrap_or_default();
+    match command {
+        PolicyCommand::FailuresToTolerate { hosts, enforce } => {
+            (policy.failures_to_tolerate, policy.enforce) = (*hosts, *enforce);
+        }
+        PolicyCommand::Balance { balance } => policy.balance = *balance == Switch::On,
+    }
+    let request = v1::SetPolicyRequest {
+        policy: Some(policy),
+        ..Default::default()
+    };
+    let view = ClusterView::from(session.client.ask::<rpc::SetPolicy>(request).await?);
+    let sentence = view.policy_line();
+    session.out.done(&view, &sentence)
+}
+
+/// `ctl cluster status`. Without a leader it shows what the controller that answers knows, and fails with `no_leader`.
+async fn status(session: &Session) -> Result<()> {
+    let request = v1::GetClusterRequest {
+        allow_stale: false,
+        with_spare: true,
+    };
+    let (cluster, trouble) = match session.client.ask::<rpc::GetCluster>(request).await {
+        Ok(cluster) => (cluster, None),
+        Err(failure) if failure.code == Code::NoLeader.as_str() => {
+            match session.client.cluster(true, RetryPolicy::ONE_ROUND).await {
+                Ok(cluster) => (cluster, Some(failure)),
+                Err(_) => return Err(failure),
+            }
+        }
+        Err(failure) => return Err(failure),
+    };
+    let cluster = ClusterView::from(cluster);
+    show_cluster(session, &cluster)?;
+    if trouble.is_none() {
+        remark_on_certificates(session, &cluster).await?;
+    }
+    trouble.map_or(Ok(()), |failure: CliError| Err(failure))
+}
+
+/// Says which certificates end soon.
+async fn remark_on_certificates(session: &Session, cluster: &ClusterView) -> Result<()> {
+    let hosts = host::views(session).await?;
+    let of_hosts = hosts
+        .iter()
+        .map(|host| (host.name.as_str(), host.certificate_until_s));
+    let of_members = cluster
+        .members
+        .iter()
+        .map(|member| (member.name.as_str(), member.certificate_until_s));
+    let now_s = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
+    let soon = |until_s: Option<u64>| {
+        let until_s = until_s.filter(|until_s| until_s.saturating_sub(now_s) < SOON_S)?;
+        Some(instant(until_s.saturating_mul(1_000)))
+    };
+    if let Some(ends) = soon(cluster.ca_until_s) {
+        session.out.note(&format!(
+            "The CA certificate expires at {ends}, and all others with it; create its successor with `ctl ca renew`"
+        ));
+    }
+    for (name, until_s) in of_members.chain(of_hosts) {
+        let Some(ends) = soon(until_s) else { continue };
+        let remedy = if cluster.renews_certificates {
+            "the log of its daemon shows why it was not renewed"
+        } else {
+            "issue a new one with `ctl ca issue`, or let the controllers renew all with `ctl ca entrust`"
+        };
+        session
+            .out
+            .note(&format!("The certificate of {name} expires at {ends}; {remedy}"));
+    }
+    Ok(())
+}
+
+fn show_cluster(session: &Session, cluster: &ClusterView) -> Result<()> {
+    if session.out.json() {
+        return session.out.show(cluster);
+    }
+    if session.out.quiet {
+        return print(cluster.leader.as_deref().unwrap_or(""));
+    }
+    session.out.show(cluster)?;
+    print("")?;
+    session.out.list(&cluster.members)
+}

@@ -1,0 +1,244 @@
+//! `ctl host drain` and `restore`: a host before and after its maintenance.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use drover_proto::v1::{self, DrainPhase};
+use drover_proto::{Code, rpc};
+use drover_views::requests::Drain;
+use drover_views::units::millis;
+use drover_views::{DrainPlanView, DrainView, HostView, OnStuck};
+
+use crate::commands::Session;
+use crate::failure::{CliError, Exit, Result};
+use crate::units::{parse_duration, to_ms};
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
+
+/// Between two reads of a host whose VMs migrate, which takes minutes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// `ctl host drain …`
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// Name of the host
+    pub host: String,
+    /// Show the target host of each VM; do not drain
+    #[arg(long, conflicts_with_all = ["abort", "deadline", "on_stuck", "no_wait"])]
+    pub dry_run: bool,
+    /// Abort the drain; the host stays cordoned
+    #[arg(long, conflicts_with_all = ["deadline", "on_stuck", "no_wait"])]
+    pub abort: bool,
+    /// Fail the drain after this time [default: 30m]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    pub deadline: Option<Duration>,
+    /// If a VM cannot be migrated: migrate the others and `fail` (default), retry (`wait`) until the deadline, or shut the guest down
+    /// (`stop`) and start the VM elsewhere
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
+    pub on_stuck: Option<OnStuck>,
+    /// Reason, shown with the host
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// Do not wait until the host is drained
+    #[arg(long)]
+    pub no_wait: bool,
+    /// How long to wait
+    #[command(flatten)]
+    pub timeout: TimeoutArg,
+}
+
+/// `ctl host restore …`
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Name of the host
+    pub host: String,
+    /// Migrate only these VMs back
+    #[arg(long, value_name = "VM", num_args = 1.., conflicts_with = "none")]
+    pub only: Vec<String>,
+    /// Migrate no VMs back
+    #[arg(long)]
+    pub none: bool,
+    /// Do not wait until the VMs are back
+    #[arg(long)]
+    pub no_wait: bool,
+    /// How long to wait
+    #[command(flatten)]
+    pub timeout: TimeoutArg,
+}
+
+/// `ctl host drain`
+pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
+    let DrainArgs {
+        host: name,
+        dry_run,
+        abort,
+        deadline,
+        on_stuck,
+        reason,
+        no_wait,
+        timeout,
+    } = args;
+    if dry_run {
+        return show_plan(session, &name).await;
+    }
+    if abort {
+        let sentence = format!(
+            "aborted the drain of {name}, which stays cordoned; `ctl host restore {name}` migrates its VMs back, `ctl host uncordon {name}` does not"
+        );
+        let request_id = String::new();
+        let request = v1::AbortDrainRequest { request_id, name };
+        let host = session.client.ask::<rpc::AbortDrain>(request).await?;
+        return session.out.done(&HostView::from(host), &sentence);
+    }
+    let drain = Drain {
+        reason,
+        deadline_ms: deadline.map(to_ms),
+        on_stuck,
+    };
+    let request = drain.request(name.clone());
+    let host = session.client.ask::<rpc::DrainHost>(request).await?;
+    if no_wait {
+        let sentence = format!("draining {name}; `ctl host drain {name}` shows the progress");
+        return session.out.done(&HostView::from(host), &sentence);
+    }
+    let host = emptied(session, &name, timeout.deadline()).await?;
+    let sentence =
+        format!("{name} is empty, safe to reboot; `ctl host restore {name}` migrates its VMs back");
+    session.out.done(&HostView::from(host), &sentence)
+}
+
+/// The host once the drain that is under way has emptied it.
+pub async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
+    let host = followed(session, name, DrainPhase::Moving, deadline).await?;
+    let drain = host.drain.clone().unwrap_or_default();
+    match drain.phase() {
+        DrainPhase::Empty => Ok(host),
+        DrainPhase::Failed => {
+            let on_stuck = drain.on_stuck();
+            let why = drain.reason.unwrap_or_default();
+            let message = format!(
+                "cannot drain {name}: {}. It stays cordoned until `ctl host restore {name}`; {}",
+                why.message,
+                advice(name, &why.code, on_stuck)
+            );
+            Err(CliError::new(Exit::Refused, &why.code, message))
+        }
+        _ => Err(CliError::new(
+            Exit::Aborted,
+            "cancelled",
+            format!("the drain of {name} was aborted by another command"),
+        )),
+    }
+}
+
+/// What helps after a drain has failed with this code.
+fn advice(name: &str, code: &str, on_stuck: v1::OnStuck) -> String {
+    if code == Code::HostDown.as_str() {
+        return format!("if it does not come back, switch it off and run `ctl host confirm-off {name}`");
+    }
+    if on_stuck == v1::OnStuck::Stop {
+        return format!("`ctl host show {name}` and `ctl events` show what has not ended");
+    }
+    let first = if code == Code::DeadlineExceeded.as_str() {
+        format!("allow more time with `ctl host drain {name} --deadline DURATION`")
+    } else {
+        "add a host or free capacity (`ctl placement explain VM` shows what is missing)".to_owned()
+    };
+    format!("{first}, or shut down VMs that cannot be migrated with `--on-stuck stop`")
+}
+
+/// `ctl host restore`
+pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
+    let name = args.host;
+    let request = v1::RestoreHostRequest {
+        request_id: String::new(),
+        name: name.clone(),
+        only: args.only,
+        none: args.none,
+    };
+    let mut host = session.client.ask::<rpc::RestoreHost>(request).await?;
+    if !args.no_wait {
+        let coming = host.drain.take().unwrap_or_default().vms;
+        host = returned(session, &name, args.timeout.deadline()).await?;
+        for v1::DrainedVm { vm, .. } in coming {
+            let placed = session.client.vm(&vm).await.ok().and_then(|vm| vm.placement);
+            if let Some(placement) = placed.filter(|placement| placement.host != name) {
+                let line = format!("{vm} stays on {}; `ctl events` shows why", placement.host);
+                session.out.note(&line);
+            }
+        }
+    }
+    session
+        .out
+        .done(&HostView::from(host), &format!("{name} takes VMs again"))
+}
+
+/// The host once it has its VMs back.
+pub async fn returned(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
+    followed(session, name, DrainPhase::Returning, deadline).await
+}
+
+/// The host once its drain is in another phase. What becomes of its VMs is reported meanwhile.
+async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: Deadline) -> Result<v1::Host> {
+    let what = match phase {
+        DrainPhase::Moving => format!("{name} to be empty"),
+        _ => format!("the VMs of {name} to return"),
+    };
+    let wait = Wait {
+        sequel: format!("the operation continues, `ctl host show {name}` shows the progress"),
+        interval: POLL_INTERVAL,
+        ..Wait::new(session.out, what, deadline)
+    };
+    let mut reported = BTreeSet::new();
+    let status = |host: &v1::Host| {
+        let drain = host.drain.clone().unwrap_or_default();
+        let has_ended = drain.phase() != phase;
+        let mut obstacles = Vec::new();
+        for vm in DrainView::from(drain).vms {
+            if let Some(why) = vm.reason.as_ref().filter(|_| !has_ended && !vm.stopped) {
+                obstacles.push(format!("{} cannot be migrated: {}", vm.vm, why.line()));
+            } else if phase == DrainPhase::Moving && reported.insert(vm.line()) {
+                session.out.note(&vm.line());
+            }
+        }
+        match has_ended {
+            true => WaitStatus::Done,
+            false => WaitStatus::Pending(obstacles.join("; ")),
+        }
+    };
+    wait.until(async || session.client.host(name).await, status).await
+}
+
+async fn show_plan(session: &Session, name: &str) -> Result<()> {
+    let request = Drain::default().request(name.to_owned());
+    let plan = DrainPlanView::from(session.client.ask::<rpc::PlanDrain>(request).await?);
+    if session.out.json() {
+        return session.out.stream(&plan, "");
+    }
+    if plan.moves.is_empty() {
+        return session.out.done(&plan, &format!("{name} has no VMs"));
+    }
+    session.out.list(&plan.moves)?;
+    let count = plan.moves.len();
+    let stuck = plan
+        .moves
+        .iter()
+        .filter(|planned| planned.obstacle.is_some())
+        .count();
+    let takes = plan
+        .expected_ms
+        .map_or_else(String::new, |ms| format!(", in about {}", millis(ms)));
+    session.out.note(&format!(
+        "\n{} of {count} VMs can be migrated{takes}",
+        count - stuck
+    ));
+    if plan.times_assumed {
+        session
+            .out
+            .note("The times are assumed: no migration has been measured yet");
+    }
+    if let Some(why) = &plan.no_spare {
+        session.out.note(&format!("After the drain: {}", why.message));
+    }
+    Ok(())
+}

@@ -1,0 +1,283 @@
+//! `ctl host …`
+
+pub mod check;
+pub mod drain;
+
+use std::io::{IsTerminal, Write};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use drover_proto::rpc;
+use drover_proto::v1::{self, HostState, SetHostBmcRequest, Vm, VmState};
+use drover_views::HostView;
+
+use super::{Global, Session};
+use crate::client::RetryPolicy;
+use crate::failure::{CliError, Exit, Result};
+use crate::setup;
+use crate::units::parse_duration;
+use crate::wait::WAIT_DEFAULT;
+
+/// A BMC takes its time to answer.
+const BMC_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// `ctl host …`
+#[derive(Debug, Subcommand)]
+pub enum HostCommand {
+    /// List hosts
+    #[command(alias = "ls")]
+    List,
+    /// Show a host
+    Show {
+        /// Name of the host
+        host: String,
+    },
+    /// Check a host for configuration and performance problems and suggest fixes; exit with 1 if a check fails
+    Check {
+        /// Name of the host [default: all hosts]
+        host: Option<String>,
+        /// Also list the checks that have passed
+        #[arg(long)]
+        all: bool,
+    },
+    /// Enable NAT and VXLAN networks on this host; restarts its agent
+    EnableTunnels {
+        /// Tunnel endpoint address [default: address of the agent]
+        #[arg(long, value_name = "IP")]
+        address: Option<IpAddr>,
+        /// Stop waiting for the agent after this time
+        #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
+        timeout: Duration,
+    },
+    /// Confirm that a lost host is powered off, so that its VMs can start on other hosts
+    ConfirmOff {
+        /// Name of the host
+        host: String,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Change the labels of a host, or the BMC that powers it off when it is lost
+    Set(SetHostArgs),
+    /// Remove a host permanently; its identity is no longer accepted
+    Remove {
+        /// Name of the host
+        host: String,
+    },
+    /// Place no new VMs on a host; its VMs stay
+    Cordon {
+        /// Name of the host
+        host: String,
+        /// Reason, shown with the host
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Allow new VMs on a host again
+    Uncordon {
+        /// Name of the host
+        host: String,
+    },
+    /// Cordon a host and migrate its VMs away, before a restart or power-off
+    Drain(drain::DrainArgs),
+    /// End the maintenance of a drained host and migrate its VMs back
+    Restore(drain::RestoreArgs),
+    /// Release a host from quarantine
+    Release {
+        /// Name of the host
+        host: String,
+    },
+}
+
+/// `ctl host set`
+#[derive(Clone, Debug, Args)]
+#[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
+pub struct SetHostArgs {
+    /// Name of the host
+    pub host: String,
+    /// Set a label, e.g. rack=a; can be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", group = "change")]
+    pub labels: Vec<String>,
+    /// Remove the label with this key; can be repeated
+    #[arg(long = "no-label", value_name = "KEY", group = "change")]
+    pub remove: Vec<String>,
+    /// Set the BMC (Redfish) that powers the host off when it is lost, before its VMs start elsewhere
+    #[arg(long, value_name = "URL", group = "change", requires = "bmc_credentials")]
+    pub bmc: Option<String>,
+    /// File with USER:PASSWORD for the BMC
+    #[arg(long, value_name = "FILE", requires = "bmc")]
+    pub bmc_credentials: Option<PathBuf>,
+    /// Certificate of the BMC or of its CA; required for https
+    #[arg(long, value_name = "FILE", requires = "bmc")]
+    pub bmc_certificate: Option<PathBuf>,
+    /// Remove the BMC
+    #[arg(long, group = "change", conflicts_with = "bmc")]
+    pub no_bmc: bool,
+}
+
+/// `ctl host …`
+pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
+    let open = || Session::open(global);
+    let (out, request_id) = (global.out(), String::new());
+    match command {
+        HostCommand::List => out.list(&views(&open().await?).await?),
+        HostCommand::Show { host } => out.show(&HostView::from(open().await?.client.host(&host).await?)),
+        HostCommand::Check { host, all } => check::run(&open().await?, host.as_deref(), all).await,
+        HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
+        HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,
+        HostCommand::Set(args) => set(&open().await?, &args).await,
+        HostCommand::Remove { host: name } => {
+            let sentence = format!(
+                "removed {name}, its identity is no longer accepted; to add a host with this name again, run `ctl ca issue`"
+            );
+            let request = v1::RemoveHostRequest { request_id, name };
+            let host = open().await?.client.ask::<rpc::RemoveHost>(request).await?;
+            out.done(&HostView::from(host), &sentence)
+        }
+        HostCommand::Cordon { host: name, reason } => {
+            let sentence = format!("{name} is cordoned; `ctl host uncordon {name}` allows new VMs again");
+            let request = v1::CordonHostRequest {
+                request_id,
+                name,
+                reason: reason.unwrap_or_default(),
+            };
+            let host = open().await?.client.ask::<rpc::CordonHost>(request).await?;
+            out.done(&HostView::from(host), &sentence)
+        }
+        HostCommand::Uncordon { host: name } => {
+            let sentence = format!("{name} is uncordoned");
+            let request = v1::UncordonHostRequest { request_id, name };
+            let host = open().await?.client.ask::<rpc::UncordonHost>(request).await?;
+            out.done(&HostView::from(host), &sentence)
+        }
+        HostCommand::Drain(args) => drain::drain(&open().await?, args).await,
+        HostCommand::Restore(args) => drain::restore(&open().await?, args).await,
+        HostCommand::Release { host: name } => {
+            let request = v1::ReleaseHostRequest { request_id, name };
+            let host = open().await?.client.ask::<rpc::ReleaseHost>(request).await?;
+            out.show(&HostView::from(host))
+        }
+    }
+}
+
+/// All hosts.
+pub async fn views(session: &Session) -> Result<Vec<HostView>> {
+    let hosts = session.client.hosts(RetryPolicy::default()).await?;
+    Ok(hosts.into_iter().map(HostView::from).collect())
+}
+
+/// `ctl host confirm-off`
+async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
+    let host = session.client.host(&name).await?;
+    // Of one that is up the cluster takes nobody's word.
+    if !yes && host.state() == HostState::Down {
+        let vms = session.client.vms(RetryPolicy::default()).await?;
+        ask(&name, &vms)?;
+    }
+    let request_id = String::new();
+    let request = v1::ConfirmHostOffRequest { request_id, name };
+    let host = session.client.ask::<rpc::ConfirmHostOff>(request).await?;
+    session.out.show(&HostView::from(host))
+}
+
+/// `ctl host set`
+async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
+    let (client, name) = (&session.client, &args.host);
+    let mut done = Vec::new();
+    let mut changed = None;
+    if args.bmc.is_some() || args.no_bmc {
+        let answer = client.ask_with::<rpc::SetHostBmc>(bmc_of(args)?, RetryPolicy::default(), BMC_TIMEOUT);
+        let host = HostView::from(answer.await?);
+        done.push(match &host.bmc {
+            None => format!("{name} has no BMC and is not powered off when it is lost"),
+            Some(url) => format!("{name} is powered off by {url} when it is lost"),
+        });
+        changed = Some(host);
+    }
+    if !args.labels.is_empty() || !args.remove.is_empty() {
+        let request = v1::SetHostLabelsRequest {
+            request_id: String::new(),
+            name: name.clone(),
+            set: args.labels.clone(),
+            remove: args.remove.clone(),
+        };
+        let host = HostView::from(client.ask::<rpc::SetHostLabels>(request).await?);
+        done.push(match host.labels.as_slice() {
+            [] => format!("{name} has no labels"),
+            labels => format!("labels of {name}: {}", labels.join(", ")),
+        });
+        changed = Some(host);
+    }
+    changed.map_or(Ok(()), |host| session.out.done(&host, &done.join("; ")))
+}
+
+fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
+    let read = |path: &Option<PathBuf>| {
+        let Some(path) = path else {
+            return Ok(String::new());
+        };
+        std::fs::read_to_string(path).map_err(|error| CliError::io(path.display(), &error))
+    };
+    let credentials = read(&args.bmc_credentials)?;
+    // As an editor may save it.
+    let login = credentials.trim_start_matches('\u{feff}').trim();
+    let login = match (login.split_once(':'), &args.bmc_credentials) {
+        (Some((user, password)), _) if !login.contains('\n') => (user, password),
+        (_, None) => ("", ""),
+        (_, Some(path)) => {
+            let message = format!(
+                "invalid credentials in {}, expected one line USER:PASSWORD",
+                path.display()
+            );
+            return Err(CliError::usage(message));
+        }
+    };
+    Ok(SetHostBmcRequest {
+        request_id: String::new(),
+        name: args.host.clone(),
+        url: args.bmc.clone().unwrap_or_default(),
+        user: login.0.to_owned(),
+        password: login.1.to_owned(),
+        certificate: read(&args.bmc_certificate)?,
+    })
+}
+
+fn ask(host: &str, vms: &[Vm]) -> Result<()> {
+    let mut stderr = std::io::stderr().lock();
+    if !std::io::stdin().is_terminal() {
+        let message = format!(
+            "cannot ask whether {host} is powered off, standard input is not a terminal; add --yes if it is"
+        );
+        return Err(CliError::new(Exit::Usage, "confirmation", message));
+    }
+    let may_run = |vm: &&Vm| {
+        let is_there = vm
+            .placement
+            .as_ref()
+            .is_some_and(|placement| placement.host == host);
+        is_there && matches!(vm.state(), VmState::Unknown | VmState::Stopping)
+    };
+    let names = vms.iter().filter(may_run).filter_map(|vm| vm.spec.as_ref());
+    let names: Vec<&str> = names.map(|spec| spec.name.as_str()).collect();
+    let which = if names.is_empty() {
+        "No VM is waiting for this.".to_owned()
+    } else {
+        format!(
+            "These VMs may still run there, and will start on other hosts: {}.",
+            names.join(", ")
+        )
+    };
+    let question = format!(
+        "{host} is down. {which}\nIf a host is only disconnected, its VMs run twice and damage their disks.\nType {host} to confirm that it is powered off: "
+    );
+    let mut answer = String::new();
+    let asked = write!(stderr, "{question}")
+        .and_then(|()| stderr.flush())
+        .and_then(|()| std::io::stdin().read_line(&mut answer));
+    if asked.is_err() || answer.trim() != host {
+        let message = "not confirmed, nothing was changed".to_owned();
+        return Err(CliError::new(Exit::Usage, "confirmation", message));
+    }
+    Ok(())
+}

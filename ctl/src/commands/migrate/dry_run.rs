@@ -1,0 +1,63 @@
+//! `ctl migrate … --dry-run`: shows what a migration would be like, and ends as the migration itself would.
+
+use std::time::Duration;
+
+use drover_proto::{Code, rpc};
+use drover_views::requests::NewMigration;
+use drover_views::{DryRunView, ReasonView};
+
+use crate::client::RetryPolicy;
+use crate::commands::Session;
+use crate::failure::{CliError, Exit, Result, exit_for};
+
+/// Time limit of a dry run, which watches the guest for a second.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Checks a migration or a VMM upgrade without starting it.
+pub async fn forecast(session: &Session, new: NewMigration) -> Result<DryRunView> {
+    let (client, policy) = (&session.client, RetryPolicy::default());
+    let answer = client.ask_with::<rpc::ForecastMigration>(new.into(), policy, FORECAST_TIMEOUT);
+    Ok(answer.await?.into())
+}
+
+/// `ctl migrate … --dry-run`
+pub async fn run(session: &Session, new: NewMigration) -> Result<()> {
+    let view = forecast(session, new).await?;
+    if session.out.json() || !session.out.quiet {
+        session.out.show(&view)?;
+    }
+    verdict(&view)
+}
+
+/// A refusal has the exit code that the migration's would have, one that would be given up that of an aborted one, and one of
+/// which nothing is known that of what is in the way of knowing.
+pub fn verdict(view: &DryRunView) -> Result<()> {
+    if let Some(refusal) = &view.refusal {
+        let mut failure = failure(refusal, "the migration would be refused");
+        failure.field = view.refusal_field.clone().unwrap_or_default();
+        return Err(failure);
+    }
+    if let Some(unknown) = &view.unknown {
+        return Err(failure(
+            unknown,
+            "the VM can migrate, but duration and blackout are unknown",
+        ));
+    }
+    match view
+        .forecast
+        .as_ref()
+        .and_then(|forecast| forecast.reason.as_ref())
+    {
+        Some(reason) => Err(CliError::new(
+            Exit::Aborted,
+            &reason.code,
+            format!("the migration would be aborted: {}", reason.message),
+        )),
+        None => Ok(()),
+    }
+}
+
+fn failure(reason: &ReasonView, what: &str) -> CliError {
+    let exit = Code::parse(&reason.code).map_or(Exit::Failed, exit_for);
+    CliError::new(exit, &reason.code, format!("{what}: {}", reason.message))
+}

@@ -1,0 +1,406 @@
+//! `ctl vm …`
+//!
+//! An action is done when the cluster has accepted it; the wait after it only watches. So a wait that runs out
+//! (exit code 7) or is interrupted (130) changes nothing, and what was asked for still comes about.
+
+mod cloud;
+mod connect;
+mod console;
+mod devices;
+mod snapshot;
+mod spec;
+mod terminal;
+pub mod upgrade;
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use drover_proto::{Code, rpc, v1};
+use drover_views::requests::{NewDisk, NewNic};
+use drover_views::{VmState, VmView};
+
+use self::devices::{parse_disk, parse_nic};
+use super::{Session, migrate};
+use crate::client::RetryPolicy;
+use crate::failure::{CliError, Exit, Result};
+use crate::help::Group;
+use crate::units::{parse_duration, to_ms};
+use crate::wait::{Deadline, WAIT_DEFAULT, Wait, WaitArgs, WaitStatus};
+
+/// What `ctl vm connect --help` ends with.
+const CONNECT_HELP: &str = "\
+To log in to a guest whose sshd listens on vsock port 22 (by default with systemd 256 and later):
+  ssh -o ProxyCommand='ctl vm connect %h 22' root@vm1";
+
+/// How `ctl vm --help` groups the commands.
+pub const VM_GROUPS: &[Group] = &[
+    ("Create and show", &["create", "list", "show", "delete"]),
+    ("Run", &["start", "stop", "shutdown", "migrate", "upgrade"]),
+    (
+        "Change",
+        &["set", "attach-disk", "detach-disk", "attach-nic", "detach-nic"],
+    ),
+    ("Copy", &["snapshot", "clone"]),
+    ("Access the guest", &["console", "connect"]),
+];
+
+/// `ctl vm …`
+#[derive(Debug, Subcommand)]
+pub enum VmCommand {
+    /// Create a VM
+    Create(spec::CreateArgs),
+    /// List VMs
+    #[command(aliases = ["ls", "ps"])]
+    List,
+    /// Show a VM
+    Show {
+        /// Name of the VM
+        vm: String,
+        /// Print only the cloud-init user data, which may contain secrets
+        #[arg(long)]
+        user_data: bool,
+    },
+    /// Start a VM and wait until it runs
+    Start(VmActionArgs),
+    /// Stop a VM immediately, without shutting its guest down
+    Stop(VmActionArgs),
+    /// Shut the guest down (power button) and wait until the VM has stopped
+    Shutdown(ShutdownArgs),
+    /// Migrate a running VM to another host (same as `ctl migrate`)
+    Migrate(migrate::MigrateArgs),
+    /// Attach a volume as a disk and wait until the VM has it
+    AttachDisk {
+        /// Name of the VM
+        vm: String,
+        /// Name of the volume; `:ro` attaches it read-only
+        #[arg(value_name = "VOLUME[:ro]", value_parser = parse_disk)]
+        disk: NewDisk,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Detach a disk and wait until the guest has released it
+    DetachDisk {
+        /// Name of the VM
+        vm: String,
+        /// Name of the volume
+        volume: String,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Change memory, vCPUs, CPU profile, restart policy or placement of a VM
+    Set(spec::SetArgs),
+    /// Attach a NIC and wait until the VM has it
+    AttachNic {
+        /// Name of the VM
+        vm: String,
+        /// Name of the network; MAC and IP are assigned if not given
+        #[arg(value_name = "NETWORK[:mac=…,ip=…]", value_parser = parse_nic)]
+        nic: NewNic,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Detach a NIC and wait until the guest has released it
+    DetachNic {
+        /// Name of the VM
+        vm: String,
+        /// Name of the network, or the MAC if the VM has several NICs in it
+        #[arg(value_name = "NETWORK|MAC")]
+        nic: String,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Take, list, restore and delete snapshots of memory and disks
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Clone a running VM; the clone gets its own volumes, NICs and addresses
+    Clone {
+        /// Name of the running VM
+        vm: String,
+        /// Name of the new VM
+        name: String,
+        /// Stop waiting after this time [default: no limit, but fail if no host is suitable]
+        #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+        timeout: Option<Duration>,
+    },
+    /// Stop and delete a VM
+    #[command(alias = "rm")]
+    Delete(VmActionArgs),
+    /// Open the serial console of a VM; Ctrl-] closes it
+    Console(console::ConsoleArgs),
+    /// Connect standard input and output to a vsock port of the guest, e.g. for SSH
+    #[command(after_help = CONNECT_HELP)]
+    Connect(connect::ConnectArgs),
+    /// Upgrade running VMs to the installed VMM (each guest pauses for some milliseconds)
+    Upgrade(upgrade::UpgradeArgs),
+}
+
+/// `ctl vm start|stop|delete …`
+#[derive(Debug, Args)]
+pub struct VmActionArgs {
+    /// Name of the VM
+    pub vm: String,
+    /// Do not wait for the result
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Wait for the result (default)
+    #[arg(long, hide = true, conflicts_with = "no_wait")]
+    pub wait: bool,
+    /// Stop waiting after this time
+    #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
+    pub timeout: Duration,
+}
+
+/// `ctl vm shutdown …`
+#[derive(Debug, Args)]
+pub struct ShutdownArgs {
+    /// The VM, and how to wait
+    #[command(flatten)]
+    pub act: VmActionArgs,
+    /// Stop the VM if its guest has not shut down after this time
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    pub force_after: Option<Duration>,
+}
+
+/// `ctl vm …`
+pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
+    let (client, request_id) = (&session.client, String::new());
+    match command {
+        VmCommand::Create(args) => spec::create(session, args).await,
+        VmCommand::List => list(session).await,
+        VmCommand::Show { vm, user_data: false } => show(session, &vm).await,
+        VmCommand::Show { vm, user_data: true } => cloud::show(session, &vm).await,
+        VmCommand::Start(args) => {
+            let name = args.vm.clone();
+            let request = v1::StartVmRequest { request_id, name };
+            let vm = client.ask::<rpc::StartVm>(request).await?;
+            wait_and_report(session, &args, vm, Goal::Running).await
+        }
+        VmCommand::Stop(args) => {
+            let name = args.vm.clone();
+            let request = v1::StopVmRequest { request_id, name };
+            let vm = client.ask::<rpc::StopVm>(request).await?;
+            wait_and_report(session, &args, vm, Goal::Stopped).await
+        }
+        VmCommand::Shutdown(ShutdownArgs { mut act, force_after }) => {
+            let request = v1::ShutdownVmRequest {
+                request_id,
+                name: act.vm.clone(),
+                force_after_ms: force_after.map_or(0, to_ms),
+            };
+            let vm = client.ask::<rpc::ShutdownVm>(request).await?;
+            act.timeout = act.timeout.saturating_add(force_after.unwrap_or_default());
+            wait_and_report(session, &act, vm, Goal::Stopped).await
+        }
+        VmCommand::Delete(args) => {
+            let name = args.vm.clone();
+            let request = v1::DeleteVmRequest { request_id, name };
+            let vm = client.ask::<rpc::DeleteVm>(request).await?;
+            wait_and_report(session, &args, vm, Goal::Gone).await
+        }
+        VmCommand::Migrate(args) => migrate::migrate(session, args).await,
+        VmCommand::AttachDisk { vm, disk, wait } => devices::attach_disk(session, &vm, disk, &wait).await,
+        VmCommand::DetachDisk { vm, volume, wait } => devices::detach_disk(session, &vm, volume, &wait).await,
+        VmCommand::AttachNic { vm, nic, wait } => devices::attach_nic(session, &vm, nic, &wait).await,
+        VmCommand::DetachNic { vm, nic, wait } => devices::detach_nic(session, &vm, &nic, &wait).await,
+        VmCommand::Set(args) => spec::set(session, args).await,
+        VmCommand::Snapshot(command) => snapshot::run(session, command).await,
+        VmCommand::Clone { vm, name, timeout } => snapshot::clone(session, &vm, &name, timeout).await,
+        VmCommand::Connect(args) => connect::run(session, &args).await,
+        VmCommand::Console(args) => console::run(session, &args).await,
+        VmCommand::Upgrade(args) => upgrade::run(session, &args).await,
+    }
+}
+
+/// `ctl vm list`
+pub async fn list(session: &Session) -> Result<()> {
+    let vms = session.client.vms(RetryPolicy::default()).await?;
+    let views: Vec<_> = vms.into_iter().map(VmView::from).collect();
+    session.out.list(&views)
+}
+
+/// One VM, and beside it what is installed on its host.
+async fn show(session: &Session, name: &str) -> Result<()> {
+    let mut view = VmView::from(session.client.vm(name).await?);
+    if let (Some(host), Some(_)) = (&view.placement.host, &view.vmm) {
+        // Shown without, should the host be gone by now.
+        let spec = session.client.host(host).await.ok().and_then(|host| host.spec);
+        view.compare(spec.and_then(|spec| spec.vmm));
+    }
+    session.out.show(&view)
+}
+
+/// What a wait waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Goal {
+    /// The guest runs.
+    Running,
+    /// Nothing of it runs.
+    Stopped,
+    /// It is no more.
+    Gone,
+}
+
+impl Goal {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Gone => "deleted",
+        }
+    }
+
+    /// Whether `vm` is where it ought to be; an error when it will not get there.
+    fn reached(self, vm: &v1::Vm) -> Result<bool> {
+        let (state, name) = (
+            vm.state(),
+            vm.spec
+                .as_ref()
+                .map(|spec| spec.name.as_str())
+                .unwrap_or_default(),
+        );
+        match (self, state) {
+            (Self::Running, v1::VmState::Running) | (Self::Stopped, v1::VmState::Stopped) => Ok(true),
+            // What failed does not run either.
+            (Self::Stopped, v1::VmState::Failed) if !vm.desired_running => Ok(true),
+            (Self::Running, v1::VmState::Failed) if !restarts(vm) => {
+                let reason = vm.reason.clone().unwrap_or_default();
+                let message = format!("{name} failed: {}", reason.message);
+                Err(CliError::new(Exit::Failed, &reason.code, message))
+            }
+            (Self::Running, _) if !vm.desired_running => {
+                let message = format!("{name} was stopped in the meantime");
+                Err(CliError::new(Exit::Refused, Code::VmStopped.as_str(), message))
+            }
+            (Self::Stopped, _) if vm.desired_running => {
+                let message = format!("{name} was started in the meantime");
+                Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message))
+            }
+            _ => Ok(false),
+        }
+    }
+}
+
+/// Whether the cluster will start a failed VM again by itself.
+fn restarts(vm: &v1::Vm) -> bool {
+    vm.spec
+        .as_ref()
+        .is_some_and(|spec| spec.restart() == v1::RestartPolicy::OnFailure)
+}
+
+async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::Vm, goal: Goal) -> Result<()> {
+    let accepted = VmView::from(accepted);
+    if args.no_wait {
+        let sentence = match accepted.deleting {
+            true => format!("deleting {}", accepted.name),
+            false => accepted.sentence(),
+        };
+        return session.out.done(&accepted, &sentence);
+    }
+    match await_goal(session, &args.vm, args.timeout, goal).await? {
+        Some(view) => session.out.done(&view, &view.sentence()),
+        None => session.out.done(&accepted, &format!("{} deleted", args.vm)),
+    }
+}
+
+/// Waits until the VM is where it ought to be; `None` when it is gone.
+async fn await_goal(session: &Session, name: &str, timeout: Duration, goal: Goal) -> Result<Option<VmView>> {
+    let what = format!("{name} to be {}", goal.word());
+    let wait = Wait::new(session.out, what, Deadline::after(timeout));
+    let ask = async || match goal {
+        Goal::Gone => session.client.find_vm(name).await,
+        _ => session.client.vm(name).await.map(Some),
+    };
+    let status = |vm: &Option<v1::Vm>| {
+        let Some(vm) = vm else {
+            return WaitStatus::Done;
+        };
+        match goal.reached(vm) {
+            Ok(true) => WaitStatus::Done,
+            Ok(false) => WaitStatus::Pending(state_and_reason(vm)),
+            Err(failure) => WaitStatus::Failed(failure),
+        }
+    };
+    Ok(wait.until(ask, status).await?.map(VmView::from))
+}
+
+/// Where the VM is instead, and why.
+fn state_and_reason(vm: &v1::Vm) -> String {
+    let reason = vm.reason.as_ref().filter(|reason| !reason.message.is_empty());
+    let is_ready = vm
+        .devices
+        .as_ref()
+        .is_none_or(|devices| devices.power_button_ready);
+    let deaf = (vm.shutdown > 0 && !is_ready)
+        .then(|| ": the guest ignores its power button; use --force-after or `ctl vm stop`".to_owned());
+    let why = reason
+        .map(|reason| format!(": {} [{}]", reason.message, reason.code))
+        .or(deaf)
+        .unwrap_or_default();
+    format!("it is {}{why}", VmState::from(vm.state()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vm(state: v1::VmState, desired_running: bool, restart: v1::RestartPolicy) -> v1::Vm {
+        v1::Vm {
+            spec: Some(v1::VmSpec {
+                name: "vm1".to_owned(),
+                restart: restart.into(),
+                ..Default::default()
+            }),
+            state: state.into(),
+            desired_running,
+            reason: Some(v1::Reason {
+                code: "vmm_died".to_owned(),
+                message: "it ended".to_owned(),
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_wait_for_running_ends_early_when_the_vm_will_not_run() {
+        use v1::RestartPolicy::{Never, OnFailure};
+        use v1::VmState::{Failed, Pending, Running, Stopping};
+        assert!(Goal::Running.reached(&vm(Running, true, Never)).unwrap());
+        assert!(!Goal::Running.reached(&vm(Pending, true, Never)).unwrap());
+        let failed = Goal::Running.reached(&vm(Failed, true, Never)).unwrap_err();
+        assert_eq!((failed.exit, failed.code.as_str()), (Exit::Failed, "vmm_died"));
+        assert!(!Goal::Running.reached(&vm(Failed, true, OnFailure)).unwrap());
+        assert_eq!(
+            Goal::Running
+                .reached(&vm(Stopping, false, Never))
+                .unwrap_err()
+                .exit,
+            Exit::Refused
+        );
+    }
+
+    #[test]
+    fn a_wait_for_stopped_ends_early_when_somebody_starts_it() {
+        use v1::RestartPolicy::Never;
+        use v1::VmState::{Running, Starting, Stopped};
+        assert!(Goal::Stopped.reached(&vm(Stopped, false, Never)).unwrap());
+        assert!(!Goal::Stopped.reached(&vm(Running, false, Never)).unwrap());
+        assert_eq!(
+            Goal::Stopped
+                .reached(&vm(Starting, true, Never))
+                .unwrap_err()
+                .exit,
+            Exit::Refused
+        );
+        assert!(!Goal::Gone.reached(&vm(Running, false, Never)).unwrap());
+    }
+
+    #[test]
+    fn a_wait_says_where_the_vm_stands_and_why() {
+        let vm = vm(v1::VmState::Pending, true, v1::RestartPolicy::Never);
+        assert_eq!(state_and_reason(&vm), "it is pending: it ended [vmm_died]");
+    }
+}
