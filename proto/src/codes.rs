@@ -134,6 +134,8 @@ codes! {
     GuestTripleFault = "guest_triple_fault", Aborted;
     /// The guest rebooted. The cluster starts the VM again.
     GuestReset = "guest_reset", Aborted;
+    /// The VM is being restarted, and waits for its guest to shut down.
+    Restarting = "restarting", Aborted;
     /// KVM could not emulate an instruction.
     GuestEmulationFailure = "guest_emulation_failure", Aborted;
     /// KVM failed in another way while entering or leaving the guest.

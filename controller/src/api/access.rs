@@ -43,6 +43,7 @@ impl Shared {
     /// # Errors
     /// `denied`, `unauthenticated`, or "not found" for what the caller does not see.
     pub(super) fn admit<R: Scoped>(&self, caller: &Caller, request: &R::Request) -> Result<Reader, ApiError> {
+        tracing::debug!(rpc = R::METHOD.name, "checking access");
         let permissions = self.consensus.read(|state| {
             let permissions = permissions_of(state, caller, self.consensus.now_ms(state))?;
             check::<R>(state, caller, &permissions, request)?;
@@ -152,7 +153,7 @@ mod tests {
     use drover_proto::v1::command::Kind;
     use drover_proto::v1::{
         CreateVm, CreateVmRequest, GetVmRequest, ListHostsRequest, ListVmsRequest, LogInRequest,
-        StartVmRequest, VmSpec,
+        StartVmRequest, UpdateVmRequest, VmSpec,
     };
 
     use super::*;
@@ -263,6 +264,26 @@ mod tests {
             Err(Code::Denied)
         );
         assert_eq!(ask::<rpc::GetVm>(&[role(Role::Operator, "")], &request), Ok(()));
+    }
+
+    #[test]
+    fn a_vm_user_updates_only_the_balloon_target_and_labels_stay_within_the_role() {
+        let update = |has, priority, labels: &[&str]| {
+            let request = UpdateVmRequest {
+                request_id: "r1".into(),
+                vm: "web".into(),
+                memory_target_mib: Some(32),
+                priority,
+                set_labels: labels.iter().map(|label| (*label).to_owned()).collect(),
+                ..UpdateVmRequest::default()
+            };
+            ask::<rpc::UpdateVm>(&[role(has, "team=web")], &request)
+        };
+        assert_eq!(update(Role::Viewer, 0, &[]), Err(Code::Denied));
+        assert_eq!(update(Role::VmUser, 0, &[]), Ok(()));
+        assert_eq!(update(Role::VmUser, 3, &[]), Err(Code::Denied));
+        assert_eq!(update(Role::Operator, 3, &["env=test"]), Ok(()));
+        assert_eq!(update(Role::Operator, 0, &["team=db"]), Err(Code::Denied));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use drover_proto::ApiError;
 use drover_proto::v1::{
     ChangeVmRequest, CreateVmRequest, DrainHostRequest, DrainPhase, RestoreVmRequest, StartVmRequest,
+    UpdateVmRequest,
 };
 use drover_state::{State, admission, drain_phase};
 use tokio::sync::MutexGuard;
@@ -70,7 +71,11 @@ pub(super) fn restore(state: &State, request: &RestoreVmRequest) -> Result<(), A
 }
 
 pub(super) fn resize(state: &State, request: &ChangeVmRequest) -> Result<(), ApiError> {
-    admission::admit_resize(state, request)
+    admission::admit_resize(state, &request.vm, request.vcpus, request.memory_mib)
+}
+
+pub(super) fn update(state: &State, request: &UpdateVmRequest) -> Result<(), ApiError> {
+    admission::admit_resize(state, &request.vm, request.vcpus, request.memory_mib)
 }
 
 pub(super) fn drain(state: &State, request: &DrainHostRequest) -> Result<(), ApiError> {

@@ -72,6 +72,7 @@ handlers! {
     ListVms => read_by(vms::list);
     GetVm => read_by(vms::get);
     CreateVm => call(vms::create);
+    UpdateVm => call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read_by(vms::explain_placement);
     ReadConsole => call(console::read);

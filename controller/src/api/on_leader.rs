@@ -234,7 +234,7 @@ impl Shared {
             match grpc.unary(request, path, Encoded).await {
                 Ok(answer) => ours(answer.metadata()).map(|()| answer.into_inner()),
                 Err(status) if is_transport_error(&status) => Err(lost(status.message())),
-                Err(status) => ours(status.metadata()).and(Err(ApiError::from(&status))),
+                Err(status) => ours(status.metadata()).and(Err(refusal_by(leader, path, &status))),
             }
         };
         let moved = async {
@@ -290,6 +290,16 @@ impl Decoder for Encoded {
     fn decode(&mut self, frame: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(frame.copy_to_bytes(frame.remaining())))
     }
+}
+
+/// The leader's refusal of a forwarded call. A leader of an older version may not know the method.
+fn refusal_by(leader: &Peer, path: &str, status: &Status) -> ApiError {
+    if status.code() != GrpcCode::Unimplemented {
+        return ApiError::from(status);
+    }
+    let method = path.rsplit('/').next().unwrap_or(path);
+    let message = format!("the leader {} is too old for {method}; upgrade it", leader.name);
+    ApiError::new(Code::ProtocolVersion, message)
 }
 
 fn unreadable(leader: &Peer, error: &DecodeError) -> ApiError {

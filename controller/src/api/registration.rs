@@ -151,7 +151,7 @@ async fn adopt(
     let unknown = call.api.consensus.read(|state| {
         state.keep_pool_news(&mut runs);
         if state.feature_level() < IDENTITIES {
-            runs.vms.iter_mut().for_each(clear_uuids);
+            runs.vms.iter_mut().for_each(clear_newer_fields);
         }
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
@@ -204,8 +204,8 @@ async fn adopt(
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
 }
 
-/// An agent may know UUIDs from the lost cluster. An older controller would stop at an entry that has them.
-fn clear_uuids(run: &mut VmRun) {
+/// An agent may know fields of feature level 2 from the lost cluster. An older controller would stop at an entry that has them.
+fn clear_newer_fields(run: &mut VmRun) {
     let Some(desired) = &mut run.desired else { return };
     let source = desired
         .restore
@@ -214,7 +214,7 @@ fn clear_uuids(run: &mut VmRun) {
     let snapshots = desired.snapshot.iter_mut().chain(source);
     let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
     for spec in specs.chain(&mut desired.spec) {
-        spec.uuid.clear();
+        super::vms::clear_newer_fields(spec);
     }
     if let Some(migration) = &mut desired.migration {
         migration.vm_uuid.clear();

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use drover_proto::rpc::{self, Rpc};
-use drover_proto::v1::{Role, Vm, VmSpec};
+use drover_proto::v1::{Role, UpdateVmRequest, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 use drover_state::limits::{DISKS_MAX, NICS_MAX};
 use drover_state::{State, changed_labels, labels_of_snapshot};
@@ -94,22 +94,29 @@ impl Scoped for rpc::CreateVm {
     }
 }
 
+impl Scoped for rpc::UpdateVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        relabelled(state, &request.vm, &request.set_labels, &request.remove_labels)
+    }
+
+    fn needs(request: &Self::Request) -> Role {
+        let only_target = UpdateVmRequest {
+            request_id: request.request_id.clone(),
+            vm: request.vm.clone(),
+            memory_target_mib: request.memory_target_mib,
+            ..UpdateVmRequest::default()
+        };
+        if *request == only_target {
+            Role::Unspecified
+        } else {
+            Role::Operator
+        }
+    }
+}
+
 impl Scoped for rpc::ChangeVm {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
-        let mut targets = vec![vm(state, "vm", &request.vm)];
-        let known = state.vm(&request.vm).map(labels_of).unwrap_or_default();
-        let changes = [
-            ("set_labels", &request.set_labels),
-            ("remove_labels", &request.remove_labels),
-        ];
-        let [set, remove] = changes.map(|(field, labels)| (field, labels.as_slice()));
-        // What cannot be changed is refused later.
-        if let Ok(labels) = changed_labels(known, set, remove)
-            && labels != known
-        {
-            targets.push(new_vm("set_labels", Cow::Owned(labels)));
-        }
-        Scope::Vms(targets)
+        relabelled(state, &request.vm, &request.set_labels, &request.remove_labels)
     }
 }
 
@@ -161,6 +168,19 @@ impl Scoped for rpc::RestoreVm {
         }
         Scope::Vms(targets)
     }
+}
+
+/// A VM before and after a change of its labels.
+fn relabelled<'a>(state: &'a State, name: &str, set: &[String], remove: &[String]) -> Scope<'a> {
+    let mut targets = vec![vm(state, "vm", name)];
+    let known = state.vm(name).map(labels_of).unwrap_or_default();
+    // What cannot be changed is refused later.
+    if let Ok(labels) = changed_labels(known, ("set_labels", set), ("remove_labels", remove))
+        && labels != known
+    {
+        targets.push(new_vm("set_labels", Cow::Owned(labels)));
+    }
+    Scope::Vms(targets)
 }
 
 /// What the first of `vms` with a role for it decides; `name` is what the request calls it.

@@ -3,10 +3,10 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CreateVm, CreateVmRequest, ExplainPlacementRequest, GetVmRequest, ListVmsRequest, ListVmsResponse,
-    PlacementExplanation, Vm, VmState,
+    PlacementExplanation, UpdateVmRequest, Vm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::cloud_input;
+use drover_state::{cloud_input, with_field_of_request};
 use drover_views::vm_state_word;
 
 use super::Shared;
@@ -20,8 +20,7 @@ use super::visible::Visible;
 /// Creates a VM from what its guest can boot and read.
 pub(super) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
     if let Some(spec) = &mut request.spec {
-        // The cluster chooses it, and an older controller would stop at an entry that has one.
-        spec.uuid.clear();
+        clear_newer_fields(spec);
     }
     check_boot_images(&call.api, request.spec.as_ref())?;
     let mut spec = request.spec.clone();
@@ -39,6 +38,36 @@ pub(super) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
         start: request.start,
     });
     call.change(&request.request_id, create).await
+}
+
+/// Clears the fields that the cluster sets from feature level 2 on. An older controller would stop at an entry that has them.
+pub(super) fn clear_newer_fields(spec: &mut VmSpec) {
+    spec.uuid.clear();
+    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+}
+
+/// Changes a VM, after the checks of [`create`] for its new images and cloud-init options.
+pub(super) async fn update(call: Call, mut request: UpdateVmRequest) -> Result<Vm, ApiError> {
+    let mut new = call.api.consensus.read(|state| {
+        let now = state.vm(&request.vm).and_then(|vm| vm.spec.as_ref());
+        let changed = |asked: &Option<String>, now: Option<&String>| {
+            asked.clone().filter(|name| Some(name) != now).unwrap_or_default()
+        };
+        VmSpec {
+            kernel: changed(&request.kernel, now.map(|spec| &spec.kernel)),
+            initrd: changed(&request.initrd, now.map(|spec| &spec.initrd)),
+            cloud_init: request.cloud_init.as_ref().and_then(|change| change.set.clone()),
+            ..VmSpec::default()
+        }
+    });
+    check_boot_images(&call.api, Some(&new)).map_err(with_field_of_request)?;
+    cloud_input::prepare(Some(&mut new)).map_err(with_field_of_request)?;
+    if let Some(change) = &mut request.cloud_init {
+        change.set = new.cloud_init;
+    }
+    let _guard = check_admission(&call, &request, Some(admission::update)).await?;
+    let request_id = std::mem::take(&mut request.request_id);
+    call.change(&request_id, Kind::UpdateVm(request)).await
 }
 
 /// Copies only the VMs that are answered with: the state is locked meanwhile.

@@ -1,4 +1,4 @@
-//! Stops a VM whose guest does not shut down in time.
+//! Ends the run of a guest that does not shut down in time, for a shutdown or a restart.
 //!
 //! The time is counted by the leader's monotonic clock since it first saw the request. So neither a changed system
 //! clock nor a new leader, which starts counting again, shortens it.
@@ -49,7 +49,9 @@ impl Reconciler for Shutdowns {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{CreateVm, DeleteVm, PlaceVm, ReportVmRequest, ShutdownVm, StartVm};
+    use drover_proto::v1::{
+        CreateVm, DeleteVm, PlaceVm, ReportVmRequest, RestartVmRequest, ShutdownVm, StartVm,
+    };
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
@@ -108,6 +110,24 @@ mod tests {
         apply(&mut state, commands[0].clone());
         assert_eq!(state.vm("vm1").unwrap().state(), VmState::Stopping);
         assert!(task.plan(&state, later(begin, 9_000)).is_empty());
+    }
+
+    #[test]
+    fn a_restart_is_forced_once_when_its_time_is_over() {
+        let (mut state, begin) = (running(), now());
+        let mut task = Shutdowns::default();
+        let restart = RestartVmRequest {
+            name: "vm1".into(),
+            force_after_ms: 10,
+            ..Default::default()
+        };
+        apply(&mut state, Kind::RestartVm(restart));
+        assert!(task.plan(&state, begin).is_empty());
+        let force = task.plan(&state, later(begin, 10)).remove(0);
+        apply(&mut state, force);
+        let vm = state.vm("vm1").unwrap();
+        assert!(vm.state() == VmState::Stopping && vm.desired_running && vm.restarting);
+        assert!(task.plan(&state, later(begin, 20)).is_empty());
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use drover_proto::v1::{ChangeVmRequest, Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
+use drover_proto::v1::{Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::affinity::Rules;
@@ -188,24 +188,25 @@ pub fn admit_start(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
     admit(state, spec, "start")
 }
 
-/// Whether the policy would allow a stopped or waiting VM to run with the size that is asked for. It may always shrink.
+/// Whether the policy would allow a stopped or waiting VM to run with this size; 0 leaves a value unchanged. It may
+/// always shrink.
 ///
 /// # Errors
 /// `no_host_fits`, with the numbers.
-pub fn admit_resize(state: &State, asked: &ChangeVmRequest) -> Result<(), ApiError> {
+pub fn admit_resize(state: &State, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), ApiError> {
     // `apply` refuses the others.
-    let Some(now) = state.vm(&asked.vm).filter(|vm| !occupies(vm)).map(spec_of) else {
+    let Some(now) = state.vm(vm).filter(|vm| !occupies(vm)).map(spec_of) else {
         return Ok(());
     };
-    if asked.vcpus <= now.vcpus && asked.memory_mib <= now.memory_mib {
+    if vcpus <= now.vcpus && memory_mib <= now.memory_mib {
         return Ok(());
     }
     let mut resized = now.clone();
-    if asked.vcpus != 0 {
-        resized.vcpus = asked.vcpus;
+    if vcpus != 0 {
+        resized.vcpus = vcpus;
     }
-    if asked.memory_mib != 0 {
-        resized.memory_mib = asked.memory_mib;
+    if memory_mib != 0 {
+        resized.memory_mib = memory_mib;
     }
     admit(state, &resized, "resize")
 }

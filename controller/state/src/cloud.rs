@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 use drover_proto::ApiError;
-use drover_proto::v1::{CloudInit, CloudSeed, Snapshot, Vm, VmSpec};
+use drover_proto::v1::{CloudInit, CloudInitChange, CloudSeed, Snapshot, Vm, VmSpec};
 
 use crate::addresses;
 use crate::fields::{invalid, quoted};
@@ -141,20 +141,72 @@ pub(crate) fn check_total_bytes(state: &State, spec: &VmSpec, field: &str) -> Re
     if state.feature_level() < SSH_KEY_OPTIONS {
         cloud.ssh_keys.iter().try_for_each(|key| ssh_key(key))?;
     }
+    check_space(state, bytes_of(cloud), field)
+}
+
+/// Whether the cluster has space for the cloud-init data of `spec` instead of that of `now`.
+pub(crate) fn check_growth(state: &State, now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
+    let bytes = |spec: &VmSpec| spec.cloud_init.as_ref().map_or(0, bytes_of);
+    match bytes(spec).saturating_sub(bytes(now)) {
+        0 => Ok(()),
+        more => check_space(state, more, "cloud_init"),
+    }
+}
+
+fn check_space(state: &State, more_bytes: usize, field: &str) -> Result<(), ApiError> {
     let vms = state.vms().map(spec_of);
     let specs = vms.chain(state.snapshots().filter_map(|snapshot| snapshot.spec.as_ref()));
     let taken: usize = specs
         .filter_map(|spec| spec.cloud_init.as_ref())
         .map(bytes_of)
         .sum();
-    if taken + bytes_of(cloud) <= CLOUD_CLUSTER_BYTES_MAX {
+    if taken + more_bytes <= CLOUD_CLUSTER_BYTES_MAX {
         return Ok(());
     }
     let message = format!(
-        "{field} has {} bytes of cloud-init data; VMs and snapshots use {taken} of {CLOUD_CLUSTER_BYTES_MAX} in this cluster",
-        bytes_of(cloud)
+        "{field} adds {more_bytes} bytes of cloud-init data; VMs and snapshots use {taken} of {CLOUD_CLUSTER_BYTES_MAX} in this cluster"
     );
     Err(invalid(field, message))
+}
+
+/// Changes the cloud-init options, after removing all of them if `clear` is set.
+///
+/// cloud-init applies the hostname at every boot, but the other options only once per instance id. So only a change of
+/// those gives the guest a new id, which also makes cloud-init replace its SSH host keys.
+pub(crate) fn change(spec: &mut VmSpec, clear: bool, asked: Option<&CloudInitChange>) {
+    let kept = spec.cloud_init.clone().filter(|_| !clear);
+    let cloud = match asked {
+        Some(asked) => Some(changed_options(kept.unwrap_or_default(), asked)),
+        None => kept,
+    };
+    if cloud == spec.cloud_init {
+        return;
+    }
+    let once_per_instance = |cloud: &CloudInit| CloudInit {
+        hostname: String::new(),
+        ..cloud.clone()
+    };
+    if cloud.is_some()
+        && cloud.as_ref().map(once_per_instance) != spec.cloud_init.as_ref().map(once_per_instance)
+    {
+        spec.cloud_init_instance += 1;
+    }
+    spec.cloud_init_revision += 1;
+    spec.cloud_init = cloud;
+}
+
+fn changed_options(now: CloudInit, asked: &CloudInitChange) -> CloudInit {
+    fn option<T: Default + PartialEq>(now: T, new: T, clear: bool) -> T {
+        if clear || new != T::default() { new } else { now }
+    }
+    let new = asked.set.clone().unwrap_or_default();
+    CloudInit {
+        user_data: option(now.user_data, new.user_data, asked.clear_user_data),
+        hostname: option(now.hostname, new.hostname, asked.clear_hostname),
+        ssh_keys: option(now.ssh_keys, new.ssh_keys, asked.clear_ssh_keys),
+        network_config: option(now.network_config, new.network_config, asked.clear_network_config),
+        user_data_bytes: now.user_data_bytes,
+    }
 }
 
 /// The generated files of a new run, without the user data. A restored VM gets the files that its guest has already
@@ -170,17 +222,25 @@ pub(crate) fn build_seed(state: &State, vm: &Vm) -> Option<CloudSeed> {
     } else {
         cloud.network_config.clone()
     };
-    let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
     Some(CloudSeed {
         user_data: Vec::new(),
-        meta_data: meta_data(cloud, &spec.name, created_ms),
+        meta_data: meta_data(cloud, &spec.name, &instance_id(vm)),
         network_config,
     })
 }
 
-/// Instance id, hostname and SSH keys. The id consists of the VM's name and creation time: cloud-init runs once per
-/// instance.
-fn meta_data(cloud: &CloudInit, vm: &str, created_ms: u64) -> String {
+/// The VM's name and creation time, and the number of changes that cloud-init had to apply since.
+fn instance_id(vm: &Vm) -> String {
+    let spec = spec_of(vm);
+    let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
+    match spec.cloud_init_instance {
+        0 => format!("{}-{created_ms}", spec.name),
+        changes => format!("{}-{created_ms}-{changes}", spec.name),
+    }
+}
+
+/// Instance id, hostname and SSH keys.
+fn meta_data(cloud: &CloudInit, vm: &str, instance_id: &str) -> String {
     let hostname = if cloud.hostname.is_empty() {
         vm
     } else {
@@ -188,7 +248,7 @@ fn meta_data(cloud: &CloudInit, vm: &str, created_ms: u64) -> String {
     };
     let mut text = format!(
         "instance-id: {}\nlocal-hostname: {}\n",
-        yaml_string(&format!("{vm}-{created_ms}")),
+        yaml_string(instance_id),
         yaml_string(hostname)
     );
     if !cloud.ssh_keys.is_empty() {

@@ -87,7 +87,7 @@ pub const LARGE_BACKUPS: u32 = 2;
 /// a stop and a start had come just before.
 pub const LOST_SHUTDOWNS: u32 = 2;
 
-/// The CPU profile `cluster`, which is the default, and changing a VM's profile.
+/// The CPU profile `cluster`, which is the default.
 pub const CLUSTER_CPUS: u32 = 2;
 
 /// Guests in networks with NAT are configured by DHCP, and a host without tunnels is refused with the remedy.
@@ -101,7 +101,6 @@ pub const IDENTITIES: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
-        Kind::ChangeVm(change) if !change.cpu_profile.is_empty() => CLUSTER_CPUS,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
         {

@@ -57,7 +57,7 @@ mod volumes;
 pub use affinity::{broken_rules, broken_rules_as_seen};
 pub use apply::{
     Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent,
-    known_answer, may_restart, needs_failover, power_orders, refusal,
+    known_answer, may_restart, needs_failover, power_orders, refusal, with_field_of_request,
 };
 pub use cloud::without_secrets;
 pub use cpu::cpu_features_lacking;

@@ -25,7 +25,7 @@ pub trait Revised {
 
 impl Revised for VmSpec {
     fn specification(&self) -> Vec<u8> {
-        // cloud-init cannot be changed.
+        // The options may be secret; `cloud_init_revision` stands for them.
         let cloud_init = None;
         Self {
             cloud_init,

@@ -89,6 +89,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     cloud::check(&spec)?;
     spec.devices_revision = 0;
     (spec.memory_target_mib, spec.memory_revision) = (0, 0);
+    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
     if let Some(cloud) = &mut spec.cloud_init {
         cloud.user_data_bytes = 0;
     }

@@ -44,6 +44,15 @@ pub(crate) fn stale_epoch(field: &str, given: u64, vm: &Vm) -> ApiError {
     ApiError::new(Code::StaleEpoch, message).field(field)
 }
 
+/// Refuses if the VM is being deleted.
+pub(crate) fn check_not_deleting(field: &str, vm: &Vm) -> Result<(), ApiError> {
+    if !vm.deleting {
+        return Ok(());
+    }
+    let message = format!("{} is being deleted", spec_of(vm).name);
+    Err(ApiError::new(Code::VmState, message).field(field))
+}
+
 /// Refuses if a snapshot of the VM is being taken.
 pub(crate) fn check_no_snapshot(field: &str, vm: &Vm) -> Result<(), ApiError> {
     if vm.snapshot.is_empty() {

@@ -25,3 +25,4 @@ mod rest;
 mod restores;
 mod slow_callers;
 mod support;
+mod vms;

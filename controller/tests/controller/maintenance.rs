@@ -53,6 +53,12 @@ async fn an_enforced_policy_refuses_starts_resizes_and_drains() {
     };
     let refused = fault(admin.change_vm(resize(600)).await);
     assert!(refused.message.starts_with("cannot resize c"), "{refused}");
+    let update = v1::UpdateVmRequest {
+        vm: "c".into(),
+        memory_mib: 600,
+        ..Default::default()
+    };
+    assert_eq!(fault(admin.update_vm(update).await), refused);
     admin.change_vm(resize(300)).await.unwrap();
 
     let is_placed = |state: &State| state.vm("a").is_some_and(drover_state::occupies);

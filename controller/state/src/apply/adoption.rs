@@ -194,7 +194,7 @@ impl Tx<'_> {
         let vm = self.vm_mut(&run.vm);
         let was_unconfirmed = std::mem::take(&mut vm.adoptable_epoch) != 0;
         if !continues || vm.state() != VmState::Stopping {
-            let keeps_shutdown = continues && !was_unconfirmed && !vm.desired_running;
+            let keeps_shutdown = continues && !was_unconfirmed && (!vm.desired_running || vm.restarting);
             self.place_reported(host, run, continues, keeps_shutdown);
             let since = if is_same { "" } else { ", started after the backup" };
             let message = format!("{} runs on {host}, reported by its agent{since}", run.vm);
@@ -206,7 +206,7 @@ impl Tx<'_> {
     }
 
     /// Makes the reported run the VM's current one. `continues`: the state has it as the current one already.
-    /// `keeps_shutdown`: a user has asked for a shutdown since the restore.
+    /// `keeps_shutdown`: a user has asked for a shutdown or a restart since the restore.
     fn place_reported(&mut self, host: &str, run: &VmRun, continues: bool, keeps_shutdown: bool) {
         let desired = run.desired.as_ref();
         let shown = desired.map_or(&[][..], |desired| &desired.optional_cpu_features);
@@ -315,7 +315,8 @@ impl Tx<'_> {
             ..CloudInit::default()
         });
         let is_same = known.cloud_init.as_ref().map(user_data) == reported.as_ref().map(user_data);
-        let cloud_init = if is_same || reported.is_none() {
+        let was_changed = spec.cloud_init_revision > known.cloud_init_revision;
+        let cloud_init = if is_same || reported.is_none() && !was_changed {
             known.cloud_init.clone()
         } else {
             reported

@@ -14,7 +14,7 @@ use crate::hosts::is_being_switched_off;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
 use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
-use crate::vm_checks::{is_highly_available, stale_epoch, wrong_vm_state};
+use crate::vm_checks::{check_not_deleting, is_highly_available, stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     /// The host's lease has expired, so the VM no longer runs there and the next run may begin. One entry does both
@@ -59,15 +59,14 @@ impl Tx<'_> {
 
     pub(super) fn set_vm_availability(&mut self, set: &SetVmAvailabilityRequest) -> Applied {
         let name = &set.vm;
-        if self.known_vm("vm", name)?.deleting {
-            let message = format!("{name} is being deleted");
-            return Err(ApiError::new(Code::VmState, message).field("vm"));
-        }
-        fields::priority("priority", set.priority)?;
-        let Ok(restart) = RestartPolicy::try_from(set.restart) else {
-            let message = format!("restart must be 1 (never) or 2 (on failure), got {}", set.restart);
-            return Err(ApiError::new(Code::InvalidArgument, message).field("restart"));
-        };
+        check_not_deleting("vm", self.known_vm("vm", name)?)?;
+        check_availability(set.restart, set.priority)?;
+        self.store_availability(name, set.restart(), set.priority);
+        Ok(self.vm_response(name, true))
+    }
+
+    /// Sets the values that [`check_availability`] has accepted, unless they are unspecified.
+    pub(super) fn store_availability(&mut self, name: &str, restart: RestartPolicy, priority: i32) {
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);
         let spec = vm.spec.get_or_insert_default();
@@ -75,10 +74,10 @@ impl Tx<'_> {
         if restart != RestartPolicy::Unspecified {
             spec.set_restart(restart);
         }
-        if set.priority != 0 {
-            spec.priority = set.priority;
+        if priority != 0 {
+            spec.priority = priority;
             if let Some(before_restore) = &mut vm.spec_before_restore {
-                before_restore.priority = set.priority;
+                before_restore.priority = priority;
             }
         }
         if before != (spec.restart, spec.priority) {
@@ -92,7 +91,6 @@ impl Tx<'_> {
         if restart != RestartPolicy::Unspecified {
             self.leave_alone(name, restart == RestartPolicy::Never);
         }
-        Ok(self.vm_response(name, true))
     }
 
     /// Schedules the restart of a failed run, if there is one.
@@ -117,6 +115,16 @@ impl Tx<'_> {
             0
         };
     }
+}
+
+/// Checks a restart policy and a priority from a request.
+pub(super) fn check_availability(restart: i32, priority: i32) -> Result<(), ApiError> {
+    fields::priority("priority", priority)?;
+    if RestartPolicy::try_from(restart).is_ok() {
+        return Ok(());
+    }
+    let message = format!("restart must be 1 (never) or 2 (on failure), got {restart}");
+    Err(ApiError::new(Code::InvalidArgument, message).field("restart"))
 }
 
 /// Exponential backoff.

@@ -1,60 +1,85 @@
-//! Changes to a VM after its creation. Devices, guest memory and availability have their own files.
+//! Changes to a VM's settings after its creation. Devices have their own file.
+//!
+//! `UpdateVm` makes all checks of `ChangeVm`, `SetVmAvailability` and `SetVmMemory` before it stores anything. Those three
+//! remain for released clients and logs.
 
-use drover_proto::v1::{ChangeVmRequest, VmSpec};
+use drover_proto::v1::{ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
+use super::availability::check_availability;
+use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
 use crate::affinity::{check_rules, has_labels};
 use crate::fields::quoted;
 use crate::labels::changed_labels;
 use crate::snapshots::start_purpose;
 use crate::state::{occupies, spec_of};
-use crate::{fields, placement, validate};
+use crate::vm_checks::check_not_deleting;
+use crate::{cloud, fields, images, placement, validate};
 
 impl Tx<'_> {
-    pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
+    pub(super) fn update_vm(&mut self, asked: &UpdateVmRequest) -> Applied {
         let name = &asked.vm;
         let vm = self.known_vm("vm", name)?;
-        let refused = |what: &str| Err(ApiError::new(Code::VmState, format!("{name} {what}")).field("vm"));
-        if vm.deleting {
-            return refused("is being deleted");
+        let now = spec_of(vm);
+        let spec = self.changed(now, asked)?;
+        check_availability(asked.restart, asked.priority)?;
+        let changes_target =
+            |mib: &u64| spec.memory_target_mib != stored_memory_target(*mib, spec.memory_mib);
+        let target_mib = asked.memory_target_mib.filter(changes_target);
+        let target_mib = target_mib.map(|mib| if mib == 0 { spec.memory_mib } else { mib });
+        let keeps_availability =
+            [0, now.restart].contains(&asked.restart) && [0, now.priority].contains(&asked.priority);
+        if spec != *now || target_mib.is_some() || !keeps_availability {
+            check_not_deleting("vm", vm)?;
         }
-        let resizes = asked.vcpus != 0 || asked.memory_mib != 0;
-        if resizes && occupies(vm) {
-            return refused("must be stopped to change its vCPUs or memory: use `ctl vm shutdown`");
+        let of_next_run = changes_of_next_run(now, &spec);
+        if !of_next_run.is_empty() {
+            check_stopped(vm, &of_next_run.join(", "))?;
         }
-        if resizes && vm.restore.is_some() {
-            return refused("is being restored from a snapshot and keeps its vCPUs and memory");
+        self.check_boot_change(now, &spec)
+            .map_err(with_field_of_request)?;
+        self.check_still_feasible(vm, &spec)?;
+        if let Some(mib) = target_mib {
+            check_memory_target(vm, &spec, "memory_target_mib", mib)?;
         }
-        let changes_profile = !asked.cpu_profile.is_empty() && asked.cpu_profile != spec_of(vm).cpu_profile;
-        if changes_profile && (occupies(vm) || vm.restore.is_some()) {
-            return refused("must be stopped to change its CPU profile: use `ctl vm shutdown`");
+        self.store_spec(name, spec);
+        self.store_availability(name, asked.restart(), asked.priority);
+        if let Some(mib) = target_mib {
+            self.store_memory_target(name, mib);
         }
-        let spec = self.changed(spec_of(vm), asked)?;
-        if *spec_of(vm) == spec {
-            return Ok(self.vm_response(name, true));
-        }
-        let only_labels = VmSpec {
-            labels: spec_of(vm).labels.clone(),
-            ..spec.clone()
-        } == *spec_of(vm);
-        if !only_labels {
-            let purpose = start_purpose(self.state, vm);
-            placement::check_feasible(self.state, &spec, purpose, |host| has_labels(&spec, host))?;
-        }
-        let (now_ms, caller) = (self.now_ms, self.caller);
-        let vm = self.vm_mut(name);
-        vm.spec = Some(spec);
-        vm.changed_ms = now_ms;
-        self.vm_event(
-            "vm.changed",
-            name,
-            format!("{caller} changed the configuration of {name}"),
-        );
         Ok(self.vm_response(name, true))
     }
 
-    fn changed(&self, now: &VmSpec, asked: &ChangeVmRequest) -> Result<VmSpec, ApiError> {
+    /// Unlike in `UpdateVm`, any size in the request counts as a new one.
+    pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
+        let name = &asked.vm;
+        let vm = self.known_vm("vm", name)?;
+        check_not_deleting("vm", vm)?;
+        if asked.vcpus != 0 || asked.memory_mib != 0 {
+            check_stopped(vm, "vCPUs or memory")?;
+        }
+        let update = UpdateVmRequest {
+            vcpus: asked.vcpus,
+            memory_mib: asked.memory_mib,
+            host: asked.host.clone(),
+            clear_rules: asked.clear_rules,
+            rules: asked.rules.clone(),
+            set_labels: asked.set_labels.clone(),
+            remove_labels: asked.remove_labels.clone(),
+            ..UpdateVmRequest::default()
+        };
+        let mut spec = self.changed(spec_of(vm), &update)?;
+        if asked.memory_mib != 0 {
+            clear_memory_target(&mut spec);
+        }
+        self.check_still_feasible(vm, &spec)?;
+        self.store_spec(name, spec);
+        Ok(self.vm_response(name, true))
+    }
+
+    /// The specification with all changes except those of availability and balloon target.
+    fn changed(&self, now: &VmSpec, asked: &UpdateVmRequest) -> Result<VmSpec, ApiError> {
         let mut spec = now.clone();
         if asked.vcpus != 0 {
             fields::vcpus("vcpus", asked.vcpus)?;
@@ -63,16 +88,24 @@ impl Tx<'_> {
         if asked.memory_mib != 0 {
             fields::memory_mib("memory_mib", asked.memory_mib)?;
             spec.memory_mib = asked.memory_mib;
-            // The guest gets all of its memory again.
-            if spec.memory_target_mib != 0 {
-                spec.memory_target_mib = 0;
-                spec.memory_revision += 1;
-            }
+        }
+        if spec.memory_mib != now.memory_mib {
+            clear_memory_target(&mut spec);
         }
         if !asked.cpu_profile.is_empty() {
             let level = self.state.feature_level();
             spec.cpu_profile = validate::cpu_profile(level, "cpu_profile", &asked.cpu_profile)?;
         }
+        for (value, new) in [
+            (&mut spec.kernel, &asked.kernel),
+            (&mut spec.initrd, &asked.initrd),
+            (&mut spec.cmdline, &asked.cmdline),
+        ] {
+            if let Some(new) = new {
+                value.clone_from(new);
+            }
+        }
+        cloud::change(&mut spec, asked.clear_cloud_init, asked.cloud_init.as_ref());
         if let Some(host) = &asked.host {
             if !host.is_empty() && self.state.host(host).is_none() {
                 let message = format!("host {} not found", quoted(host));
@@ -84,8 +117,8 @@ impl Tx<'_> {
             spec.rules.clear();
         }
         // A rule that is sent again replaces the old one, whether required or preferred.
-        let said = |rule: &drover_proto::v1::PlacementRule| {
-            let same = |new: &drover_proto::v1::PlacementRule| new.kind == rule.kind && new.name == rule.name;
+        let said = |rule: &PlacementRule| {
+            let same = |new: &PlacementRule| new.kind == rule.kind && new.name == rule.name;
             asked.rules.iter().any(same)
         };
         spec.rules.retain(|rule| !said(rule));
@@ -98,4 +131,100 @@ impl Tx<'_> {
         )?;
         Ok(spec)
     }
+
+    /// Makes the checks of a new VM if what the VM boots changes. Other changes stay possible for a VM that cannot boot at
+    /// the moment, such as one whose only disk was detached.
+    fn check_boot_change(&self, now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
+        let keeps_images = now.kernel == spec.kernel && now.initrd == spec.initrd;
+        if keeps_images && now.cmdline == spec.cmdline && now.cloud_init == spec.cloud_init {
+            return Ok(());
+        }
+        validate::vm_spec(self.state.feature_level(), Some(spec))?;
+        images::check_images_exist(self.state, spec)?;
+        cloud::check_growth(self.state, now, spec)
+    }
+
+    /// Whether any host could run the VM with `spec`. Labels may change even if none could.
+    fn check_still_feasible(&self, vm: &Vm, spec: &VmSpec) -> Result<(), ApiError> {
+        let with_old_labels = VmSpec {
+            labels: spec_of(vm).labels.clone(),
+            ..spec.clone()
+        };
+        if with_old_labels == *spec_of(vm) {
+            return Ok(());
+        }
+        let purpose = start_purpose(self.state, vm);
+        placement::check_feasible(self.state, spec, purpose, |host| has_labels(spec, host))
+    }
+
+    /// The event names the settings but not their values, which may be secret.
+    fn store_spec(&mut self, name: &str, spec: VmSpec) {
+        let (now_ms, caller) = (self.now_ms, self.caller);
+        let vm = self.vm_mut(name);
+        let now = spec_of(vm);
+        if *now == spec {
+            return;
+        }
+        let mut settings = changes_of_next_run(now, &spec);
+        settings.extend(names_of([
+            ("balloon target", now.memory_target_mib != spec.memory_target_mib),
+            ("pinned host", now.host != spec.host),
+            ("placement rules", now.rules != spec.rules),
+            ("labels", now.labels != spec.labels),
+        ]));
+        vm.spec = Some(spec);
+        vm.changed_ms = now_ms;
+        let message = format!(
+            "{caller} changed the configuration of {name}: {}",
+            settings.join(", ")
+        );
+        self.vm_event("vm.changed", name, message);
+    }
+}
+
+/// The changed settings that a running guest cannot take over.
+fn changes_of_next_run(now: &VmSpec, spec: &VmSpec) -> Vec<&'static str> {
+    names_of([
+        ("vCPUs", now.vcpus != spec.vcpus),
+        ("memory", now.memory_mib != spec.memory_mib),
+        ("CPU profile", now.cpu_profile != spec.cpu_profile),
+        ("kernel", now.kernel != spec.kernel),
+        ("initrd", now.initrd != spec.initrd),
+        ("command line", now.cmdline != spec.cmdline),
+        ("cloud-init options", now.cloud_init != spec.cloud_init),
+    ])
+}
+
+/// The names of the settings that have changed.
+fn names_of<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static str> {
+    let changed = settings.into_iter().filter(|(_, has_changed)| *has_changed);
+    changed.map(|(name, _)| name).collect()
+}
+
+/// Refuses to change `settings` while the VM has a run, or waits for the one of a snapshot.
+fn check_stopped(vm: &Vm, settings: &str) -> Result<(), ApiError> {
+    let name = &spec_of(vm).name;
+    let message = if occupies(vm) {
+        format!("{name} must be stopped to change its {settings}: use `ctl vm shutdown`")
+    } else if vm.restore.is_some() {
+        format!("{name} is being restored from a snapshot and keeps its {settings}")
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(Code::VmState, message).field("vm"))
+}
+
+/// Gives the guest all of its memory again.
+fn clear_memory_target(spec: &mut VmSpec) {
+    if spec.memory_target_mib != 0 {
+        spec.memory_target_mib = 0;
+        spec.memory_revision += 1;
+    }
+}
+
+/// Renames the field of an error from a check of a whole specification to that of `UpdateVmRequest`: `spec.kernel` becomes
+/// `kernel`, and `spec.cloud_init.hostname` becomes `cloud_init.hostname`.
+pub fn with_field_of_request(fault: ApiError) -> ApiError {
+    let field = fault.field.trim_start_matches("spec.").to_owned();
+    fault.field(field)
 }

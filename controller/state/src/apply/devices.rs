@@ -20,13 +20,14 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded};
 use crate::fields::quoted;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
 use crate::purpose::Purpose;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
-use crate::vm_checks::{check_no_restore, check_no_snapshot};
+use crate::vm_checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 use crate::{addresses, networks, placement, serials, validate, volumes};
 
 /// The slots of all disks and NICs, in the order in which unnumbered ones are assigned.
@@ -99,9 +100,7 @@ impl Tx<'_> {
     /// Refuses if the VM's devices cannot be changed now.
     fn check_changeable(&mut self, name: &str) -> Result<(), ApiError> {
         let vm = self.known_vm("vm", name)?;
-        if vm.deleting {
-            return Err(ApiError::new(Code::VmState, format!("{name} is being deleted")).field("vm"));
-        }
+        check_not_deleting("vm", vm)?;
         if !vm.migration.is_empty() {
             let message = format!(
                 "{name} is being migrated by {}; change its devices before or after the migration",
@@ -340,19 +339,15 @@ impl Tx<'_> {
     pub(super) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {
         let name = asked.name.as_str();
         let vm = self.known_vm("name", name)?;
-        if vm.deleting {
-            return Err(ApiError::new(Code::VmState, format!("{name} is being deleted")).field("name"));
-        }
+        check_not_deleting("name", vm)?;
         let is_ending = vm.state() == VmState::Stopping && self.state.feature_level >= LOST_SHUTDOWNS;
         if !occupies(vm) || is_ending {
             return self.stop(name);
         }
         if vm.state() != VmState::Stopping {
             let vm = self.vm_mut(name);
-            vm.desired_running = false;
-            // Always a new number: the VMM presses the button once per number.
-            vm.shutdowns = vm.shutdowns.max(vm.shutdown) + 1;
-            (vm.shutdown, vm.force_after_ms) = (vm.shutdowns, asked.force_after_ms);
+            (vm.desired_running, vm.restarting) = (false, false);
+            self.press_power_button(name, asked.force_after_ms);
             let caller = self.caller;
             self.vm_event(
                 "vm.shutdown",
@@ -363,6 +358,15 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
+    /// Asks the guest to shut down, for a shutdown or a restart. Replaces an earlier request and its time limit.
+    pub(super) fn press_power_button(&mut self, name: &str, force_after_ms: u64) {
+        let vm = self.vm_mut(name);
+        // Always a new number: the VMM presses the button once per number.
+        vm.shutdowns = vm.shutdowns.max(vm.shutdown) + 1;
+        (vm.shutdown, vm.force_after_ms) = (vm.shutdowns, force_after_ms);
+        explain_restart(vm);
+    }
+
     pub(super) fn force_off_vm(&mut self, force: &ForceOffVm) -> Applied {
         let vm = self.known_vm("vm", &force.vm)?;
         let stands = force.shutdown != 0 && (epoch_of(vm), vm.shutdown) == (force.epoch, force.shutdown);
@@ -370,7 +374,14 @@ impl Tx<'_> {
             let message = format!("the shutdown of {} is no longer requested", force.vm);
             return Err(ApiError::new(Code::VmState, message).field("vm"));
         }
-        self.stop(&force.vm)
+        let name = &force.vm;
+        if !vm.restarting {
+            return self.stop(name);
+        }
+        let message = format!("the guest of {name} has not shut down in time: its restart is forced");
+        self.vm_event("vm.restarting", name, message);
+        self.force_restart(name);
+        Ok(self.vm_response(name, true))
     }
 }
 

@@ -3,8 +3,8 @@
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`, `quarantine`, `vms`,
-//! `changes`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`, `recovery`,
-//! `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit` writes the audit log.
+//! `restarts`, `changes`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`,
+//! `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -28,6 +28,7 @@ mod policy;
 mod pool_reports;
 mod quarantine;
 mod recovery;
+mod restarts;
 mod snapshots;
 mod vm_uuids;
 mod vms;
@@ -35,6 +36,7 @@ mod volumes;
 
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use bmc::{PowerChange, PowerOrder, power_orders};
+pub use changes::with_field_of_request;
 pub use devices::has_disk_problem;
 
 use drover_proto::v1::command::Kind;

@@ -316,6 +316,8 @@ impl Tx<'_> {
         if !occupies(self.vm_mut(name)) {
             return;
         }
+        // A user may have stopped the VM since.
+        self.vm_mut(name).restarting = false;
         let host = host_of(self.vm_mut(name)).to_owned();
         let why = || reason(Code::Recovering, format!("{host} has not reported its VMs yet"));
         self.abort_uncommitted(name, why());

@@ -21,7 +21,8 @@ use drover_proto::{ApiError, Code};
 
 use super::availability::is_disk_locked;
 use super::leases::{host_lost_message, is_left_alone};
-use super::{Applied, Tx, bounded, may_restart, reason};
+use super::restarts::explain_restart;
+use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
 use crate::affinity::has_labels;
 use crate::dependents::left_behind;
 use crate::fields::{listed, quoted};
@@ -30,7 +31,7 @@ use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::purpose::Purpose;
 use crate::snapshots::{snapshot_number, start_purpose};
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
-use crate::vm_checks::{is_highly_available, stale_epoch, wrong_vm_state};
+use crate::vm_checks::{check_not_deleting, is_highly_available, stale_epoch, wrong_vm_state};
 use crate::{addresses, cloud, cpu, fields, images, placement, serials, validate, volumes};
 
 impl Tx<'_> {
@@ -99,9 +100,7 @@ impl Tx<'_> {
 
     pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
-        if vm.deleting {
-            return Err(ApiError::new(Code::VmState, format!("{name} is being deleted")).field("name"));
-        }
+        check_not_deleting("name", vm)?;
         let state = vm.state();
         if vm.desired_running && state != VmState::Failed {
             return Ok(self.vm_response(name, true));
@@ -157,10 +156,16 @@ impl Tx<'_> {
         Ok(response)
     }
 
-    /// Stops the run: at once if nothing can execute it, otherwise the VM is STOPPING until its agent reports.
+    /// Ends the run, and no other follows.
     fn stop_run(&mut self, name: &str) {
         let vm = self.vm_mut(name);
-        vm.desired_running = false;
+        (vm.desired_running, vm.restarting) = (false, false);
+        self.end_run(name);
+    }
+
+    /// Ends the run: at once if nothing can execute it, otherwise the VM is STOPPING until its agent reports.
+    pub(super) fn end_run(&mut self, name: &str) {
+        let vm = self.vm_mut(name);
         let (state, host) = (vm.state(), host_of(vm).to_owned());
         let (runs, without_lease) = (occupies(vm), vm.without_lease);
         let answers = self
@@ -320,7 +325,8 @@ impl Tx<'_> {
                 }
             }
             (_, VmState::Stopped) => {
-                if std::mem::take(&mut self.vm_mut(name).desired_running) {
+                let vm = self.vm_mut(name);
+                if !vm.restarting && std::mem::take(&mut vm.desired_running) {
                     // Nobody asked the guest for it.
                     self.cancel_restart_after_drain(name);
                 }
@@ -375,21 +381,27 @@ impl Tx<'_> {
         self.set_vm_state(name, VmState::Pending, Some(why));
         self.vm_event("vm.reset", name, format!("{name} rebooted and is started again"));
         let vm = self.vm_mut(name);
-        let (host, started_ms) = (host_of(vm).to_owned(), vm.started_ms);
-        // Restart on the same host, before another VM takes the capacity. Pinning and placement rules apply only when
-        // the VM moves.
+        let started_ms = vm.started_ms;
+        // Pinning and placement rules apply only when the VM moves.
         let spec = VmSpec {
             host: String::new(),
             rules: Vec::new(),
             ..spec_of(vm).clone()
         };
         if self.now_ms.saturating_sub(started_ms) >= RESET_INTERVAL_MS {
-            let leaves = self.state.host(&host).is_some_and(is_drained);
-            let purpose = start_purpose(self.state, self.state.vm(name).expect("it has just reported"));
-            if !leaves && placement::check_current_host(self.state, &spec, purpose, &host).is_ok() {
-                // If this is refused, the VM waits for a host like any other.
-                let _ = self.begin_run(name, &host, &spec);
-            }
+            self.start_on_own_host(name, &spec);
+        }
+    }
+
+    /// Starts a pending VM where it last ran, before another VM takes the capacity. If that host is being drained or does
+    /// not suit `spec`, the VM waits for a host like any other.
+    fn start_on_own_host(&mut self, name: &str, spec: &VmSpec) {
+        let Some(vm) = self.state.vm(name) else { return };
+        let host = host_of(vm).to_owned();
+        let leaves = self.state.host(&host).is_some_and(is_drained);
+        let purpose = start_purpose(self.state, vm);
+        if !leaves && placement::check_current_host(self.state, spec, purpose, &host).is_ok() {
+            let _ = self.begin_run(name, &host, spec);
         }
     }
 
@@ -403,6 +415,9 @@ impl Tx<'_> {
 
     /// The run failed, and its migration with it.
     pub(super) fn run_failed(&mut self, name: &str, mut why: Reason) {
+        if self.vm_mut(name).restarting && !is_permanent(&why) {
+            return self.finish_run(name, &why.message);
+        }
         if is_disk_locked(&why) && !is_highly_available(self.vm_mut(name)) {
             // Without high availability the VM does not wait for the lock; report an unusable disk.
             Code::DiskUnusable.as_str().clone_into(&mut why.code);
@@ -420,6 +435,7 @@ impl Tx<'_> {
         self.abort_uncommitted(name, stopped.clone());
         self.finish_committed(name, stopped.clone());
         self.fail_snapshot_of(name, stopped);
+        let was_restarting = self.vm_mut(name).restarting;
         self.clear_run_state(name);
         let vm = self.vm_mut(name);
         // Stopping a VM cancels its pending restore. A clone keeps it, because it has no other content.
@@ -438,6 +454,10 @@ impl Tx<'_> {
         };
         self.set_vm_state(name, next, None);
         self.vm_event("vm.stopped", name, format!("{name} has stopped: {why}"));
+        if was_restarting {
+            let spec = spec_of(self.vm_mut(name)).clone();
+            self.start_on_own_host(name, &spec);
+        }
     }
 
     /// Removes the record of a VM that has no run any more.
@@ -470,6 +490,7 @@ impl Tx<'_> {
         self.clear_devices(name);
         let vm = self.vm_mut(name);
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
+        vm.restarting = false;
         vm.seed = None;
         vm.cpu_features.clear();
         vm.optional_cpu_features.clear();
@@ -510,6 +531,7 @@ impl Tx<'_> {
         let vm = self.vm_mut(name);
         vm.set_state(state);
         vm.reason = why;
+        explain_restart(vm);
         vm.changed_ms = now_ms;
         vm.next_start_ms = 0;
     }

@@ -52,7 +52,7 @@ enum Format {
     Text,
 }
 
-/// Checks the cloud-init options of a new VM and brings them into the form that cloud-init reads.
+/// Checks the cloud-init options of a VM and brings them into the form that cloud-init reads.
 ///
 /// Removes byte order marks, Windows line ends and blank lines at the beginning, and writes SSH keys with single blanks.
 /// A second call changes nothing, so a request may pass several controllers.

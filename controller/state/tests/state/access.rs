@@ -475,7 +475,7 @@ fn a_cluster_with_older_controllers_has_no_audit_log() {
     assert_eq!(audit_of(&c), []);
 }
 
-fn if_match(c: &mut Cluster, revision: &str, kind: Kind) -> Result<CommandResponse, Code> {
+pub fn if_match(c: &mut Cluster, revision: &str, kind: Kind) -> Result<CommandResponse, Code> {
     let command = Command {
         caller: "user/ann".into(),
         if_match: revision.into(),

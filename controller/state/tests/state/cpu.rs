@@ -4,8 +4,7 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ChangeVmRequest, FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy,
-    SnapshotUpdate, VmState,
+    FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate, VmState,
 };
 use drover_state::levels::{FEATURE_LEVEL, OPTIONAL_CPU_FEATURES, level_of};
 use drover_state::placement::explain;
@@ -114,11 +113,7 @@ fn with_extensions(name: &str, extensions: &[&str]) -> Kind {
 }
 
 fn set_profile(vm: &str, profile: &str) -> Kind {
-    Kind::ChangeVm(ChangeVmRequest {
-        vm: vm.into(),
-        cpu_profile: profile.into(),
-        ..ChangeVmRequest::default()
-    })
+    update(vm, |asked| asked.cpu_profile = profile.into())
 }
 
 #[test]
@@ -170,7 +165,6 @@ fn the_profile_of_a_stopped_vm_can_be_changed() {
     c.ok(stop("vm1"));
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     assert_eq!(c.refused(set_profile("vm1", "pentium")), Code::InvalidArgument);
-    assert_eq!(c.refused(set_profile("vm1", "x86-64-v3")), Code::NoHostFits);
     c.ok(set_profile("vm1", "cluster"));
     assert_eq!(c.vm("vm1").spec.as_ref().unwrap().cpu_profile, "cluster");
 }

@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod changes;
 mod clock;
 mod cloud;
 mod common;
@@ -30,6 +31,7 @@ mod reboots;
 mod recovery;
 mod references;
 mod releases;
+mod restarts;
 mod snapshots;
 mod upgrade;
 mod volumes;

@@ -407,14 +407,7 @@ fn a_resize_is_admitted_by_its_new_size_alone() {
     }
     c.ok(sized("waiting", 300));
     c.ok(policy(1, true));
-    let resize = |memory_mib| {
-        let asked = ChangeVmRequest {
-            vm: "waiting".into(),
-            memory_mib,
-            ..ChangeVmRequest::default()
-        };
-        admission::admit_resize(&c.state, &asked)
-    };
+    let resize = |memory_mib| admission::admit_resize(&c.state, "waiting", 0, memory_mib);
     resize(400).unwrap();
     let refused = resize(600).unwrap_err();
     assert!(refused.message.starts_with("cannot resize waiting"), "{refused}");

@@ -7,15 +7,15 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AbortDrainRequest, AttachDisk, AttachNic, Command, DeleteVolume, DetachDisk, DetachNic, DrainHostRequest,
-    EndDrain, FailOverVm, Image, MigrationPhase, NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest,
-    ReportVmRequest, ReportVolumeRequest, RestartPolicy, RestoreHostRequest, Snapshot, SnapshotPhase,
-    SnapshotUpdate, UncordonHostRequest, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState,
-    VolumeUpdate,
+    AbortDrainRequest, AttachDisk, AttachNic, Balloon, CloudInit, CloudInitChange, Command, DeleteVolume,
+    DetachDisk, DetachNic, DrainHostRequest, EndDrain, FailOverVm, ForceOffVm, Image, MigrationPhase,
+    NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest, ReportVmRequest, ReportVolumeRequest, RestartPolicy,
+    RestoreHostRequest, Snapshot, SnapshotPhase, SnapshotUpdate, UncordonHostRequest, UpdateVmRequest,
+    VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState, VolumeUpdate,
 };
 use drover_state::levels::{FEATURE_LEVEL, IDENTITIES};
 use drover_state::{
-    State, apply, broken_references, desired, epoch_of, grants, host_of, into_result, is_committed,
+    State, apply, broken_references, desired, epoch_of, grants, host_of, into_result, is_committed, occupies,
 };
 use proptest::prelude::*;
 
@@ -44,6 +44,10 @@ enum Step {
     Filled(usize, usize, bool, bool),
     Start(usize),
     Stop(usize),
+    /// Forced or not.
+    Restart(usize, bool),
+    ForceOff(usize),
+    Update(usize, UpdateVmRequest),
     Delete(usize),
     Place(usize, usize, i64),
     Pending(usize),
@@ -119,6 +123,9 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(h, v, this, filled)| Step::Filled(h, v, this, filled)),
         1 => vm.clone().prop_map(Step::Start),
         1 => vm.clone().prop_map(Step::Stop),
+        3 => (vm.clone(), any::<bool>()).prop_map(|(v, force)| Step::Restart(v, force)),
+        1 => vm.clone().prop_map(Step::ForceOff),
+        4 => (vm.clone(), settings()).prop_map(|(v, asked)| Step::Update(v, asked)),
         1 => vm.clone().prop_map(Step::Delete),
         5 => (vm.clone(), host.clone(), skew.clone()).prop_map(|(v, h, s)| Step::Place(v, h, s)),
         4 => (vm.clone(), host.clone(), skew.clone()).prop_map(|(v, h, s)| Step::FailOver(v, h, s)),
@@ -150,6 +157,43 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (host.clone(), 0..VMS.len(), drain_step()).prop_map(|(h, v, s)| Step::Drain(h, v, s)),
         2 => (host, prop::bool::weighted(0.1)).prop_map(|(h, r)| Step::Up(h, r)),
     ]
+}
+
+/// Some settings, mostly valid ones.
+fn settings() -> impl Strategy<Value = UpdateVmRequest> {
+    let text = |values: [&'static str; 3]| {
+        prop::option::weighted(
+            0.15,
+            prop::sample::select(values.to_vec()).prop_map(str::to_owned),
+        )
+    };
+    (
+        prop::sample::select(vec![0_u64, 0, 0, 0, 128, 600, 5_000]),
+        prop::option::of(prop::sample::select(vec![0_u64, 64, 96, 650])),
+        prop::sample::select(vec![0_i32, 0, 1, 2]),
+        0..5_i32,
+        text(["probe", "", "broken"]),
+        text(["team=a", "team=b", "no label"]),
+        text(["web", "db", "a_b"]),
+    )
+        .prop_map(
+            |(memory_mib, memory_target_mib, restart, priority, kernel, label, hostname)| UpdateVmRequest {
+                memory_mib,
+                memory_target_mib,
+                restart,
+                priority,
+                kernel,
+                set_labels: label.into_iter().collect(),
+                cloud_init: hostname.map(|hostname| CloudInitChange {
+                    set: Some(CloudInit {
+                        hostname,
+                        ..CloudInit::default()
+                    }),
+                    ..CloudInitChange::default()
+                }),
+                ..UpdateVmRequest::default()
+            },
+        )
 }
 
 fn drain_step() -> impl Strategy<Value = DrainStep> {
@@ -231,6 +275,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
             };
             let spec = request.spec.as_mut().unwrap();
             spec.memory_mib = memory_mib;
+            spec.set_balloon(Balloon::On);
             // Some ask for addresses that another has, or that the allocation comes to.
             let asked = |&(network, with): &(usize, u8)| {
                 let (name, _, subnet) = NETWORKS[network];
@@ -287,6 +332,16 @@ fn resolve(state: &State, step: &Step) -> Kind {
         Step::DeleteNetwork(network) => delete_network(NETWORKS[network].0),
         Step::Start(vm) => start(VMS[vm]),
         Step::Stop(vm) => stop(VMS[vm]),
+        Step::Restart(vm, force) => restart_vm(VMS[vm], force, 0),
+        Step::ForceOff(vm) => Kind::ForceOffVm(ForceOffVm {
+            vm: VMS[vm].into(),
+            epoch: epoch(vm),
+            shutdown: state.vm(VMS[vm]).map_or(0, |vm| vm.shutdown),
+        }),
+        Step::Update(vm, ref asked) => Kind::UpdateVm(UpdateVmRequest {
+            vm: VMS[vm].into(),
+            ..asked.clone()
+        }),
         Step::Delete(vm) => delete(VMS[vm]),
         Step::Place(vm, host, skew) => place(VMS[vm], HOSTS[host], skewed(epoch(vm), skew)),
         Step::Drain(host, vm, step) => drain(host, vm, step),
@@ -498,6 +553,53 @@ fn upgrades_stay_on_their_host(before: &State, after: &State) {
             );
         }
     }
+}
+
+/// A restart belongs to a run of a VM that should run, says what it waits for, and is given up only for a stop.
+fn restarts_lead_to_the_next_run(before: &State, after: &State, step: &Step) {
+    for vm in after.vms() {
+        let name = &vm.spec.as_ref().unwrap().name;
+        if vm.restarting {
+            assert!(
+                vm.desired_running && occupies(vm) && vm.reason.is_some(),
+                "{vm:?}"
+            );
+        } else {
+            assert!(vm.reason.iter().all(|why| why.code != "restarting"), "{vm:?}");
+        }
+        let Some(was) = before.vm(name) else { continue };
+        let stops = matches!(
+            step,
+            Step::Stop(_) | Step::Delete(_) | Step::Drain(_, _, DrainStep::Stops)
+        );
+        if was.restarting && !vm.restarting && !stops {
+            assert!(
+                vm.desired_running && (epoch_of(vm) > epoch_of(was) || !occupies(vm)),
+                "{vm:?}"
+            );
+        }
+        if matches!(step, Step::Restart(..)) {
+            assert_eq!(vm.desired_running, was.desired_running, "{name}");
+        }
+    }
+}
+
+/// The VM has every setting of an accepted update.
+fn updates_are_whole(state: &State, asked: &UpdateVmRequest) {
+    let spec = state.vm(&asked.vm).unwrap().spec.as_ref().unwrap();
+    let hostname = |cloud: &CloudInit| cloud.hostname.clone();
+    let new = asked.cloud_init.as_ref().and_then(|change| change.set.as_ref());
+    let is_whole = [0, spec.memory_mib].contains(&asked.memory_mib)
+        && [0, spec.restart].contains(&asked.restart)
+        && [0, spec.priority].contains(&asked.priority)
+        && asked
+            .memory_target_mib
+            .iter()
+            .all(|mib| *mib % spec.memory_mib == spec.memory_target_mib)
+        && asked.kernel.iter().all(|kernel| *kernel == spec.kernel)
+        && asked.set_labels.iter().all(|label| spec.labels.contains(label))
+        && (new.is_none() || new.map(hostname) == spec.cloud_init.as_ref().map(hostname));
+    assert!(is_whole, "{asked:?} gave {spec:?}");
 }
 
 fn capacity_respected(state: &State) {
@@ -727,8 +829,7 @@ fn what_a_run_has_leaves_by_its_vmms_word_only(before: &State, after: &State, ki
             "{slots:?}"
         );
         let Some(was) = before.vm(&now.name) else { continue };
-        let goes_on =
-            drover_state::occupies(was) && drover_state::occupies(vm) && epoch_of(was) == epoch_of(vm);
+        let goes_on = occupies(was) && occupies(vm) && epoch_of(was) == epoch_of(vm);
         let stays: BTreeSet<String> = pieces(now).into_iter().map(|(name, ..)| name).collect();
         for (name, slot, wish) in pieces(was.spec.as_ref().unwrap()) {
             if !goes_on || stays.contains(&name) {
@@ -808,7 +909,10 @@ proptest! {
             let (response, _) = apply(&mut state, &command(at, String::new(), kind.clone()));
             if into_result(response).is_err() {
                 prop_assert_eq!(without_audit(&state), without_audit(&before), "a refusal changed the state");
+            } else if let Kind::UpdateVm(asked) = &kind {
+                updates_are_whole(&state, asked);
             }
+            restarts_lead_to_the_next_run(&before, &state, step);
             watch.at_most_one_runner(&state);
             epoch_monotonic(&before, &state);
             capacity_respected(&state);

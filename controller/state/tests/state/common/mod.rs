@@ -6,8 +6,9 @@ use drover_proto::v1::{
     CommitHandoverRequest, CreateNetwork, CreateSnapshot, CreateVm, CreateVolume, DeleteNetwork,
     DeleteSnapshot, DeleteVm, DeleteVolume, FinishMigration, HostCapacity, HostDown, HostSpec, HostUp, Image,
     MigrationPhase, Network, NetworkKind, PlaceVm, PlanMigration, Reason, Receipt, Removal,
-    ReportSnapshotRequest, ReportVmRequest, RestoreVm, SnapshotProgress, SnapshotUpdate, StartVm,
-    StateSnapshot, StopVm, Vm, VmDisk, VmNic, VmPending, VmSpec, VmState, VmmBuild, Volume,
+    ReportSnapshotRequest, ReportVmRequest, RestartVmRequest, RestoreVm, SnapshotProgress, SnapshotUpdate,
+    StartVm, StateSnapshot, StopVm, UpdateVmRequest, Vm, VmDisk, VmNic, VmPending, VmSpec, VmState, VmmBuild,
+    Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, apply, into_result};
@@ -157,6 +158,16 @@ impl Cluster {
         self.state.migration(id).unwrap().phase()
     }
 
+    /// The kinds and messages of the events that an accepted command adds.
+    pub fn events_of(&mut self, kind: Kind) -> Vec<String> {
+        let last = self.state.last_event();
+        self.ok(kind);
+        let events = self.state.events_after(last, usize::MAX);
+        events
+            .map(|event| format!("{}: {}", event.kind, event.message))
+            .collect()
+    }
+
     /// "vm@epoch" of every grant on the host.
     pub fn granted(&self, host: &str) -> Vec<String> {
         drover_state::grants(&self.state, host)
@@ -187,6 +198,24 @@ pub fn start(name: &str) -> Kind {
 
 pub fn stop(name: &str) -> Kind {
     Kind::StopVm(StopVm { name: name.into() })
+}
+
+pub fn restart_vm(name: &str, force: bool, force_after_ms: u64) -> Kind {
+    Kind::RestartVm(RestartVmRequest {
+        request_id: String::new(),
+        name: name.into(),
+        force,
+        force_after_ms,
+    })
+}
+
+pub fn update(vm: &str, change: impl FnOnce(&mut UpdateVmRequest)) -> Kind {
+    let mut request = UpdateVmRequest {
+        vm: vm.into(),
+        ..UpdateVmRequest::default()
+    };
+    change(&mut request);
+    Kind::UpdateVm(request)
 }
 
 pub fn delete(name: &str) -> Kind {

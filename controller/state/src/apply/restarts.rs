@@ -1,0 +1,93 @@
+//! Restarts that users request. The restart policy is in `availability`.
+//!
+//! ```text
+//!   RUNNING ── power button ──> RUNNING, restarting ── guest off, rebooted or crashed ──┐
+//!      │                             │ force, or the time is over                       v
+//!      └────── force ──────────> STOPPING, restarting ── VMM has ended ──> STARTING on its host, else PENDING
+//! ```
+//!
+//! The VM stays desired to run and its run ends like any other, so the next one begins under the usual conditions, whichever
+//! controller leads then. `Vm.restarting` lasts until the run ends or a user stops the VM. A migration carries it along.
+
+use drover_proto::v1::{RestartVmRequest, StartVm, Vm, VmState};
+use drover_proto::{ApiError, Code};
+
+use super::{Applied, Tx, reason};
+use crate::fields::invalid;
+use crate::state::{host_of, spec_of};
+use crate::vm_checks::{check_no_restore, check_not_deleting};
+
+impl Tx<'_> {
+    pub(super) fn restart_vm(&mut self, asked: &RestartVmRequest) -> Applied {
+        let name = &asked.name;
+        if asked.force && asked.force_after_ms != 0 {
+            let message = format!(
+                "force_after_ms is {}, but a forced restart does not wait for the guest: omit one of the two",
+                asked.force_after_ms
+            );
+            return Err(invalid("force_after_ms", message));
+        }
+        let vm = self.known_vm("name", name)?;
+        check_restartable(vm)?;
+        match vm.state() {
+            VmState::Starting | VmState::Running | VmState::Paused => {}
+            // Starts a failed VM. The others are already waiting for their next run.
+            _ => return self.start_vm(&StartVm { name: name.clone() }),
+        }
+        let kind = if asked.force { "forced restart" } else { "restart" };
+        let message = format!("{} requested a {kind} of {name}", self.caller);
+        self.vm_event("vm.restarting", name, message);
+        self.vm_mut(name).restarting = true;
+        if asked.force {
+            self.force_restart(name);
+        } else {
+            self.press_power_button(name, asked.force_after_ms);
+        }
+        Ok(self.vm_response(name, true))
+    }
+
+    /// Ends the run of a restarting VM without waiting for its guest.
+    pub(super) fn force_restart(&mut self, name: &str) {
+        self.vm_mut(name).shutdown = 0;
+        self.end_run(name);
+    }
+}
+
+/// A restart never overrides a stop or a hold, and so needs no admission control: that takes `StartVm`.
+fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
+    check_not_deleting("name", vm)?;
+    check_no_restore("name", vm)?;
+    let name = &spec_of(vm).name;
+    let (code, message) = if !vm.desired_running {
+        let message = format!("{name} is stopped or shutting down; start it with `ctl vm start {name}`");
+        (Code::VmState, message)
+    } else if vm.state() == VmState::Unknown {
+        let message = format!(
+            "{name} cannot be restarted while its host {} is lost; `ctl vm show {name}` says what it waits for",
+            host_of(vm)
+        );
+        (Code::HostDown, message)
+    } else if let Some(held) = vm.reason.as_ref().filter(|why| why.code == Code::Held.as_str()) {
+        (Code::Held, held.message.clone())
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(code, message).field("name"))
+}
+
+/// Makes the VM's reason say what its restart waits for, if it has one. Any other reason takes precedence.
+pub(super) fn explain_restart(vm: &mut Vm) {
+    let code = vm.reason.as_ref().map(|why| why.code.as_str());
+    if code.is_some_and(|code| code != Code::Restarting.as_str()) {
+        return;
+    }
+    vm.reason = vm.restarting.then(|| {
+        let otherwise = match vm.force_after_ms {
+            0 => format!("use `ctl vm restart {} --force`", spec_of(vm).name),
+            ms => format!("the restart is forced after {} s", ms.div_ceil(1_000)),
+        };
+        let message =
+            format!("waiting for the guest to shut down; if it ignores the power button, {otherwise}");
+        reason(Code::Restarting, message)
+    });
+}

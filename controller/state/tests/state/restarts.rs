@@ -1,0 +1,305 @@
+//! `RestartVm` in each state of a VM, and what may happen before the next run begins.
+
+use crate::common::*;
+use crate::recovery::{formed, pieces};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest, EndRecoveryRequest, FailOverVm, ForceOffVm,
+    HostSpec, MigrationPhase, NoteDrain, ReportVmRequest, ShutdownVm, SnapshotUpdate, VmState,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::{State, desired, host_of};
+
+fn graceful() -> Kind {
+    restart_vm("vm1", false, 0)
+}
+
+fn forced() -> Kind {
+    restart_vm("vm1", true, 0)
+}
+
+/// The VM of `create` runs on host2, which placement would not choose, in epoch 1.
+fn running_as(create: Kind) -> Cluster {
+    let mut c = formed("prod", 1_000);
+    for host in ["host1", "host2", "host3"] {
+        c.ok(Kind::RegisterHost(HostSpec {
+            installation: "first".into(),
+            ..host_spec(host)
+        }));
+    }
+    c.ok(create);
+    c.run("vm1", "host2");
+    c
+}
+
+/// vm1 has the restart policy `never`, and no lease.
+fn running() -> Cluster {
+    running_as(create("vm1"))
+}
+
+fn ended() -> Kind {
+    report("host2", "vm1", 1, VmState::Stopped)
+}
+
+fn failed(code: Code) -> Kind {
+    Kind::ReportVm(ReportVmRequest {
+        host: "host2".into(),
+        vm: "vm1".into(),
+        epoch: 1,
+        state: VmState::Failed.into(),
+        reason: Some(ApiError::new(code, "for the test").into()),
+        ..ReportVmRequest::default()
+    })
+}
+
+fn shutdown() -> Kind {
+    Kind::ShutdownVm(ShutdownVm {
+        name: "vm1".into(),
+        force_after_ms: 0,
+    })
+}
+
+fn time_is_over(shutdown: u64) -> Kind {
+    Kind::ForceOffVm(ForceOffVm {
+        vm: "vm1".into(),
+        epoch: 1,
+        shutdown,
+    })
+}
+
+fn drain() -> Kind {
+    Kind::DrainHost(DrainHostRequest {
+        name: "host2".into(),
+        ..DrainHostRequest::default()
+    })
+}
+
+/// State, host, epoch and `restarting` of vm1.
+fn status(c: &Cluster) -> (VmState, &str, u64, bool) {
+    let vm = c.vm("vm1");
+    (vm.state(), host_of(vm), c.epoch("vm1"), vm.restarting)
+}
+
+fn reason(c: &Cluster) -> String {
+    let why = c.vm("vm1").reason.clone().unwrap_or_default();
+    format!("{}: {}", why.code, why.message)
+}
+
+const STARTS_AGAIN: (VmState, &str, u64, bool) = (VmState::Starting, "host2", 2, false);
+const WAITS_FOR_A_HOST: (VmState, &str, u64, bool) = (VmState::Pending, "host2", 1, false);
+
+#[test]
+fn a_graceful_restart_presses_the_button_and_starts_the_next_run_on_the_same_host() {
+    let mut c = running();
+    assert_eq!(
+        c.events_of(graceful()),
+        ["vm.restarting: user/test requested a restart of vm1"]
+    );
+    assert_eq!(status(&c), (VmState::Running, "host2", 1, true));
+    assert_eq!(desired(&c.state, "host2").vms[0].shutdown, 1);
+    assert_eq!(c.granted("host2"), ["vm1@1"]);
+    // Another leader needs nothing but the state.
+    c.state = State::decode(&c.state.encode()).unwrap();
+    c.ok(ended());
+    assert_eq!(status(&c), STARTS_AGAIN);
+    assert_eq!(c.vm("vm1").reason, None);
+    assert_eq!(desired(&c.state, "host2").vms[0].shutdown, 0);
+    // The next shutdown of the guest is final.
+    c.ok(report("host2", "vm1", 2, VmState::Stopped));
+    assert_eq!(status(&c), (VmState::Stopped, "host2", 2, false));
+}
+
+#[test]
+fn a_forced_restart_grants_no_run_until_the_old_vmm_has_ended() {
+    let mut c = running();
+    c.ok(forced());
+    assert_eq!(status(&c), (VmState::Stopping, "host2", 1, true));
+    assert!(c.granted("host2").is_empty());
+    assert_eq!(c.refused(place("vm1", "host1", 1)), Code::VmState);
+    for again in [forced(), graceful(), start("vm1")] {
+        assert!(c.events_of(again).is_empty());
+    }
+    c.ok(ended());
+    assert_eq!(status(&c), STARTS_AGAIN);
+    c.ok(ended());
+    assert_eq!(c.granted("host2"), ["vm1@2"]);
+}
+
+#[test]
+fn a_guest_that_ignores_the_button_is_awaited_until_the_restart_is_forced() {
+    let mut c = running();
+    c.ok(graceful());
+    assert!(reason(&c).starts_with("restarting: waiting for the guest to shut down"));
+    assert!(reason(&c).ends_with("`ctl vm restart vm1 --force`"));
+    // The second request presses the button again, and has its own time limit.
+    c.ok(restart_vm("vm1", false, 30_000));
+    assert!(reason(&c).ends_with("forced after 30 s"));
+    assert_eq!(c.refused(time_is_over(1)), Code::VmState);
+    for force in [time_is_over(2), forced()] {
+        let mut c = c.clone();
+        c.ok(force);
+        assert_eq!(status(&c), (VmState::Stopping, "host2", 1, true));
+        c.ok(ended());
+        assert_eq!(status(&c), STARTS_AGAIN);
+    }
+    assert_eq!(c.fault(restart_vm("vm1", true, 1)).field, "force_after_ms");
+}
+
+#[test]
+fn a_run_that_ends_otherwise_completes_the_restart() {
+    for end in [failed(Code::GuestTripleFault), host_up("host2", "boot-2")] {
+        let mut c = running();
+        c.ok(graceful());
+        if matches!(end, Kind::HostUp(_)) {
+            c.ok(host_down("host2"));
+        }
+        c.ok(end);
+        assert_eq!(status(&c), STARTS_AGAIN);
+    }
+    let mut c = running();
+    c.ok(graceful());
+    c.now_ms += drover_state::limits::RESET_INTERVAL_MS;
+    c.ok(failed(Code::GuestReset));
+    assert_eq!(status(&c), STARTS_AGAIN);
+}
+
+#[test]
+fn a_stop_shutdown_or_deletion_cancels_the_restart() {
+    for restart in [graceful(), forced()] {
+        for cancel in [stop("vm1"), shutdown(), delete("vm1")] {
+            let mut c = running();
+            c.ok(restart.clone());
+            c.ok(cancel);
+            assert!(!c.vm("vm1").restarting && !reason(&c).starts_with("restarting"));
+            assert_eq!(c.refused(restart.clone()), Code::VmState);
+            c.ok(ended());
+            assert!(c.state.vm("vm1").is_none_or(|vm| vm.state() == VmState::Stopped));
+        }
+    }
+}
+
+#[test]
+fn a_vm_without_a_run_is_started_only_if_it_should_run() {
+    let mut c = running();
+    c.ok(take("vm1", "nightly"));
+    c.ok(news("host2", "s1", 1, SnapshotUpdate::Done));
+    c.ok(failed(Code::GuestTripleFault));
+    c.ok(graceful());
+    assert_eq!(status(&c), WAITS_FOR_A_HOST);
+    assert!(c.events_of(forced()).is_empty());
+    c.ok(stop("vm1"));
+    assert!(c.fault(graceful()).message.contains("ctl vm start vm1"));
+    c.ok(restore("vm1", "nightly", ""));
+    assert_eq!(c.refused(forced()), Code::RestoreActive);
+    assert_eq!(c.refused(restart_vm("vm2", false, 0)), Code::VmNotFound);
+}
+
+#[test]
+fn a_migration_carries_a_graceful_restart_along_and_is_aborted_by_a_forced_one() {
+    let mut c = running();
+    let id = c.copying("vm1", "host3");
+    let mut moving = c.clone();
+    c.ok(forced());
+    assert_eq!(c.phase(&id), MigrationPhase::Aborted);
+    c.ok(ended());
+    assert_eq!(status(&c), STARTS_AGAIN);
+
+    moving.ok(graceful());
+    moving.ok(commit(&id, "host3", "vm1", 2));
+    assert_eq!(status(&moving), (VmState::Running, "host3", 2, true));
+    assert!(reason(&moving).starts_with("restarting"));
+    moving.ok(report("host3", "vm1", 2, VmState::Stopped));
+    assert_eq!(status(&moving), (VmState::Starting, "host3", 3, false));
+}
+
+#[test]
+fn the_next_run_stays_on_a_cordoned_host_but_follows_a_drain_or_a_pin() {
+    let cordon = Kind::CordonHost(CordonHostRequest {
+        name: "host2".into(),
+        ..CordonHostRequest::default()
+    });
+    let pin = update("vm1", |asked| asked.host = Some("host3".into()));
+    for (before, after) in [
+        (cordon, STARTS_AGAIN),
+        (drain(), WAITS_FOR_A_HOST),
+        (pin, WAITS_FOR_A_HOST),
+    ] {
+        let mut c = running();
+        c.ok(before);
+        c.ok(graceful());
+        c.ok(ended());
+        assert_eq!(status(&c), after);
+    }
+}
+
+#[test]
+fn the_shutdown_of_a_drain_replaces_the_restart() {
+    let mut c = running();
+    c.ok(drain());
+    c.ok(graceful());
+    c.ok(Kind::NoteDrain(NoteDrain {
+        host: "host2".into(),
+        vm: "vm1".into(),
+        stops: true,
+        ..NoteDrain::default()
+    }));
+    assert_eq!(c.refused(graceful()), Code::VmState);
+    c.ok(ended());
+    assert_eq!(status(&c), (VmState::Stopped, "host2", 1, false));
+    assert!(c.state.host("host2").unwrap().drain.as_ref().unwrap().vms[0].stopped);
+}
+
+#[test]
+fn a_vm_without_a_lease_waits_for_its_lost_host() {
+    for (restart, late) in [
+        (graceful(), None),
+        (forced(), None),
+        (restart_vm("vm1", false, 1), Some(time_is_over(1))),
+    ] {
+        let mut c = running();
+        c.ok(restart);
+        c.ok(host_down("host2"));
+        if let Some(late) = late {
+            c.ok(late);
+        }
+        assert!(reason(&c).contains("confirm-off"), "{}", reason(&c));
+        assert_eq!(c.refused(place("vm1", "host1", 1)), Code::VmState);
+        c.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
+            name: "host2".into(),
+            ..ConfirmHostOffRequest::default()
+        }));
+        assert_eq!(status(&c), WAITS_FOR_A_HOST);
+    }
+}
+
+#[test]
+fn the_restart_of_a_vm_with_a_lease_continues_on_its_host_or_ends_by_failover() {
+    let mut c = running_as(highly_available(create("vm1")));
+    c.ok(graceful());
+    c.ok(host_down("host2"));
+    assert_eq!(c.refused(forced()), Code::HostDown);
+    let mut returned = c.clone();
+    returned.ok(host_up("host2", "boot-1"));
+    assert!(reason(&returned).starts_with("restarting"));
+    c.ok(Kind::FailOverVm(FailOverVm {
+        vm: "vm1".into(),
+        expected_epoch: 1,
+        host: "host1".into(),
+        reason: None,
+    }));
+    assert_eq!(status(&c), (VmState::Starting, "host1", 2, false));
+}
+
+#[test]
+fn a_restored_backup_restarts_nothing() {
+    let mut old = running_as(highly_available(create("vm1")));
+    old.ok(graceful());
+    let mut c = formed("prod", 5_000);
+    for piece in pieces(&old.state) {
+        c.ok(piece);
+    }
+    assert!(!c.vm("vm1").restarting);
+    assert_eq!(c.refused(graceful()), Code::Recovering);
+    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    assert_eq!(c.refused(graceful()), Code::Held);
+}

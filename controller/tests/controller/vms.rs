@@ -1,0 +1,89 @@
+//! Updates and restarts of VMs, through the API.
+
+use drover_proto::Code;
+use drover_proto::v1::{self, VmState};
+use drover_state::State;
+use drover_state::levels::FEATURE_LEVEL;
+
+use crate::support::callers::{agent, beat, create, desired, fault, register, report, user};
+use crate::support::{Cluster, patient, until};
+
+/// Three controllers with all commands available, host1, and the leader.
+async fn start() -> (Cluster, usize) {
+    let cluster = Cluster::start(3, &patient()).await;
+    let leader = cluster.leader().await;
+    let is_raised = || cluster.node(leader).read(State::feature_level) == FEATURE_LEVEL;
+    until("the feature level", || is_raised().then_some(())).await;
+    let mut host1 = agent(&cluster, leader, "host1");
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    beat(&mut host1, "host1").await;
+    (cluster, leader)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_checks_and_cleans_new_user_data_as_for_a_new_vm() {
+    let (cluster, leader) = start().await;
+    let mut admin = user(&cluster, (leader + 1) % 3);
+    let request = v1::CreateVmRequest {
+        start: false,
+        ..create("vm1")
+    };
+    admin.create_vm(request).await.unwrap();
+    let update = |user_data: &str| v1::UpdateVmRequest {
+        vm: "vm1".into(),
+        priority: v1::VmPriority::High.into(),
+        cloud_init: Some(v1::CloudInitChange {
+            set: Some(v1::CloudInit {
+                user_data: user_data.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let stored = || {
+        let node = cluster.node(leader);
+        node.read(|state| state.vm("vm1").unwrap().spec.clone().unwrap())
+    };
+    let before = stored();
+    let refused = fault(admin.update_vm(update("#cloud-config\n- hunter2\n")).await);
+    assert_eq!(
+        (refused.code, refused.field.as_str()),
+        (Code::InvalidArgument, "cloud_init.user_data")
+    );
+    assert!(!refused.message.contains("hunter2"), "{refused}");
+    assert_eq!(stored(), before);
+
+    let answer = admin
+        .update_vm(update("#cloud-config\r\na: b\r\n"))
+        .await
+        .unwrap();
+    let shown = answer.into_inner().spec.unwrap();
+    assert_eq!(shown.priority(), v1::VmPriority::High);
+    assert!(shown.cloud_init.unwrap().user_data.is_empty());
+    assert_eq!(stored().cloud_init.unwrap().user_data, b"#cloud-config\na: b\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_leader_completes_a_restart() {
+    let (mut cluster, leader) = start().await;
+    let follower = (leader + 1) % 3;
+    let (mut admin, mut host1) = (user(&cluster, follower), agent(&cluster, follower, "host1"));
+    admin.create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    assert!(report(&mut host1, "host1", "vm1", 1, VmState::Running).await);
+    let request = v1::RestartVmRequest {
+        name: "vm1".into(),
+        force_after_ms: 2_000,
+        ..Default::default()
+    };
+    assert!(admin.restart_vm(request).await.unwrap().into_inner().restarting);
+    cluster.stop(leader).await;
+    cluster.leader().await;
+    desired(&mut host1, "host1", |desired| !desired.stopping.is_empty()).await;
+    assert!(report(&mut host1, "host1", "vm1", 1, VmState::Stopped).await);
+    desired(&mut host1, "host1", |desired| {
+        desired.vms.iter().any(|vm| vm.epoch == 2)
+    })
+    .await;
+}
