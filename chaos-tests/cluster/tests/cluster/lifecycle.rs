@@ -1,4 +1,4 @@
-//! Create, start, stop, delete, and guests that end by themselves.
+//! Create, start, stop, restart, delete, and guests that end by themselves.
 
 use drover_proto::Code;
 use drover_proto::v1::{VmDisk, VmState};
@@ -97,5 +97,40 @@ fn a_guest_that_does_not_heed_its_power_button_is_stopped_when_its_time_is_over(
         .client
         .await_vm(VM, "stopped", |vm| vm.state() == VmState::Stopped);
     cluster.await_no_vmm(VM);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn ctl_restarts_a_guest_on_its_host_and_waits_for_the_next_run() {
+    let Some(cluster) = cluster() else { return };
+    let client = &cluster.client;
+    boot(&cluster, 1, STEADY);
+    let (host, first) = cluster.await_runs_exactly_once(VM);
+    let restart = |options: &str| {
+        let mut ctl = cluster.ctl();
+        ctl.args(["vm", "restart", VM, "--wait"]).args(options.split(' '));
+        ctl.output().expect("ctl starts")
+    };
+    // The probe ignores its power button.
+    let late = restart("--timeout 1s");
+    let said = String::from_utf8_lossy(&late.stderr);
+    assert!(
+        !late.status.success() && said.contains("power button"),
+        "{late:?}"
+    );
+    assert_eq!(reason_of(&client.vm(VM).expect("it exists")), "restarting");
+    assert_eq!(cluster.await_runs_exactly_once(VM), (host, first));
+
+    for (options, epoch) in [("--force", first + 1), ("--force-after 1s", first + 2)] {
+        let ended = restart(options);
+        assert!(ended.status.success(), "{options}: {ended:?}");
+        let vm = client.vm(VM).expect("it exists");
+        assert_eq!(
+            (vm.state(), vm.seen_epoch, vm.restarting),
+            (VmState::Running, epoch, false)
+        );
+        assert_eq!(cluster.await_runs_exactly_once(VM), (host, epoch));
+        Console::new(VM).await_more(client, 1);
+    }
     cluster.at_most_one_runner.assert_clean();
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
 use drover_chaos_cluster::{Setup, await_some};
-use drover_proto::v1::{DrainPhase, OnStuck, RestartPolicy, VmSpec};
+use drover_proto::Code;
+use drover_proto::v1::{DrainPhase, OnStuck, RestartPolicy, UpdateVmRequest, VmPriority, VmSpec};
 
 use super::drains::await_phase;
 use super::*;
@@ -90,6 +91,24 @@ fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&m
     }
 }
 
+/// While a released controller remains, an update changes nothing, whichever controller leads.
+fn assert_update_is_refused(cluster: &Cluster) {
+    let request = UpdateVmRequest {
+        vm: VM.to_owned(),
+        set_labels: vec!["team=web".to_owned()],
+        priority: VmPriority::High.into(),
+        ..UpdateVmRequest::default()
+    };
+    let spec = || cluster.client.vm(VM).expect("it exists").spec;
+    let before = spec();
+    // The client passes over the controllers that do not know the method.
+    let answer = cluster.client.call(&request, |mut client, request| async move {
+        client.update_vm(request).await
+    });
+    assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
+    assert_eq!(spec(), before);
+}
+
 #[test]
 fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move() {
     if !can_run_guests() {
@@ -114,6 +133,9 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
             cluster.kill_controller(controller);
             cluster.start_controller(controller);
         });
+        if controller != leader {
+            assert_update_is_refused(&cluster);
+        }
     }
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..HOSTS {

@@ -89,6 +89,7 @@ impl Memory {
                 "StopVm" | "ShutdownVm" | "DeleteVm" => {
                     self.log.stopped.insert(vm.to_owned());
                 }
+                // `RestartVm` is not among them: it must not start a stopped VM.
                 "StartVm" | "CreateVm" | "RestoreVm" => {
                     self.log.stopped.remove(vm);
                     self.at_rest.remove(vm);

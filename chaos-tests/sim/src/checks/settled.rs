@@ -123,6 +123,7 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
         VmState::Running | VmState::Stopping if !vm.desired_running => {
             runs && vm.shutdown != 0 && vm.force_after_ms == 0
         }
+        VmState::Running if vm.restarting => runs && vm.shutdown != 0 && vm.force_after_ms == 0,
         VmState::Running => runs,
         VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
         VmState::Failed if reason.code == Code::Held.as_str() => {

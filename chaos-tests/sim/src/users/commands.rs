@@ -2,7 +2,7 @@
 
 use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, SnapshotPhase, VmState};
 use drover_state::access::{list_tokens, list_users, new_secret};
-use drover_state::drain_phase;
+use drover_state::{drain_phase, occupies};
 
 use super::choices::{Choices, host_name, name, rule, sometimes};
 use super::client::Request;
@@ -67,6 +67,17 @@ fn other_policy(policy: RestartPolicy) -> i32 {
     other.into()
 }
 
+fn cloud_init() -> v1::CloudInitChange {
+    v1::CloudInitChange {
+        set: Some(v1::CloudInit {
+            user_data: sometimes(50, name("#!/bin/sh\necho ", 3)).into_bytes(),
+            hostname: name("guest", 2),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
 fn user(of: &Choices<'_>) -> Option<String> {
     random::pick(&list_users(of.0)).map(|user| user.name.clone())
 }
@@ -79,15 +90,24 @@ pub const COMMANDS: &[Command] = &[
     command!("StartVm", 10, |of| StartVmRequest { name: of.vm(|vm| vm.state() != VmState::Running)? }),
     command!("StopVm", 5, |of| StopVmRequest { name: of.vm(|vm| vm.desired_running || chance(30))? }),
     command!("ShutdownVm", 2, |of| ShutdownVmRequest { name: of.running_vm()?, force_after_ms: one_of([0, 2_000, 8_000]) }),
+    command!("RestartVm", 5, |of| let force = chance(40);
+        RestartVmRequest { name: of.vm(|vm| vm.desired_running)?, force: force, force_after_ms: if force { 0 } else { one_of([0, 2_000, 8_000]) } }),
     command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
     command!("SetVmAvailability", 12, |of| let spec = of.spec(|_| true)?;
         SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
-    command!("ChangeVm", 2, |of| let vm = of.vm(|vm| !vm.desired_running || chance(30))?; let memory_mib = one_of([0, 0, 256]); ChangeVmRequest {
-        vm: vm, memory_mib: memory_mib, host: chance(40).then(|| sometimes(50, host_name())),
+    command!("ChangeVm", 2, |of| ChangeVmRequest {
+        vm: of.vm(|vm| !vm.desired_running || chance(30))?, memory_mib: one_of([0, 0, 256]), host: chance(40).then(|| sometimes(50, host_name())),
         clear_rules: chance(50), rules: sometimes(20, vec![rule()]), set_labels: sometimes(30, vec!["team=a".to_owned()]),
-        cpu_profile: if memory_mib == 0 { String::new() } else { "baseline".to_owned() },
     }),
+    command!("UpdateVm", 4, |of| let spec = of.spec(|_| true)?;
+        let offline = if of.0.vm(&spec.name).is_some_and(occupies) { 3 } else { 40 };
+        UpdateVmRequest {
+            vm: spec.name.clone(), restart: sometimes(50, other_policy(spec.restart())), priority: one_of([0, 1, 3]),
+            memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, vec!["team=a".to_owned()]),
+            memory_mib: sometimes(offline, 256), cpu_profile: sometimes(offline, "baseline".to_owned()),
+            cmdline: chance(offline).then(|| name("try=", 3)), clear_cloud_init: chance(offline), cloud_init: chance(offline).then(cloud_init),
+        }),
     command!("AttachDisk", 4, |of| AttachDiskToVmRequest { vm: of.vm(|_| true)?, disk: Some(of.new_disk()?) }),
     command!("DetachDisk", 4, |of| let disk = of.volume(|volume| !volume.vms.is_empty())?;
         DetachDiskFromVmRequest { vm: disk.vms.first()?.clone(), volume: disk.name }),

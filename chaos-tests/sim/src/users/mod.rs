@@ -106,24 +106,15 @@ mod tests {
 
     use super::*;
 
-    /// Methods that change nothing in the cluster, or that only another controller calls.
-    fn needs_no_command(method: &str) -> bool {
-        let reads = ["Get", "List", "Watch", "Plan", "Explain", "Forecast", "WhoAmI"];
-        let others = [
-            "ReadConsole",
-            "WriteConsole",
-            "ConnectPort",
-            "IssueAdminCertificate",
-            "NoteImport",
-        ];
-        method != "GetBackup"
-            && (reads.iter().any(|verb| method.starts_with(verb)) || others.contains(&method))
-    }
+    /// Not changes themselves, but parts of a restore and of a join.
+    const STEPS: [&str; 2] = ["GetBackup", "JoinCluster"];
 
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
-        let declared = drover_proto::rpc::METHODS.iter().map(|method| method.name);
-        let changing: BTreeSet<_> = declared.filter(|method| !needs_no_command(method)).collect();
+        let changes = drover_proto::rpc::METHODS
+            .iter()
+            .filter(|method| method.is_change);
+        let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),
             changing,
