@@ -108,7 +108,9 @@ mod tests {
 
     /// Methods that change nothing in the cluster, or that only another controller calls.
     fn needs_no_command(method: &str) -> bool {
-        let reads = ["Get", "List", "Watch", "Plan", "Explain", "Forecast", "WhoAmI"];
+        let reads = [
+            "Get", "List", "Check", "Watch", "Plan", "Explain", "Forecast", "WhoAmI",
+        ];
         let others = [
             "ReadConsole",
             "WriteConsole",

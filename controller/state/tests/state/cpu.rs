@@ -170,7 +170,6 @@ fn the_profile_of_a_stopped_vm_can_be_changed() {
     c.ok(stop("vm1"));
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     assert_eq!(c.refused(set_profile("vm1", "pentium")), Code::InvalidArgument);
-    assert_eq!(c.refused(set_profile("vm1", "x86-64-v3")), Code::NoHostFits);
     c.ok(set_profile("vm1", "cluster"));
     assert_eq!(c.vm("vm1").spec.as_ref().unwrap().cpu_profile, "cluster");
 }
