@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::api::Api;
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 use crate::bmc::Bmcs;
 use crate::config::Config;
 use crate::consensus::{Consensus, Member, Peer, is_transient, name_formation};

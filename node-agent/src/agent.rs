@@ -220,7 +220,7 @@ impl Agent {
         // Start this after the supervisor has adopted the running VMMs, so that their devices are kept.
         tasks.spawn(async move {
             context.networks.update_support(false).await;
-            // Until the host is registered, another agent may use its name and thus the same device names: see `api/identity`
+            // Until the host is registered, another agent may use its name and thus the same device names: see `api/agents/identity`
             // of the controllers.
             let mut settings = context.settings.subscribe();
             if settings.wait_for(Option::is_some).await.is_ok() {

@@ -1,85 +1,25 @@
 //! The gRPC services for clients (`Controller`) and agents (`Fleet`).
 //!
-//! | file | what |
+//! | folder | what |
 //! | --- | --- |
-//! | `caller` | identifies callers |
-//! | `access` | who may call what; `scope` says what a request is about, `visible` what lists show |
-//! | `on_leader` | answers a request, or forwards it to the leader |
-//! | `channels` | connections to controllers and agents |
-//! | `clients` | the service `Controller` |
-//! | `requests` | its reads, changes and other calls |
-//! | `hosts`, `vms`, `volumes`, `migrations`, `events` | what its calls do with these objects |
-//! | `admission` | checks its requests against the cluster's policy |
-//! | `controllers` | its changes of the membership |
-//! | `users`, `tokens`, `join_tokens`, `log_in` | what its calls do with these |
-//! | `passwords`, `secrets`, `attempts` | hashes passwords, makes secrets, limits guesses |
-//! | `shown` | builds its responses |
-//! | `bmc` | sets BMCs of hosts |
-//! | `console` | forwards console calls to agents |
-//! | `connect` | forwards connections to guests |
-//! | `exports` | probes NBD exports for new volumes |
-//! | `images` | brings images to the hosts and removes them |
-//! | `backup` | backup and restore of the cluster |
-//! | `fleet` | the service `Fleet` |
-//! | `registration` | registers hosts |
-//! | `lineage` | refuses agents of another or a later cluster |
-//! | `identity` | checks which agent may act for a host |
-//! | `sanitize` | removes control characters from reports |
-//! | `authority` | issues certificates for hosts |
-//! | `actions` | audits changes that are made outside the replicated state |
-//! | `forecast` | dry runs of migrations |
-//! | `snapshots` | snapshots, restores and image imports |
-//! | `leader_memory` | what only the leader holds, shared with reconcilers and metrics; its parts are `leases`, `freezes`, `progress`, `snapshot_progress`, `forecasts` |
+//! | `calls` | how a request reaches its handler on the leader |
+//! | `auth` | who calls, and what they may do |
+//! | `agents` | the service `Fleet`, for agents |
+//! | `cluster` | handlers for the cluster and its hosts |
+//! | `guests` | handlers for VMs |
+//! | `storage` | handlers for volumes and images |
+//! | `memory` | what only the leader holds, shared with reconcilers and metrics |
 //!
 //! Handlers are thin, because `apply` validates requests on every replica. A handler identifies the caller, forwards
 //! the request to the leader, and waits if requested.
 
-mod access;
-mod actions;
-mod admission;
-pub mod attempts;
-mod authority;
-mod backup;
-mod bmc;
-mod caller;
-mod channels;
-mod clients;
-mod connect;
-mod console;
-mod controllers;
-mod events;
-mod exports;
-mod fleet;
-mod forecast;
-pub mod forecasts;
-pub mod freezes;
-mod host_checks;
-mod hosts;
-mod identity;
-mod images;
-mod join_tokens;
-pub mod leader_memory;
-pub mod leases;
-mod lineage;
-mod log_in;
-pub mod lost_leases;
-mod migrations;
-mod on_leader;
-mod passwords;
-pub mod progress;
-mod registration;
-mod requests;
-mod sanitize;
-mod scope;
-mod secrets;
-mod shown;
-pub mod snapshot_progress;
-mod snapshots;
-mod tokens;
-mod users;
-mod visible;
-mod vms;
-mod volumes;
+mod agents;
+pub mod auth;
+mod calls;
+mod cluster;
+mod guests;
+pub mod memory;
+mod storage;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -90,11 +30,11 @@ use drover_pki::Credentials;
 use drover_proto::v1::controller_server::ControllerServer;
 use drover_proto::v1::fleet_server::FleetServer;
 
-pub(crate) use self::authority::believed;
-pub(crate) use self::caller::{Caller, Service};
-use self::channels::Channels;
-pub use self::leader_memory::LeaderMemory;
-pub(crate) use self::vms::is_asked_for;
+pub(crate) use self::auth::caller::{Caller, Service};
+use self::calls::channels::Channels;
+pub(crate) use self::cluster::authority::believed;
+pub(crate) use self::guests::vms::is_asked_for;
+pub use self::memory::leader_memory::LeaderMemory;
 use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
 

@@ -14,7 +14,7 @@ use prometheus_client::metrics::MetricType;
 
 use super::hosts;
 use super::pools::{self, PoolSpace};
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
 /// Running migrations with their own series (up to 75 each), the oldest first. The counts by phase include all.

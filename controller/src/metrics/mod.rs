@@ -33,7 +33,7 @@ use tonic::metadata::MetadataMap;
 
 pub(crate) use self::http::HttpMetrics;
 use self::live::LiveGauges;
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
 /// The path of the metrics.

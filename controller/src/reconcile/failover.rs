@@ -11,7 +11,7 @@ use drover_state::State;
 use drover_state::levels::FAILOVER;
 
 use super::{Clock, Reconciler, starts};
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 
 pub(super) struct Failover {
     memory: Arc<LeaderMemory>,

@@ -1,7 +1,7 @@
 //! Declares a host down if its lease and the drift margin have expired since the last heartbeat.
 //!
 //! A new leader has received no heartbeats yet, so it waits a full lease and margin for every host. While a HostDown
-//! entry is being written, the host gets no grants: see `api::leases`.
+//! entry is being written, the host gets no grants: see `api::memory::leases`.
 //!
 //! If most hosts fell silent together, a grace period begins before any of them is declared down. Each leader times it from
 //! the start, on its monotonic clock.
@@ -18,8 +18,8 @@ use drover_state::State;
 use drover_state::levels::GRACE_PERIODS;
 
 use super::{Clock, Reconciler};
-use crate::api::leader_memory::LeaderMemory;
-use crate::api::leases::long_silence;
+use crate::api::memory::leader_memory::LeaderMemory;
+use crate::api::memory::leases::long_silence;
 
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,

@@ -32,8 +32,8 @@ use drover_state::State;
 use drover_state::preflight::post_copy_obstacle;
 
 use super::{Clock, Reconciler};
-use crate::api::leader_memory::LeaderMemory;
-use crate::api::progress::PhaseTimes;
+use crate::api::memory::leader_memory::LeaderMemory;
+use crate::api::memory::progress::PhaseTimes;
 
 /// How long a committed migration waits for its receipt: the target's agent may be restarting.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);

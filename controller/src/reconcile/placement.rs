@@ -13,7 +13,7 @@ use drover_state::State;
 use drover_state::limits::RESET_INTERVAL_MS;
 
 use super::{Clock, Reconciler, starts};
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 
 pub(super) struct Placement {
     memory: Arc<LeaderMemory>,

@@ -9,7 +9,7 @@ use drover_proto::v1::command::Kind;
 use drover_state::State;
 
 use super::{Clock, Reconciler};
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 
 /// How long to wait for hosts that joined after the backup, and are therefore unknown. They retry often in that time.
 const UNKNOWN_HOSTS_WAIT: Duration = Duration::from_secs(15);

@@ -17,7 +17,7 @@ use drover_state::State;
 use drover_state::placement::select_host_among;
 
 use super::Clock;
-use crate::api::leader_memory::LeaderMemory;
+use crate::api::memory::leader_memory::LeaderMemory;
 
 /// VMs that start on a host at a time.
 const AT_ONCE_MAX: usize = 8;

@@ -1,0 +1,509 @@
+//! The service `Fleet`, for agents.
+//!
+//! Reports are level-triggered and can arrive twice, late, or at a former leader. Each names an epoch, and `apply`
+//! decides whether it is current. Reports that change nothing get a response without a log entry.
+
+use std::time::{Duration, Instant};
+
+use drover_proto::rpc::fleet as paths;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::fleet_server::Fleet;
+use drover_proto::v1::{
+    AbortMigrationRequest, AbortMigrationResponse, AdvanceMigration, BeginRestoreRequest,
+    BeginRestoreResponse, CheckHostRequest, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest,
+    DrainPhase, FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostChecks, HostDesired,
+    HostState, HostUp, Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse,
+    RenewCertificateRequest, RenewCertificateResponse, ReportMigrationRequest, ReportMigrationResponse,
+    ReportSnapshotRequest, ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest,
+    ReportVolumeResponse, VmState, WatchDesiredRequest,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::levels::{FAILOVER, NETWORKS, TAKEOVER_CHECKS};
+use drover_state::{State, check_host_ids};
+use prost::Message;
+use tokio::time::timeout_at;
+use tonic::{Request, Response, Status};
+
+use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
+use super::lineage::check_call;
+use super::registration::register_host;
+use super::sanitize;
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::on_leader::Call;
+use crate::api::cluster::{authority, host_checks};
+use crate::api::guests::snapshots;
+use crate::api::memory::progress::Side;
+use crate::api::{Api, reach, wait_of};
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl Api {
+    /// A call of an agent, which may ask to `wait` for a change.
+    async fn agent_call<Req, Resp, Local, Fut>(
+        &self,
+        path: &'static str,
+        request: Request<Req>,
+        wait: Duration,
+        local: Local,
+    ) -> Answer<Resp>
+    where
+        Req: Message + Clone + 'static,
+        Resp: Message + Default + 'static,
+        Local: Fn(Call, Req) -> Fut,
+        Fut: Future<Output = Result<Resp, ApiError>>,
+    {
+        let shared = &self.shared;
+        let caller = Caller::from_request(&request, &shared.cluster, Service::Fleet)?;
+        shared.consensus.read(|state| refuse_removed(state, &caller))?;
+        // A registration has its own rules.
+        let known = Lineage::from_metadata(request.metadata()).filter(|_| path != paths::REGISTER_HOST);
+        let check = || check_call(shared.consensus.read(State::lineage), known);
+        check()?;
+        let answer = shared.on_leader(Service::Fleet, path, request, wait, local).await;
+        // A backup may have been restored in the meantime.
+        check()?;
+        answer
+    }
+}
+
+#[tonic::async_trait]
+impl Fleet for Api {
+    async fn register_host(&self, request: Request<RegisterHostRequest>) -> Answer<RegisterHostResponse> {
+        self.agent_call(paths::REGISTER_HOST, request, Duration::ZERO, register_host)
+            .await
+    }
+
+    async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Answer<HeartbeatResponse> {
+        let known = Lineage::from_metadata(request.metadata());
+        let mut answer = self
+            .agent_call(paths::HEARTBEAT, request, Duration::ZERO, heartbeat)
+            .await?;
+        // The agent may have registered before the cluster had a lineage.
+        let own = self.shared.consensus.read(State::lineage);
+        answer.get_mut().register |= known.is_some_and(|known| known != own);
+        Ok(answer)
+    }
+
+    async fn watch_desired(&self, request: Request<WatchDesiredRequest>) -> Answer<HostDesired> {
+        let wait = wait_of(request.get_ref().wait_ms);
+        self.agent_call(paths::WATCH_DESIRED, request, wait, watch_desired)
+            .await
+    }
+
+    async fn report_vm(&self, request: Request<ReportVmRequest>) -> Answer<ReportVmResponse> {
+        self.agent_call(paths::REPORT_VM, request, Duration::ZERO, report_vm)
+            .await
+    }
+
+    async fn report_migration(
+        &self,
+        request: Request<ReportMigrationRequest>,
+    ) -> Answer<ReportMigrationResponse> {
+        self.agent_call(paths::REPORT_MIGRATION, request, Duration::ZERO, report_migration)
+            .await
+    }
+
+    async fn commit_handover(
+        &self,
+        request: Request<CommitHandoverRequest>,
+    ) -> Answer<CommitHandoverResponse> {
+        self.agent_call(paths::COMMIT_HANDOVER, request, Duration::ZERO, commit_handover)
+            .await
+    }
+
+    async fn abort_migration(
+        &self,
+        request: Request<AbortMigrationRequest>,
+    ) -> Answer<AbortMigrationResponse> {
+        self.agent_call(paths::ABORT_MIGRATION, request, Duration::ZERO, abort_migration)
+            .await
+    }
+
+    async fn report_snapshot(
+        &self,
+        request: Request<ReportSnapshotRequest>,
+    ) -> Answer<ReportSnapshotResponse> {
+        self.agent_call(paths::REPORT_SNAPSHOT, request, Duration::ZERO, snapshots::report)
+            .await
+    }
+
+    async fn begin_restore(&self, request: Request<BeginRestoreRequest>) -> Answer<BeginRestoreResponse> {
+        self.agent_call(paths::BEGIN_RESTORE, request, Duration::ZERO, snapshots::begin)
+            .await
+    }
+
+    async fn report_volume(&self, request: Request<ReportVolumeRequest>) -> Answer<ReportVolumeResponse> {
+        self.agent_call(
+            paths::REPORT_VOLUME,
+            request,
+            Duration::ZERO,
+            snapshots::report_volume,
+        )
+        .await
+    }
+
+    async fn leave_host(&self, request: Request<DrainHostRequest>) -> Answer<Host> {
+        self.agent_call(paths::LEAVE_HOST, request, Duration::ZERO, leave_host)
+            .await
+    }
+
+    async fn check_own_host(&self, request: Request<CheckHostRequest>) -> Answer<HostChecks> {
+        self.agent_call(
+            paths::CHECK_OWN_HOST,
+            request,
+            host_checks::CHECK_TIME,
+            |call, request| async move {
+                call.caller.check_speaks_for(&request.name)?;
+                host_checks::check(call, request).await
+            },
+        )
+        .await
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<RenewCertificateRequest>,
+    ) -> Answer<RenewCertificateResponse> {
+        self.agent_call(
+            paths::RENEW_CERTIFICATE,
+            request,
+            Duration::ZERO,
+            authority::renew,
+        )
+        .await
+    }
+}
+
+/// A host requests its own drain and polls its progress.
+async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, ApiError> {
+    call.caller.check_speaks_for(&request.name)?;
+    call.linearize().await?;
+    let asked_before = call.api.consensus.read(|state| {
+        let host = state.host(&request.name)?;
+        let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
+        let is_done = match drain.phase() {
+            // A drain that a user has started continues, with this deadline.
+            DrainPhase::Moving => {
+                let now_ms = call.api.consensus.now_ms(state);
+                let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
+                drain.on_stuck() == request.on_stuck() && (request.within_ms == 0 || ends_in_time)
+            }
+            DrainPhase::Empty => drain.boot_id == spec.boot_id,
+            // After a short outage the host may request the drain again.
+            DrainPhase::Failed => {
+                let was_lost = drain
+                    .reason
+                    .as_ref()
+                    .is_some_and(|why| why.code == Code::HostDown.as_str());
+                drain.requested_by == call.caller.audit_name() && drain.boot_id == spec.boot_id && !was_lost
+            }
+            _ => false,
+        };
+        is_done.then(|| host.clone())
+    });
+    if let Some(host) = asked_before {
+        return Ok(host);
+    }
+    let request_id = std::mem::take(&mut request.request_id);
+    call.change(&request_id, Kind::DrainHost(request)).await
+}
+
+/// Renews a host's lease. `leases` explains the order of the steps.
+async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, ApiError> {
+    let host = request.host.as_str();
+    call.caller.check_speaks_for(host)?;
+    known_host(&call, host)?;
+    // Check the identity first: another machine must not renew the host's lease.
+    let is_known = |state: &State| is_known_as(state, host, &request.boot_id, &request.installation);
+    call.api.consensus.read(is_known)?;
+    call.api.memory.leases.note(call.term, host, Instant::now());
+    call.api.memory.leases.note_pools(call.term, host, &request.pools);
+    call.linearize().await?;
+    may_answer(&call, host)?;
+    let (down, boot_id) = call.api.consensus.read(|state| {
+        let host = state.host(host);
+        let down = host.is_some_and(|host| host.state() == HostState::Down);
+        let boot_id = host
+            .and_then(|host| host.spec.as_ref())
+            .map(|spec| spec.boot_id.clone());
+        (down, boot_id.unwrap_or_default())
+    });
+    if down || (!request.boot_id.is_empty() && boot_id != request.boot_id) {
+        // The host retries for half a minute; keep that out of the log.
+        call.api.consensus.read(|state| {
+            state
+                .host(host)
+                .map_or(Ok(()), drover_state::check_not_switching_off)
+        })?;
+        let mut up = HostUp {
+            host: host.to_owned(),
+            boot_id: request.boot_id.clone(),
+            installation: request.installation.clone(),
+        };
+        if call.api.consensus.read(State::feature_level) < TAKEOVER_CHECKS {
+            up.installation.clear();
+        }
+        call.propose("", Kind::HostUp(up)).await?;
+        may_answer(&call, host)?;
+    }
+    call.check_still_leading()?;
+    let controllers: Vec<String> = call
+        .api
+        .consensus
+        .peers()
+        .into_iter()
+        .map(|peer| peer.addr)
+        .collect();
+    call.api.consensus.read(|state| {
+        // Another agent may have become the host since the first check.
+        if !drover_failpoints::seeded_bug("no-takeover-check") {
+            is_known(state)?;
+        }
+        Ok(HeartbeatResponse {
+            controllers: controllers.clone(),
+            lease_ms: state.settings().lease_ms,
+            grants: drover_state::grants(state, host),
+            revision: drover_state::desired(state, host).revision,
+            leader: call.api.consensus.me().addr.clone(),
+            register: !request.installation.is_empty() && lacks_installation(state, host),
+            authority: state.authority_id().to_vec(),
+            feature_level: state.feature_level(),
+        })
+    })
+}
+
+/// A host gets no grants while it is being declared down.
+fn may_answer(call: &Call, host: &str) -> Result<(), ApiError> {
+    if call.api.memory.leases.may_answer(call.term, host) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::NoLeader,
+        format!("{host} is being declared down; its next heartbeat brings it back"),
+    ))
+}
+
+async fn watch_desired(call: Call, request: WatchDesiredRequest) -> Result<HostDesired, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    call.linearize().await?;
+    known_host(&call, &request.host)?;
+    if call.api.consensus.read(|state| state.recovery().is_some()) {
+        let message = "the cluster is being restored from a backup and waits for reports of its hosts";
+        return Err(ApiError::new(Code::Recovering, message));
+    }
+    let mut changed = call.api.consensus.changed();
+    let until = tokio::time::Instant::now() + wait_of(request.wait_ms);
+    loop {
+        changed.borrow_and_update();
+        let desired = call.api.consensus.read(|state| {
+            // Another agent may become the host while this one waits. A new boot must first end the runs of the last one.
+            check_host_ids(state, &request.host, &request.boot_id, &request.installation)
+                .map(|()| drover_state::desired(state, &request.host))
+        })?;
+        if desired.revision != request.seen_revision || tokio::time::Instant::now() >= until {
+            return Ok(desired);
+        }
+        // After a timeout or a shutdown this checks once more and then returns.
+        let _ = timeout_at(until, changed.changed()).await;
+        call.check_still_leading()?;
+    }
+}
+
+async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    // Refuse the report if the cluster does not know the host, so that the agent keeps it.
+    known_host(&call, &request.host)?;
+    sanitize::sanitize(request.reason.as_mut());
+    sanitize::sanitize_devices(request.devices.as_mut());
+    let of_nics = request
+        .devices
+        .iter_mut()
+        .flat_map(|devices| &mut devices.devices);
+    if call.api.consensus.read(State::feature_level) < NETWORKS {
+        of_nics.for_each(|device| device.addresses.clear());
+    }
+    if let Some(why) = request.reason.as_mut()
+        && why.code == Code::DiskLocked.as_str()
+        && call.api.consensus.read(State::feature_level) < FAILOVER
+    {
+        // Older controllers do not know this code and would store something else.
+        Code::DiskUnusable.as_str().clone_into(&mut why.code);
+    }
+    let freezes = &call.api.memory.freezes;
+    // Only the leader uses this number, so it does not go into the log.
+    let at = (request.epoch, std::mem::take(&mut request.seq));
+    if request.state() != VmState::Paused {
+        freezes.note(call.term, &request.vm, at, false, None);
+    }
+    let known = call.api.consensus.read(|state| {
+        let vm = state.vm(&request.vm)?;
+        let epoch = drover_state::epoch_of(vm);
+        if epoch > request.epoch {
+            return Some(false); // epochs only rise: whatever came since, it is stale
+        }
+        let is_its = epoch == request.epoch && drover_state::host_of(vm) == request.host;
+        if is_its && request.state() == VmState::Paused && drover_state::occupies(vm) {
+            freezes.note(call.term, &request.vm, at, true, request.reason.clone());
+            return Some(true);
+        }
+        let gets_lease = vm.without_lease && !vm.left_alone && request.lease_revision == vm.lease_revision;
+        let same = is_its
+            && !gets_lease
+            && vm.state() == request.state()
+            && drover_state::occupies(vm)
+            && vm.seen_epoch == epoch
+            && (request.vmm.is_none() || vm.vmm == request.vmm);
+        same.then_some(true)
+    });
+    // Devices can return to an earlier value, which a replaced leader would take for no news.
+    let devices_differ = |state: &State| {
+        state
+            .vm(&request.vm)
+            .is_some_and(|vm| vm.devices != request.devices)
+    };
+    if let Some(current) = known {
+        let has_new_devices =
+            current && request.devices.is_some() && call.needs_report(devices_differ).await?;
+        if !has_new_devices {
+            return Ok(ReportVmResponse { current });
+        }
+    }
+    let response = call.propose("", Kind::ReportVm(request)).await?;
+    Ok(ReportVmResponse {
+        current: response.current,
+    })
+}
+
+async fn report_migration(
+    call: Call,
+    request: ReportMigrationRequest,
+) -> Result<ReportMigrationResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    let migration = migration(&call, &request.migration)?;
+    let side = side_of(&migration, &request.host, request.epoch)?;
+    if let Some(progress) = &request.progress {
+        call.api
+            .memory
+            .progress
+            .report(&migration, side, progress, Instant::now());
+    }
+    let mut phase = migration.phase();
+    if side == Side::Target && phase == MigrationPhase::Preparing && !request.target_addr.is_empty() {
+        let advance = AdvanceMigration {
+            id: request.migration.clone(),
+            phase: MigrationPhase::PreCopy.into(),
+            target_addr: request.target_addr,
+        };
+        reach("controller.before_precopy").await;
+        phase = phase_after(&call, &request.migration, Kind::AdvanceMigration(advance)).await?;
+    }
+    if side == Side::Target && request.receipt.is_some() && drover_state::is_committed(&migration) {
+        let known = migration.phase() == MigrationPhase::Done && migration.receipt.is_some();
+        if !known {
+            let finish = FinishMigration {
+                id: request.migration.clone(),
+                receipt: request.receipt,
+            };
+            reach("controller.before_finish").await;
+            phase = phase_after(&call, &request.migration, Kind::FinishMigration(finish)).await?;
+        }
+    }
+    Ok(ReportMigrationResponse { phase: phase.into() })
+}
+
+/// Proposes a step of the migration. Returns its phase, also if it has ended in the meantime.
+async fn phase_after(call: &Call, id: &str, kind: Kind) -> Result<MigrationPhase, ApiError> {
+    match call.propose("", kind).await {
+        Ok(_) => {}
+        Err(fault) if fault.code == Code::MigrationEnded => {}
+        Err(fault) => return Err(fault),
+    }
+    migration(call, id).map(|migration| migration.phase())
+}
+
+/// The target has verified all data. The first of this commit and an abort in the log wins.
+async fn commit_handover(
+    call: Call,
+    request: CommitHandoverRequest,
+) -> Result<CommitHandoverResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    // The response contains a lease, so the call also renews it.
+    call.api
+        .memory
+        .leases
+        .note(call.term, &request.host, Instant::now());
+    reach("controller.before_commit_propose").await;
+    let (vm, epoch) = (request.vm.clone(), request.epoch);
+    let host = request.host.clone();
+    let response = call.propose("", Kind::CommitHandover(request)).await?;
+    reach("controller.after_commit").await;
+    if !response.current {
+        let reason = response.migration.and_then(|migration| migration.reason);
+        return Ok(CommitHandoverResponse {
+            committed: false,
+            reason,
+            lease_ms: 0,
+        });
+    }
+    call.check_still_leading()?;
+    may_answer(&call, &host)?;
+    // If the call is repeated much later, the epoch may be over: committed, but without a lease.
+    let lease_ms = call.api.consensus.read(|state| {
+        let grants = drover_state::grants(state, &host);
+        if grants.iter().any(|grant| grant.vm == vm && grant.epoch == epoch) {
+            state.settings().lease_ms
+        } else {
+            0
+        }
+    });
+    Ok(CommitHandoverResponse {
+        committed: true,
+        reason: None,
+        lease_ms,
+    })
+}
+
+async fn abort_migration(
+    call: Call,
+    mut request: AbortMigrationRequest,
+) -> Result<AbortMigrationResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    sanitize::sanitize(request.reason.as_mut());
+    let id = request.migration.clone();
+    let known = migration(&call, &id)?;
+    side_of(&known, &request.host, 0)?;
+    let furthest = request.phase().max(call.api.memory.progress.phase(&known));
+    request.set_phase(furthest);
+    reach("controller.before_abort").await;
+    let phase = phase_after(&call, &id, Kind::AbortMigration(request)).await?;
+    Ok(AbortMigrationResponse {
+        aborted: phase == MigrationPhase::Aborted,
+    })
+}
+
+fn migration(call: &Call, id: &str) -> Result<Migration, ApiError> {
+    call.api
+        .consensus
+        .read(|state| state.migration(id).cloned())
+        .ok_or_else(|| {
+            let shown: String = id.chars().take(80).collect();
+            let message = format!("migration {shown:?} not found, or it ended long ago");
+            ApiError::new(Code::MigrationNotFound, message).field("migration")
+        })
+}
+
+/// Which side sent the report: identified by its host, or by the VMM's epoch if both are on the same host.
+fn side_of(migration: &Migration, host: &str, epoch: u64) -> Result<Side, ApiError> {
+    let is_target = migration.is_upgrade() && epoch == migration.epoch;
+    if host == migration.from && !is_target {
+        return Ok(Side::Source);
+    }
+    if host == migration.to {
+        return Ok(Side::Target);
+    }
+    let message = format!(
+        "host {host:?} is not part of migration {}, which goes from {} to {}",
+        migration.id, migration.from, migration.to
+    );
+    Err(ApiError::new(Code::InvalidArgument, message).field("host"))
+}

@@ -1,0 +1,15 @@
+//! The service `Fleet`, for agents.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `fleet` | its methods |
+//! | `registration` | registers hosts |
+//! | `lineage` | refuses agents of another or a later cluster |
+//! | `identity` | checks which agent may act for a host |
+//! | `sanitize` | removes control characters from reports |
+
+pub(super) mod fleet;
+pub(super) mod identity;
+pub(super) mod lineage;
+pub(super) mod registration;
+pub(super) mod sanitize;

@@ -1,0 +1,281 @@
+//! Registers hosts. The agent also reports which cluster it knows and whether VMs run, so that a new cluster never
+//! stops the VMs of another one.
+//!
+//! ```text
+//!   same cluster ────────────────────────────────────────> registered
+//!   same cluster, restored since ── reports its VMs ─────> adopted, then registered
+//!   another cluster with the same id, and VMs are running ──> refused: they keep running and wait for the backup
+//! ```
+//!
+//! Boot ids have no order, and a request can arrive after its sender has rebooted. So an agent replaces another boot only
+//! by repeating that boot's id, which proves that it was alive after that boot had registered.
+
+use std::time::Instant;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, UpdateHost, VmRef, VmRun,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::State;
+use drover_state::levels::{
+    CLUSTER_CPUS, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES,
+};
+use prost::Message;
+
+use super::identity::refuse_removed;
+use super::lineage::check_registration;
+use crate::api::calls::on_leader::Call;
+use crate::pieces::pieces;
+
+/// Epochs that one command reports.
+const EPOCHS_AT_ONCE_MAX: usize = 2_000;
+/// Bytes of runs in one command; several commands share an entry.
+const RUNS_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) async fn register_host(
+    call: Call,
+    request: RegisterHostRequest,
+) -> Result<RegisterHostResponse, ApiError> {
+    let Some(mut spec) = request.spec else {
+        let message = "spec is missing";
+        return Err(ApiError::new(Code::InvalidArgument, message).field("spec"));
+    };
+    call.caller.check_speaks_for(&spec.name)?;
+    let (awaits_runs, known_boot_id, level) = call.api.consensus.read(|state| {
+        if state.feature_level() < INSTALLATIONS {
+            spec.installation.clear();
+            spec.certificate_until_s = 0;
+        }
+        if state.feature_level() < NETWORKS {
+            (spec.tunnel_mtu, spec.vlans) = (0, false);
+            spec.nat.clear();
+            spec.name_servers.clear();
+            spec.forward_delays.clear();
+            for image in &mut spec.images {
+                image.remedy.clear();
+            }
+        }
+        if state.feature_level() < OPTIONAL_CPU_FEATURES {
+            spec.optional_cpu_features.clear();
+        }
+        if state.feature_level() < CLUSTER_CPUS {
+            spec.cpu_extensions.clear();
+        }
+        refuse_removed(state, &call.caller)?;
+        drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
+        check_registration(state.lineage(), request.lineage, request.has_runs)?;
+        check_has_vms(state, &spec.name, request.has_runs)?;
+        let known = state.host(&spec.name).and_then(|host| host.spec.as_ref());
+        let known_boot_id = known.map(|known| known.boot_id.clone());
+        Ok::<_, ApiError>((
+            state.awaits_report_of(&spec.name),
+            known_boot_id,
+            state.feature_level(),
+        ))
+    })?;
+    let host = spec.name.clone();
+    match (&known_boot_id, &request.known_boot_id) {
+        // A host of this name may have been removed just now; its expired lease must not count.
+        (None, _) => call.api.memory.leases.note(call.term, &host, Instant::now()),
+        (Some(known), Some(repeated)) if !known.is_empty() && ![repeated, &spec.boot_id].contains(&known) => {
+            return Ok(RegisterHostResponse {
+                known_boot_id: known.clone(),
+                ..RegisterHostResponse::default()
+            });
+        }
+        _ => {}
+    }
+    // Below this level `apply` compares no boots.
+    let known_boot_id = (level >= HOST_UPDATES).then(|| known_boot_id.unwrap_or_default());
+    match request.runs {
+        _ if !awaits_runs => drop(call.propose("", registration(spec, known_boot_id)).await?),
+        None if request.lineage.is_none() => {
+            let message = format!(
+                "the cluster is being restored, but the agent on {} is too old to report its VMs: upgrade it; the VMs keep running",
+                spec.name
+            );
+            return Err(ApiError::new(Code::ProtocolVersion, message).field("spec.version"));
+        }
+        None => {
+            return Ok(RegisterHostResponse {
+                tell_runs: true,
+                cluster_id: call.api.cluster.clone(),
+                lineage: Some(call.api.consensus.read(State::lineage)),
+                ..RegisterHostResponse::default()
+            });
+        }
+        Some(runs) => adopt(&call, spec, known_boot_id, runs).await?,
+    }
+    let leases = &call.api.memory.leases;
+    leases.note_registration(call.term, &host, Instant::now());
+    let (settings, lineage) = call
+        .api
+        .consensus
+        .read(|state| (*state.settings(), state.lineage()));
+    Ok(RegisterHostResponse {
+        settings: Some(settings),
+        cluster_id: call.api.cluster.clone(),
+        lineage: Some(lineage),
+        feature_level: level,
+        ..RegisterHostResponse::default()
+    })
+}
+
+fn registration(spec: HostSpec, known_boot_id: Option<String>) -> Kind {
+    match known_boot_id {
+        None => Kind::RegisterHost(spec),
+        Some(known_boot_id) => Kind::UpdateHost(UpdateHost {
+            spec: Some(spec),
+            known_boot_id,
+        }),
+    }
+}
+
+/// Refuses an unknown host with VMs while this cluster has none: the VMs must belong to another cluster.
+fn check_has_vms(state: &State, host: &str, has_runs: bool) -> Result<(), ApiError> {
+    let is_known = state.host(host).is_some() || state.removed_ms(host).is_some();
+    if !has_runs || is_known || state.recovery().is_some() || state.vms().next().is_some() {
+        return Ok(());
+    }
+    let why = "VMs are running here, but this cluster has none. They keep running until the backup of their cluster is restored (`ctl cluster restore`)";
+    Err(ApiError::new(Code::Denied, why).field("has_runs"))
+}
+
+async fn adopt(
+    call: &Call,
+    spec: HostSpec,
+    mut known_boot_id: Option<String>,
+    mut runs: HostRuns,
+) -> Result<(), ApiError> {
+    let unknown = call.api.consensus.read(|state| {
+        state.keep_pool_news(&mut runs);
+        if state.feature_level() < IDENTITIES {
+            runs.vms.iter_mut().for_each(clear_newer_fields);
+        }
+        let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
+        runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
+    });
+    if let Some(vm) = unknown {
+        let message = format!(
+            "{} runs {vm}, which is not in the backup and unknown to its agent: the VM keeps running, and the host cannot join until you have ended its VMM",
+            spec.name
+        );
+        return Err(ApiError::new(Code::VmNotFound, message).field("runs"));
+    }
+    let all: Vec<VmRef> = runs.vms.iter().map(named).collect();
+    let seen = runs.highest.chunks(EPOCHS_AT_ONCE_MAX).map(|highest| HostRuns {
+        highest: highest.to_vec(),
+        ..HostRuns::default()
+    });
+    let reported = split_runs(runs.vms).into_iter().map(|vms| HostRuns {
+        vms,
+        ..HostRuns::default()
+    });
+    // The pools come first: they show which runs are outdated.
+    let pools = pieces(runs.volumes, RUNS_BYTES_MAX, Message::encoded_len);
+    let pools = pools.into_iter().map(|volumes| HostRuns {
+        volumes,
+        ..HostRuns::default()
+    });
+    let numbers = (runs.last_snapshot > 0).then(|| HostRuns {
+        last_snapshot: runs.last_snapshot,
+        ..HostRuns::default()
+    });
+    for runs in pools.chain(numbers).chain(reported).chain(seen) {
+        let piece = AdoptHost {
+            spec: Some(spec.clone()),
+            runs: Some(runs),
+            known_boot_id: known_boot_id.clone(),
+            ..AdoptHost::default()
+        };
+        call.propose("", Kind::AdoptHost(piece)).await?;
+        known_boot_id = known_boot_id.map(|_| spec.boot_id.clone());
+    }
+    // The host is up from here on.
+    call.api.memory.leases.note(call.term, &spec.name, Instant::now());
+    let last = AdoptHost {
+        spec: Some(spec),
+        runs: None,
+        last: true,
+        all,
+        known_boot_id,
+    };
+    call.propose("", Kind::AdoptHost(last)).await.map(drop)
+}
+
+/// An agent may know fields of feature level 2 from the lost cluster. An older controller would stop at an entry that has them.
+fn clear_newer_fields(run: &mut VmRun) {
+    let Some(desired) = &mut run.desired else { return };
+    let source = desired
+        .restore
+        .as_mut()
+        .and_then(|restore| restore.source.as_mut());
+    let snapshots = desired.snapshot.iter_mut().chain(source);
+    let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
+    for spec in specs.chain(&mut desired.spec) {
+        crate::api::guests::vms::clear_newer_fields(spec);
+    }
+    if let Some(migration) = &mut desired.migration {
+        migration.vm_uuid.clear();
+    }
+}
+
+fn named(run: &VmRun) -> VmRef {
+    VmRef {
+        vm: run.vm.clone(),
+        epoch: run.epoch,
+        ..VmRef::default()
+    }
+}
+
+/// Splits runs into commands of limited size.
+fn split_runs(runs: Vec<VmRun>) -> Vec<Vec<VmRun>> {
+    pieces(runs, RUNS_BYTES_MAX, Message::encoded_len)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{Lineage, RaiseFeatureLevel};
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster};
+
+    #[test]
+    fn vms_of_another_cluster_are_left_alone_and_a_host_without_any_is_free_to_come() {
+        let mut state = cluster();
+        apply(
+            &mut state,
+            Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: INSTALLATIONS }),
+        );
+        // The test's clock is 0, so the cluster has no lineage yet.
+        assert_eq!(state.lineage(), Lineage::default());
+        let of = |formed_ms, restores| Some(Lineage { formed_ms, restores });
+        assert_eq!(
+            check_registration(state.lineage(), of(7, 0), true)
+                .unwrap_err()
+                .code,
+            Code::Denied
+        );
+        assert_eq!(check_registration(state.lineage(), of(7, 0), false), Ok(()));
+        assert_eq!(check_registration(state.lineage(), of(0, 0), true), Ok(()));
+        assert_eq!(check_registration(state.lineage(), None, true), Ok(()));
+        // An agent without a lineage on an unknown host.
+        assert!(check_has_vms(&state, "host9", true).is_err());
+        assert_eq!(check_has_vms(&state, "host9", false), Ok(()));
+        assert_eq!(check_has_vms(&state, "host1", true), Ok(()));
+    }
+
+    #[test]
+    fn many_runs_are_told_in_pieces_that_fit() {
+        let run = |name: &str| VmRun {
+            vm: name.to_owned(),
+            ..VmRun::default()
+        };
+        let large = "x".repeat(RUNS_BYTES_MAX - 100);
+        let runs = vec![run("a"), run(&large), run("b"), run("c"), run(&large)];
+        let sizes: Vec<usize> = split_runs(runs).iter().map(Vec::len).collect();
+        assert_eq!(sizes, [4, 1]);
+        assert_eq!(split_runs(Vec::new()).len(), 0);
+    }
+}

@@ -1,0 +1,322 @@
+//! Who may call what, from the options of the methods in controller.proto (docs/security.md).
+//!
+//! ```text
+//!   method ─ `who` ─ least role ─┐
+//!   caller ─ state ─ permissions ┼─ may call it / denied / not found
+//!   request ─ scope ─ VMs ───────┘  (only for roles that are for some VMs)
+//! ```
+//!
+//! The controller that answers checks this in its own state. So the leader refuses a revoked token at once, whichever
+//! controller has forwarded the call.
+
+use drover_pki::IdentityKind;
+use drover_proto::rpc::Who;
+use drover_proto::v1::{Role, RoleBinding};
+use drover_proto::{ApiError, Code};
+use drover_state::State;
+use drover_state::access::{Permissions, recheck_token};
+use drover_views::role_word;
+
+use super::caller::Caller;
+use super::scope::{Scope, Scoped};
+use crate::api::Shared;
+use crate::api::calls::on_leader::Call;
+
+/// A caller that may make its request, and what else it may do.
+pub(crate) struct Reader {
+    pub(crate) caller: Caller,
+    pub(crate) permissions: Permissions,
+}
+
+impl Shared {
+    /// What the caller may do now, according to this controller.
+    ///
+    /// # Errors
+    /// `unauthenticated`: its token is not valid any more.
+    pub(crate) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
+        self.consensus
+            .read(|state| permissions_of(state, caller, self.consensus.now_ms(state)))
+    }
+
+    /// Refuses a caller that may not make this request.
+    ///
+    /// # Errors
+    /// `denied`, `unauthenticated`, or "not found" for what the caller does not see.
+    pub(crate) fn admit<R: Scoped>(&self, caller: &Caller, request: &R::Request) -> Result<Reader, ApiError> {
+        tracing::debug!(rpc = R::METHOD.name, "checking access");
+        let permissions = self.consensus.read(|state| {
+            let permissions = permissions_of(state, caller, self.consensus.now_ms(state))?;
+            check::<R>(state, caller, &permissions, request)?;
+            Ok::<_, ApiError>(permissions)
+        });
+        // The audit log has only what was proposed.
+        if let Err(fault) = &permissions
+            && fault.code == Code::Denied
+        {
+            tracing::info!(from = ?caller.from, "denied: {}", fault.message);
+        }
+        Ok(Reader {
+            caller: caller.clone(),
+            permissions: permissions?,
+        })
+    }
+}
+
+impl Call {
+    /// The caller and what it may do now: a long poll asks again, because that may have changed.
+    pub(crate) fn reader(&self) -> Result<Reader, ApiError> {
+        Ok(Reader {
+            caller: self.caller.clone(),
+            permissions: self.api.permissions(&self.caller)?,
+        })
+    }
+}
+
+fn permissions_of(state: &State, caller: &Caller, now_ms: u64) -> Result<Permissions, ApiError> {
+    let Some(id) = &caller.token else {
+        return Ok(Permissions::of_certificate());
+    };
+    let owner = recheck_token(state, id, now_ms)?;
+    if caller.identity.kind != IdentityKind::User || owner.user.name != caller.identity.name {
+        let message = format!("token {id} is not one of {}", caller.identity);
+        return Err(ApiError::new(Code::Unauthenticated, message));
+    }
+    Ok(owner.permissions())
+}
+
+fn check<R: Scoped>(
+    state: &State,
+    caller: &Caller,
+    permissions: &Permissions,
+    request: &R::Request,
+) -> Result<(), ApiError> {
+    let method = R::METHOD.name;
+    let least = match R::METHOD.who {
+        Who::Anybody => return Ok(()),
+        Who::Controllers if caller.identity.kind == IdentityKind::Controller => return Ok(()),
+        Who::Controllers => {
+            let message = format!("{method} is for controllers; log in at the web console or use a token");
+            return Err(ApiError::new(Code::Denied, message));
+        }
+        Who::Role(role) => role.max(R::needs(request)),
+    };
+    if permissions.may(least, None) {
+        return Ok(());
+    }
+    let denied = |for_what: &str| {
+        let message = format!(
+            "{method} needs the role {}{for_what}; {} has {}",
+            role_word(least),
+            caller.audit_name(),
+            in_words(&permissions.roles())
+        );
+        Err(ApiError::new(Code::Denied, message))
+    };
+    match R::scope(request, state) {
+        Scope::Cluster => denied(" for the whole cluster"),
+        Scope::Visible if permissions.may_for_some_vms(least) => Ok(()),
+        Scope::Visible => denied(""),
+        Scope::Vms(targets) => {
+            for target in targets {
+                let may = |role| {
+                    let mut vms = target.vms.iter();
+                    vms.any(|labels| permissions.may(role, Some(&**labels)))
+                };
+                if !may(Role::Viewer) {
+                    return Err(target.hidden);
+                }
+                if !may(least) {
+                    return denied(" for this VM");
+                }
+            }
+            Ok(())
+        }
+    }
+}
+
+/// `viewer, operator of VMs with team=web`
+fn in_words(roles: &[RoleBinding]) -> String {
+    let one = |binding: &RoleBinding| match binding.vms.as_str() {
+        "" => role_word(binding.role()).to_owned(),
+        label => format!("{} of VMs with {label}", role_word(binding.role())),
+    };
+    if roles.is_empty() {
+        return "no role".to_owned();
+    }
+    roles.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_pki::Identity;
+    use drover_proto::rpc;
+    use drover_proto::v1::command::Kind;
+    use drover_proto::v1::{
+        CreateVm, CreateVmRequest, GetVmRequest, ListHostsRequest, ListVmsRequest, LogInRequest,
+        StartVmRequest, UpdateVmRequest, VmSpec,
+    };
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster, vm_spec};
+
+    fn caller(kind: IdentityKind) -> Caller {
+        Caller::new(Identity {
+            cluster: "dev".into(),
+            kind,
+            name: "ada".into(),
+        })
+    }
+
+    fn role(role: Role, vms: &str) -> RoleBinding {
+        RoleBinding {
+            role: role.into(),
+            vms: vms.into(),
+        }
+    }
+
+    fn labelled(name: &str, label: &str) -> VmSpec {
+        VmSpec {
+            labels: vec![label.into()],
+            ..vm_spec(name, 64)
+        }
+    }
+
+    /// With the VMs web and db of two teams.
+    fn state() -> State {
+        let mut state = cluster();
+        for (name, label) in [("web", "team=web"), ("db", "team=db")] {
+            let create = CreateVm {
+                spec: Some(labelled(name, label)),
+                start: false,
+            };
+            apply(&mut state, Kind::CreateVm(create));
+        }
+        state
+    }
+
+    fn ask<R: Scoped>(roles: &[RoleBinding], request: &R::Request) -> Result<(), Code> {
+        let (state, caller) = (state(), caller(IdentityKind::User));
+        let permissions = Permissions::new(roles, &[]);
+        check::<R>(&state, &caller, &permissions, request).map_err(|fault| fault.code)
+    }
+
+    #[test]
+    fn a_role_for_everything_is_enough_from_its_rank_on() {
+        let start = StartVmRequest {
+            name: "web".into(),
+            ..StartVmRequest::default()
+        };
+        let ask = |has| ask::<rpc::StartVm>(&[role(has, "")], &start);
+        assert_eq!(ask(Role::Viewer), Err(Code::Denied));
+        for enough in [Role::VmUser, Role::Operator, Role::Admin] {
+            assert_eq!(ask(enough), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_role_for_some_vms_shows_no_others_and_nothing_of_the_cluster() {
+        let roles = [role(Role::VmUser, "team=web"), role(Role::Viewer, "team=db")];
+        let start = |name: &str| {
+            let name = name.to_owned();
+            let request_id = String::new();
+            ask::<rpc::StartVm>(&roles, &StartVmRequest { request_id, name })
+        };
+        assert_eq!(start("web"), Ok(()));
+        assert_eq!(start("db"), Err(Code::Denied), "it is seen, but not used");
+        assert_eq!(start("vm9"), Err(Code::VmNotFound));
+        let of_web = [role(Role::Operator, "team=web")];
+        let get = |name: &str| {
+            let name = name.to_owned();
+            ask::<rpc::GetVm>(
+                &of_web,
+                &GetVmRequest {
+                    name,
+                    ..GetVmRequest::default()
+                },
+            )
+        };
+        assert_eq!(get("web"), Ok(()));
+        assert_eq!(
+            get("db"),
+            Err(Code::VmNotFound),
+            "not even that it exists is said"
+        );
+        assert_eq!(ask::<rpc::ListVms>(&of_web, &ListVmsRequest::default()), Ok(()));
+        assert_eq!(
+            ask::<rpc::ListHosts>(&of_web, &ListHostsRequest::default()),
+            Err(Code::Denied)
+        );
+        assert_eq!(
+            ask::<rpc::ListVms>(&[], &ListVmsRequest::default()),
+            Err(Code::Denied)
+        );
+    }
+
+    #[test]
+    fn user_data_is_no_viewers() {
+        let request = GetVmRequest {
+            name: "web".into(),
+            with_user_data: true,
+            ..GetVmRequest::default()
+        };
+        assert_eq!(
+            ask::<rpc::GetVm>(&[role(Role::VmUser, "")], &request),
+            Err(Code::Denied)
+        );
+        assert_eq!(ask::<rpc::GetVm>(&[role(Role::Operator, "")], &request), Ok(()));
+    }
+
+    #[test]
+    fn a_vm_user_updates_only_the_balloon_target_and_labels_stay_within_the_role() {
+        let update = |has, priority, labels: &[&str]| {
+            let request = UpdateVmRequest {
+                request_id: "r1".into(),
+                vm: "web".into(),
+                memory_target_mib: Some(32),
+                priority,
+                set_labels: labels.iter().map(|label| (*label).to_owned()).collect(),
+                ..UpdateVmRequest::default()
+            };
+            ask::<rpc::UpdateVm>(&[role(has, "team=web")], &request)
+        };
+        assert_eq!(update(Role::Viewer, 0, &[]), Err(Code::Denied));
+        assert_eq!(update(Role::VmUser, 0, &[]), Ok(()));
+        assert_eq!(update(Role::VmUser, 3, &[]), Err(Code::Denied));
+        assert_eq!(update(Role::Operator, 3, &["env=test"]), Ok(()));
+        assert_eq!(update(Role::Operator, 0, &["team=db"]), Err(Code::Denied));
+    }
+
+    #[test]
+    fn new_vms_need_a_label_of_the_role() {
+        let create = |label: &str| {
+            let request = CreateVmRequest {
+                spec: Some(labelled("vm1", label)),
+                ..CreateVmRequest::default()
+            };
+            ask::<rpc::CreateVm>(&[role(Role::Operator, "team=web")], &request)
+        };
+        assert_eq!(create("team=web"), Ok(()));
+        assert_eq!(create("team=db"), Err(Code::Denied));
+    }
+
+    #[test]
+    fn only_controllers_log_somebody_in() {
+        let everything = [role(Role::Admin, "")];
+        let request = LogInRequest::default();
+        assert_eq!(ask::<rpc::LogIn>(&everything, &request), Err(Code::Denied));
+        let controller = caller(IdentityKind::Controller);
+        let all = Permissions::of_certificate();
+        assert_eq!(check::<rpc::LogIn>(&state(), &controller, &all, &request), Ok(()));
+    }
+
+    #[test]
+    fn a_refusal_says_what_is_needed_and_what_is_there() {
+        let request = ListHostsRequest::default();
+        let permissions = Permissions::new(&[role(Role::Operator, "team=web")], &[]);
+        let refused = check::<rpc::ListHosts>(&state(), &caller(IdentityKind::User), &permissions, &request);
+        assert_eq!(
+            refused.unwrap_err().message,
+            "ListHosts needs the role viewer for the whole cluster; user/ada has operator of VMs with team=web"
+        );
+    }
+}

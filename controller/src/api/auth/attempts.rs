@@ -1,0 +1,257 @@
+//! Limits how fast passwords can be guessed: by user name and by address.
+//!
+//! ```text
+//!   failures   1 2 3 4 5     6     7       8 …
+//!   pause               1 s   2 s   4 s       … 5 min
+//! ```
+//!
+//! An attempt counts as failed until it has succeeded, so many at the same time do not get around the limit. Names without a
+//! user count, too: otherwise the limit would tell which users exist. The failures of strangers do not keep a user out who
+//! comes from an address from which it has logged in before. All of this is in the leader's memory, and the next leader
+//! begins anew.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use drover_pki::neighbourhood;
+use drover_proto::{ApiError, Code};
+use drover_state::limits::NAME_BYTES_MAX;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+
+/// Failures without a pause: people mistype.
+const FREE_FAILURES: u32 = 5;
+/// The first pause; it doubles with each further failure.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// After so long without a failure all of them are forgotten.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
+/// Names and addresses that are remembered; then the one with the oldest failure is forgotten.
+const ENTRIES_MAX: usize = 10_000;
+
+/// Attempts to log in.
+#[derive(Debug, Default)]
+pub struct Attempts {
+    memory: Mutex<Memory>,
+    failed: Counter,
+}
+
+#[derive(Debug, Default)]
+struct Memory {
+    failures: HashMap<Source, Failures>,
+    /// When a user has last logged in from an address.
+    log_ins: HashMap<[Source; 2], Instant>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Source {
+    User(String),
+    /// For IPv6 the whole network of a client.
+    Address(IpAddr),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Failures {
+    count: u32,
+    last: Instant,
+}
+
+impl Failures {
+    fn pause(self) -> Duration {
+        let Some(doublings) = self.count.checked_sub(FREE_FAILURES) else {
+            return Duration::ZERO;
+        };
+        let factor = 1_u32.checked_shl(doublings).unwrap_or(u32::MAX);
+        PAUSE_MIN.saturating_mul(factor).min(PAUSE_MAX)
+    }
+}
+
+fn sources(user: &str, from: IpAddr) -> [Source; 2] {
+    let name = user.chars().take(NAME_BYTES_MAX + 1).collect();
+    [Source::User(name), Source::Address(neighbourhood(from))]
+}
+
+fn forget_oldest<K: Clone + Eq + Hash, V>(all: &mut HashMap<K, V>, last: fn(&V) -> Instant) {
+    while all.len() > ENTRIES_MAX {
+        let oldest = all.iter().min_by_key(|(_, entry)| last(entry));
+        let Some(oldest) = oldest.map(|(key, _)| key.clone()) else {
+            break;
+        };
+        all.remove(&oldest);
+    }
+}
+
+impl Attempts {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "log_in_failures",
+            "Attempts to log in with a wrong name or password, while this controller led",
+            self.failed.clone(),
+        );
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins an attempt, which counts as failed from now on.
+    ///
+    /// # Errors
+    /// `too_many_attempts`, with the time to wait.
+    pub(crate) fn begin(&self, user: &str, from: IpAddr, now: Instant) -> Result<(), ApiError> {
+        let sources = sources(user, from);
+        let mut memory = self.lock();
+        let Memory {
+            failures: all,
+            log_ins,
+        } = &mut *memory;
+        let [_, address] = &sources;
+        let is_known = log_ins.contains_key(&sources);
+        let remaining = |source| {
+            let failures = all.get(source).copied()?;
+            Some((failures.last + failures.pause()).saturating_duration_since(now))
+        };
+        let counted = sources.iter().filter(|source| !is_known || *source == address);
+        let remaining = counted.filter_map(remaining).max().unwrap_or_default();
+        if !remaining.is_zero() {
+            let seconds = remaining.as_millis().div_ceil(1000);
+            let message = format!("too many failed attempts to log in; retry after {seconds} s");
+            return Err(ApiError::new(Code::TooManyAttempts, message));
+        }
+        for source in sources {
+            let failures = all.entry(source).or_insert(Failures { count: 0, last: now });
+            if now.saturating_duration_since(failures.last) > FORGOTTEN_AFTER {
+                failures.count = 0;
+            }
+            *failures = Failures {
+                count: failures.count.saturating_add(1),
+                last: now,
+            };
+        }
+        forget_oldest(all, |failures| failures.last);
+        Ok(())
+    }
+
+    /// The attempt has succeeded. The address keeps its other failures: they may have been at other users' passwords.
+    pub(crate) fn succeeded(&self, user: &str, from: IpAddr, now: Instant) {
+        let sources = sources(user, from);
+        let [name, address] = &sources;
+        let mut memory = self.lock();
+        memory.failures.remove(name);
+        if let Some(failures) = memory.failures.get_mut(address) {
+            failures.count = failures.count.saturating_sub(1);
+        }
+        memory.log_ins.insert(sources, now);
+        forget_oldest(&mut memory.log_ins, |last| *last);
+    }
+
+    /// The attempt has failed: the pause begins now.
+    pub(crate) fn failed(&self, user: &str, from: IpAddr, now: Instant) {
+        self.failed.inc();
+        let mut memory = self.lock();
+        for source in sources(user, from) {
+            if let Some(failures) = memory.failures.get_mut(&source) {
+                failures.last = now;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        [192, 0, 2, last].into()
+    }
+
+    /// Tries until it is refused; how often, and how long to wait then.
+    fn exhaust(attempts: &Attempts, user: &str, from: IpAddr, now: Instant) -> (u32, String) {
+        for count in 0.. {
+            if let Err(refused) = attempts.begin(user, from, now) {
+                assert_eq!(refused.code, Code::TooManyAttempts);
+                return (count, refused.message);
+            }
+        }
+        unreachable!()
+    }
+
+    #[test]
+    fn pauses_begin_after_five_failures_and_double_up_to_five_minutes() {
+        let (attempts, mut now) = (Attempts::default(), Instant::now());
+        let (count, message) = exhaust(&attempts, "ada", address(1), now);
+        assert_eq!(count, FREE_FAILURES);
+        assert!(message.ends_with("retry after 1 s"), "{message}");
+        for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
+            let pause = Duration::from_secs(seconds);
+            assert!(
+                attempts
+                    .begin("ada", address(1), now + pause - Duration::from_millis(1))
+                    .is_err()
+            );
+            now += pause;
+            assert_eq!(exhaust(&attempts, "ada", address(1), now).0, 1);
+        }
+        now += FORGOTTEN_AFTER + PAUSE_MAX;
+        assert_eq!(exhaust(&attempts, "ada", address(1), now).0, FREE_FAILURES);
+    }
+
+    #[test]
+    fn neither_another_address_nor_another_name_gets_around_the_limit() {
+        let (attempts, now) = (Attempts::default(), Instant::now());
+        exhaust(&attempts, "ada", address(1), now);
+        assert!(attempts.begin("ada", address(2), now).is_err());
+        assert!(attempts.begin("bob", address(1), now).is_err());
+        assert!(attempts.begin("bob", address(2), now).is_ok());
+    }
+
+    #[test]
+    fn a_success_forgives_the_user_but_not_the_address() {
+        let (attempts, now) = (Attempts::default(), Instant::now());
+        for _ in 0..4 {
+            attempts.begin("ada", address(1), now).unwrap();
+        }
+        attempts.begin("bob", address(1), now).unwrap();
+        attempts.succeeded("bob", address(1), now);
+        assert!(
+            attempts.begin("bob", address(1), now).is_ok(),
+            "the fifth of this address"
+        );
+        assert!(attempts.begin("carl", address(1), now).is_err());
+        attempts.succeeded("ada", address(2), now);
+        assert_eq!(exhaust(&attempts, "ada", address(3), now).0, FREE_FAILURES);
+    }
+
+    #[test]
+    fn strangers_do_not_keep_a_user_out_of_where_it_has_logged_in() {
+        let (attempts, now) = (Attempts::default(), Instant::now());
+        attempts.begin("ada", address(1), now).unwrap();
+        attempts.succeeded("ada", address(1), now);
+        exhaust(&attempts, "ada", address(2), now);
+        assert!(attempts.begin("ada", address(3), now).is_err());
+        assert_eq!(
+            exhaust(&attempts, "ada", address(1), now).0,
+            FREE_FAILURES,
+            "guesses from there are limited all the same"
+        );
+    }
+
+    #[test]
+    fn the_tables_are_bounded() {
+        let (attempts, now) = (Attempts::default(), Instant::now());
+        for number in 0..ENTRIES_MAX {
+            let from = IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
+            attempts.begin(&format!("user{number}"), from, now).unwrap();
+            attempts.lock().log_ins.insert(sources("ada", from), now);
+        }
+        attempts.succeeded("ada", address(1), now);
+        let memory = attempts.lock();
+        assert_eq!(
+            (memory.failures.len(), memory.log_ins.len()),
+            (ENTRIES_MAX, ENTRIES_MAX)
+        );
+    }
+}

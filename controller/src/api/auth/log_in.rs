@@ -1,0 +1,125 @@
+//! Logs a user in, with its password or by single sign-on: the answer is the token of a session.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use drover_pki::{Identity, IdentityKind};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{ChangeUserRequest, CreateToken, CreatedToken, LogInRequest, SingleSignOn, Token};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::attempts::Attempts;
+use super::caller::Caller;
+use super::passwords::{PENDING, is_hash_of, take_place};
+use super::tokens::propose;
+use crate::api::calls::on_leader::Call;
+
+/// Begins an attempt. Who finds no place among those whose passwords are compared has made none.
+fn begin<'a>(
+    pending: &'a Semaphore,
+    attempts: &Attempts,
+    name: &str,
+    from: IpAddr,
+) -> Result<SemaphorePermit<'a>, ApiError> {
+    let place = take_place(pending)?;
+    attempts.begin(name, from, Instant::now())?;
+    Ok(place)
+}
+
+pub(crate) async fn log_in(call: Call, request: LogInRequest) -> Result<CreatedToken, ApiError> {
+    let from: IpAddr = request.from.parse().map_err(|_| {
+        let message = "from must be the IP address that the request came from";
+        ApiError::new(Code::InvalidArgument, message).field("from")
+    })?;
+    let (name, password_hash) = match &request.sso {
+        Some(sso) => (signed_on(&call, request.name, sso).await?, String::new()),
+        None => {
+            let hash = check_password(&call, &request.name, request.password, from).await?;
+            (request.name, hash)
+        }
+    };
+    // From here on the user acts, not the controller that asked for it.
+    let user = Caller {
+        from: Some(from),
+        ..Caller::new(Identity {
+            cluster: call.api.cluster.clone(),
+            kind: IdentityKind::User,
+            name: name.clone(),
+        })
+    };
+    let create = CreateToken {
+        token: Some(Token {
+            user: name,
+            session: true,
+            ..Token::default()
+        }),
+        password_hash,
+        sso: request.sso,
+        ..CreateToken::default()
+    };
+    let call = Call { caller: user, ..call };
+    propose(&call, &request.request_id, create, &request.secret).await
+}
+
+/// The name of a user whom an identity provider has confirmed. It keeps its first one, so that a disabled user does not
+/// return under another.
+async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<String, ApiError> {
+    let known = call
+        .api
+        .consensus
+        .read(|state| state.user_of_sso_subject(&sso.subject).cloned());
+    if !sso.roles.is_empty() {
+        return Ok(known.map_or(name, |user| user.name));
+    }
+    // Its tokens and other sessions lose their rights too.
+    if let Some(user) = known.filter(|user| !user.roles.is_empty()) {
+        let change = ChangeUserRequest {
+            name: user.name,
+            set_roles: true,
+            ..ChangeUserRequest::default()
+        };
+        call.propose("", Kind::ChangeUser(change)).await?;
+    }
+    let message =
+        format!("{name} is in no group that has a role here; an administrator lists those under oidc.roles");
+    Err(ApiError::new(Code::Denied, message))
+}
+
+/// The hash that the password matches.
+async fn check_password(call: &Call, name: &str, password: String, from: IpAddr) -> Result<String, ApiError> {
+    let attempts = &call.api.memory.log_ins;
+    let place = begin(&PENDING, attempts, name, from)?;
+    let hash = call.api.consensus.read(|state| {
+        let user = state.user(name)?;
+        Some(user.password_hash.clone()).filter(|hash| !hash.is_empty())
+    });
+    if !is_hash_of(place, hash.clone(), password).await? {
+        attempts.failed(name, from, Instant::now());
+        // Some type their password as the name: only names of users are logged.
+        let user = if hash.is_some() { name } else { "unknown" };
+        tracing::warn!(user, %from, "a log-in failed");
+        return Err(ApiError::new(
+            Code::Unauthenticated,
+            "wrong user name or password",
+        ));
+    }
+    attempts.succeeded(name, from, Instant::now());
+    Ok(hash.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_finds_no_place_has_not_failed() {
+        let (attempts, from) = (Attempts::default(), IpAddr::from([192, 0, 2, 1]));
+        let (full, free) = (Semaphore::new(0), Semaphore::new(1));
+        for _ in 0..20 {
+            let refused = begin(&full, &attempts, "ada", from).unwrap_err();
+            assert!(refused.message.contains("too many others"), "{refused}");
+        }
+        assert!(begin(&free, &attempts, "ada", from).is_ok());
+    }
+}

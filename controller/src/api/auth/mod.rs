@@ -1,0 +1,27 @@
+//! Who calls, and what they may do.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `caller` | identifies callers |
+//! | `access` | who may call what |
+//! | `scope` | the VMs that a request is about |
+//! | `visible` | what lists show |
+//! | `users` | users |
+//! | `tokens` | tokens |
+//! | `join_tokens` | tokens for new machines |
+//! | `log_in` | log-ins |
+//! | `passwords` | hashes passwords |
+//! | `secrets` | makes the secrets of tokens |
+//! | `attempts` | limits guesses |
+
+pub(super) mod access;
+pub mod attempts;
+pub(super) mod caller;
+pub(super) mod join_tokens;
+pub(super) mod log_in;
+pub(super) mod passwords;
+pub(super) mod scope;
+pub(super) mod secrets;
+pub(super) mod tokens;
+pub(super) mod users;
+pub(super) mod visible;

@@ -1,0 +1,166 @@
+//! Hashes passwords, and compares them with their hashes: argon2id, off the async threads.
+//!
+//! This is slow on purpose, so only a few are hashed at the same time, and few may wait.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use argon2::password_hash::Error as HashError;
+use argon2::{Algorithm, Argon2, Params, PasswordHash, PasswordHasher, PasswordVerifier, Version};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::spawn_blocking;
+
+/// OWASP's minimum for argon2id. More would cost guessers more, but a controller often shares a small machine with others.
+const MEMORY_KIB: u32 = 19 * 1024;
+const PASSES: u32 = 2;
+const LANES: u32 = 1;
+/// A hash of the same cost, which no password has.
+const NOBODYS_HASH: &str =
+    "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+/// As RFC 9106 recommends.
+const SALT_BYTES: usize = 16;
+/// Characters of a password.
+const CHARS: RangeInclusive<usize> = 12..=256;
+/// Hashes at the same time: the log and the hosts' heartbeats need the CPUs, too.
+const AT_ONCE_MAX: usize = 2;
+/// Requests that wait or are served: a few seconds' work.
+const PENDING_MAX: usize = 64;
+/// How much longer than others a call with a password may take.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+
+static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
+pub(crate) static PENDING: Semaphore = Semaphore::const_new(PENDING_MAX);
+
+/// The salt of the password that a request gives a user: a repetition has the same one, so that another password in it is
+/// noticed by its hash.
+pub(crate) fn salt(request_id: &str, user: &str) -> [u8; SALT_BYTES] {
+    let unique = blake3::hash(format!("{request_id}\0{user}").as_bytes());
+    *unique
+        .as_bytes()
+        .first_chunk()
+        .expect("a hash is longer than a salt")
+}
+
+/// The hash of a new password; empty for none.
+///
+/// # Errors
+/// `invalid_argument`: its length.
+pub(crate) async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<String, ApiError> {
+    if password.is_empty() {
+        return Ok(password);
+    }
+    let count = password.chars().count();
+    if !CHARS.contains(&count) {
+        let message = format!(
+            "the password has {count} characters, expected {} to {}",
+            CHARS.start(),
+            CHARS.end()
+        );
+        return Err(ApiError::new(Code::InvalidArgument, message).field("password"));
+    }
+    let place = take_place(&PENDING)?;
+    let hashed = in_turn(place, move || {
+        argon2().hash_password_with_salt(password.as_bytes(), &salt)
+    });
+    let hashed: Result<PasswordHash, HashError> = hashed.await?;
+    Ok(hashed.map_err(|error| broken(&error))?.to_string())
+}
+
+/// Whether the password has this hash. Without a hash this takes as long and is false.
+pub(crate) async fn is_hash_of(
+    place: SemaphorePermit<'static>,
+    hash: Option<String>,
+    password: String,
+) -> Result<bool, ApiError> {
+    let hash = hash.unwrap_or_else(|| NOBODYS_HASH.to_owned());
+    let compared = in_turn(place, move || {
+        argon2().verify_password(password.as_bytes(), hash.as_str())
+    });
+    match compared.await? {
+        Ok(()) => Ok(true),
+        Err(HashError::PasswordInvalid) => Ok(false),
+        Err(error) => Err(broken(&error)),
+    }
+}
+
+fn argon2() -> Argon2<'static> {
+    let params = Params::new(MEMORY_KIB, PASSES, LANES, None).expect("the parameters are valid");
+    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+}
+
+fn broken(error: &HashError) -> ApiError {
+    ApiError::new(Code::Internal, format!("hashing a password: {error}"))
+}
+
+/// A place among those who wait or are served.
+///
+/// # Errors
+/// `too_many_attempts`: there is none.
+pub(crate) fn take_place(pending: &Semaphore) -> Result<SemaphorePermit<'_>, ApiError> {
+    pending.try_acquire().map_err(|_| {
+        let message = "too many others are logging in; retry after 1 s";
+        ApiError::new(Code::TooManyAttempts, message)
+    })
+}
+
+async fn in_turn<T: Send + 'static>(
+    _place: SemaphorePermit<'static>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let turn = TURNS.acquire().await.expect("nobody closes it");
+    let done = spawn_blocking(move || {
+        // The caller may leave before the work is done.
+        let _turn = turn;
+        work()
+    });
+    let stopped = |error| ApiError::new(Code::Internal, format!("hashing a password: {error}"));
+    done.await.map_err(stopped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_password_is_recognized_and_others_are_not() {
+        let password = "correct horse battery".to_owned();
+        let hashed = hash(password.clone(), salt("r1", "ada")).await.unwrap();
+        let is_hash_of = async |hash: Option<&String>, password: &str| {
+            let place = take_place(&PENDING).unwrap();
+            is_hash_of(place, hash.cloned(), password.to_owned()).await
+        };
+        assert_eq!(is_hash_of(Some(&hashed), &password).await, Ok(true));
+        assert_eq!(is_hash_of(Some(&hashed), "correct horse").await, Ok(false));
+        // Who has no password takes the same work.
+        assert_eq!(is_hash_of(None, "").await, Ok(false));
+        let cost = |hash: &str| hash.split('$').take(4).collect::<Vec<_>>().join("$");
+        assert_eq!(cost(&hashed), cost(NOBODYS_HASH));
+    }
+
+    #[tokio::test]
+    async fn only_the_same_request_for_the_same_user_gives_a_password_the_same_hash() {
+        let hash = async |request_id: &str, user: &str| {
+            let password = "correct horse battery".to_owned();
+            hash(password, salt(request_id, user)).await.unwrap()
+        };
+        let first = hash("r1", "ada").await;
+        assert_eq!(hash("r1", "ada").await, first);
+        assert_ne!(hash("r2", "ada").await, first);
+        assert_ne!(hash("r1", "bob").await, first);
+    }
+
+    #[tokio::test]
+    async fn a_new_password_has_a_sane_length() {
+        let hash = |password| hash(password, [0; SALT_BYTES]);
+        assert_eq!(hash(String::new()).await, Ok(String::new()), "none");
+        for count in [11, 257] {
+            let refused = hash("ä".repeat(count)).await.unwrap_err();
+            assert_eq!(
+                (refused.code, refused.field.as_str()),
+                (Code::InvalidArgument, "password")
+            );
+            assert!(refused.message.contains(&count.to_string()) && !refused.message.contains('ä'));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Tokens, with which programs and browsers show whose they are. Users have their own; administrators manage all.
+
+use std::net::IpAddr;
+
+use drover_pki::{Identity, IdentityKind};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    CreateToken, CreateTokenRequest, CreatedToken, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
+    Role, RoleBinding, Token,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::access::{
+    Permissions, check_secret, check_token, hash_secret, list_tokens, parse_token, recheck_token, token_text,
+    valid_join_token,
+};
+
+use super::access::Reader;
+use super::caller::Caller;
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::shown::not_found;
+use crate::api::{Api, Shared};
+
+impl Api {
+    /// The caller that shows this token, `drover_ID_SECRET`, as far as this controller knows. If it forwards the call, the
+    /// leader checks the token again.
+    ///
+    /// # Errors
+    /// `unauthenticated`: the token is unknown, revoked or expired, or its user is disabled.
+    pub(crate) fn authenticate(&self, text: &str, from: IpAddr) -> Result<Caller, ApiError> {
+        let Some((id, secret)) = parse_token(text) else {
+            let message = "invalid token, expected one that begins with drover_";
+            return Err(ApiError::new(Code::Unauthenticated, message));
+        };
+        let user = self.shared.consensus.read(|state| {
+            let owner = check_token(state, id, secret, self.shared.consensus.now_ms(state))?;
+            Ok::<_, ApiError>(owner.user.name.clone())
+        })?;
+        let identity = Identity {
+            cluster: self.shared.cluster.clone(),
+            kind: IdentityKind::User,
+            name: user,
+        };
+        Ok(Caller {
+            token: Some(id.to_owned()),
+            from: Some(from),
+            ..Caller::new(identity)
+        })
+    }
+
+    /// This controller itself, which logs in who has shown a password.
+    pub(crate) fn own_caller(&self) -> Caller {
+        Caller::new(self.shared.credentials.identity().clone())
+    }
+}
+
+fn is_administrator(reader: &Reader) -> bool {
+    reader.permissions.may(Role::Admin, None)
+}
+
+/// The name of the caller, if it is a user.
+fn own_name(caller: &Caller) -> Option<&str> {
+    let Identity { kind, name, .. } = &caller.identity;
+    (*kind == IdentityKind::User).then_some(name)
+}
+
+pub(crate) fn list(
+    api: &Shared,
+    request: &ListTokensRequest,
+    reader: &Reader,
+) -> Result<ListTokensResponse, ApiError> {
+    let mut tokens = api.consensus.read(|state| list_tokens(state, &request.user));
+    if !is_administrator(reader) {
+        tokens.retain(|token| own_name(&reader.caller) == Some(token.user.as_str()));
+    }
+    Ok(ListTokensResponse { tokens })
+}
+
+pub(crate) async fn create(call: Call, request: CreateTokenRequest) -> Result<CreatedToken, ApiError> {
+    let reader = call.reader()?;
+    let shown = shown(&call)?;
+    let asked = request.token.unwrap_or_default();
+    let own = own_name(&reader.caller).unwrap_or_default();
+    let user = if asked.user.is_empty() { own } else { &asked.user };
+    if !is_administrator(&reader) {
+        if user != own {
+            let message = format!("only administrators create tokens of others; you are {own}");
+            return Err(ApiError::new(Code::Denied, message).field("token.user"));
+        }
+        if !is_within(&asked.roles, &shown.roles) {
+            let message = "the token that you use has fewer roles than its user: name roles that it has, too";
+            return Err(ApiError::new(Code::Denied, message).field("token.roles"));
+        }
+    }
+    let token = Token {
+        user: user.to_owned(),
+        description: asked.description,
+        roles: asked.roles,
+        expires_ms: latest_end(&shown),
+        ..Token::default()
+    };
+    let create = CreateToken {
+        token: Some(token),
+        valid_ms: request.valid_ms,
+        ..CreateToken::default()
+    };
+    let created = propose(&call, &request.request_id, create, &request.secret).await;
+    created.map_err(|mut fault| {
+        if fault.code == Code::UserNotFound {
+            fault
+                .message
+                .push_str("; create the user first, also one who has a certificate");
+        }
+        fault
+    })
+}
+
+/// The token that the caller has shown; one without limits for a certificate.
+fn shown(call: &Call) -> Result<Token, ApiError> {
+    let Some(id) = &call.caller.token else {
+        return Ok(Token::default());
+    };
+    // It may have been revoked since the call began.
+    call.api.consensus.read(|state| {
+        let owner = recheck_token(state, id, call.api.consensus.now_ms(state))?;
+        Ok(owner.token.clone())
+    })
+}
+
+/// When a token that is created with this one expires at the latest; 0: there is no such limit. Who has logged in has shown
+/// a password.
+fn latest_end(shown: &Token) -> u64 {
+    if shown.session { 0 } else { shown.expires_ms }
+}
+
+/// Whether a token with `roles` may do no more than the shown one. Without roles it may do all that its user may.
+fn is_within(roles: &[RoleBinding], shown: &[RoleBinding]) -> bool {
+    if shown.is_empty() {
+        return true;
+    }
+    let permissions = Permissions::new(shown, &[]);
+    let is_within = |binding: &RoleBinding| match binding.vms.as_str() {
+        "" => permissions.may(binding.role(), None),
+        _ => permissions.may(binding.role(), Some(std::slice::from_ref(&binding.vms))),
+    };
+    !roles.is_empty() && roles.iter().all(is_within)
+}
+
+/// Creates the token of `create` with this secret.
+pub(crate) async fn propose(
+    call: &Call,
+    request_id: &str,
+    mut create: CreateToken,
+    secret: &str,
+) -> Result<CreatedToken, ApiError> {
+    check_secret("secret", secret)?;
+    if let Some(token) = &mut create.token {
+        token.secret_hash = hash_secret(secret);
+    }
+    let token: Token = call.change(request_id, Kind::CreateToken(create)).await?;
+    Ok(CreatedToken {
+        text: token_text(&token.id, secret),
+        token: Some(token),
+    })
+}
+
+pub(crate) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<Token, ApiError> {
+    let reader = call.reader()?;
+    let RevokeTokenRequest { request_id, id } = request;
+    call.linearize().await?;
+    let revoke = |id: &str| {
+        Kind::RevokeToken(RevokeTokenRequest {
+            request_id: String::new(),
+            id: id.to_owned(),
+        })
+    };
+    if is_administrator(&reader)
+        && call
+            .api
+            .consensus
+            .read(|state| valid_join_token(state, &id, call.api.consensus.now_ms(state)).is_ok())
+    {
+        return call.change(&request_id, revoke(&id)).await;
+    }
+    let known = call.api.consensus.read(|state| state.token(&id).cloned());
+    let is_visible =
+        |token: &Token| is_administrator(&reader) || own_name(&reader.caller) == Some(token.user.as_str());
+    let Some(token) = known.filter(is_visible) else {
+        // Not proposed: anybody could fill the audit log with such ids.
+        let what = "you have no token with this id; `ctl token list` shows yours";
+        return call
+            .first_answer(&request_id, revoke(&id))
+            .unwrap_or_else(|| Err(not_found(Code::TokenNotFound, "id", &id, what)));
+    };
+    let shown = shown(&call)?;
+    if !is_administrator(&reader) && token.id != shown.id && !is_within(&token.roles, &shown.roles) {
+        let message = format!("token {id} may do more than the one that you use: log in to revoke it");
+        return Err(ApiError::new(Code::Denied, message).field("id"));
+    }
+    call.change(&request_id, revoke(&id)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn role(role: Role, vms: &str) -> RoleBinding {
+        RoleBinding {
+            role: role.into(),
+            vms: vms.into(),
+        }
+    }
+
+    #[test]
+    fn a_token_without_roles_may_do_more_than_one_with_roles() {
+        let shown = [role(Role::VmUser, ""), role(Role::Operator, "team=web")];
+        for within in [
+            role(Role::Viewer, ""),
+            role(Role::VmUser, "team=db"),
+            role(Role::Operator, "team=web"),
+        ] {
+            assert!(is_within(&[within], &shown));
+        }
+        for more in [role(Role::Operator, ""), role(Role::Operator, "team=db")] {
+            let roles = [role(Role::Viewer, ""), more];
+            assert!(!is_within(&roles, &shown));
+        }
+        assert!(!is_within(&[], &shown), "all that the user may");
+        assert!(is_within(&[], &[]));
+    }
+}

@@ -1,0 +1,256 @@
+//! What lists show to callers whose roles are for some VMs only: these VMs, and what belongs to them.
+//!
+//! Records stay when their VM is deleted. A later VM of the same name gives no access to them.
+
+use drover_proto::v1::{Event, Migration, PlacementExplanation, Role, Snapshot, Vm, Volume};
+use drover_state::access::Permissions;
+use drover_state::{State, labels_of_snapshot};
+
+/// A caller's view of the state.
+pub(crate) struct Visible<'a> {
+    state: &'a State,
+    permissions: &'a Permissions,
+    everything: bool,
+}
+
+impl<'a> Visible<'a> {
+    pub(crate) fn new(state: &'a State, permissions: &'a Permissions) -> Self {
+        Self {
+            state,
+            permissions,
+            everything: permissions.may(Role::Viewer, None),
+        }
+    }
+
+    fn has(&self, labels: &[String]) -> bool {
+        self.everything || self.permissions.may(Role::Viewer, Some(labels))
+    }
+
+    pub(crate) fn has_vm(&self, vm: &Vm) -> bool {
+        self.has(labels_of(vm))
+    }
+
+    /// A volume that one of its VMs has, without the names of others that share it.
+    pub(crate) fn volume(&self, mut volume: Volume) -> Option<Volume> {
+        if self.everything {
+            return Some(volume);
+        }
+        let is_visible = |name: &String| self.state.vm(name).is_some_and(|vm| self.has_vm(vm));
+        volume.vms.retain(is_visible);
+        (!volume.vms.is_empty()).then_some(volume)
+    }
+
+    /// Which hosts a VM could be on. Whose roles are for some VMs needs the names to migrate them, but sees neither how full the
+    /// hosts are nor what runs there.
+    pub(crate) fn placement(&self, mut explanation: PlacementExplanation) -> PlacementExplanation {
+        if self.everything {
+            return explanation;
+        }
+        for fit in &mut explanation.hosts {
+            (fit.memory_free_permille, fit.vcpus_free) = (0, 0);
+            if let Some(obstacle) = &mut fit.obstacle {
+                "does not fit this VM".clone_into(&mut obstacle.message);
+            }
+        }
+        let vm = self.state.vm(&explanation.vm);
+        explanation.broken_rules = vm.map(|vm| self.broken_rules(vm)).unwrap_or_default();
+        explanation
+    }
+
+    /// The rules that the VM's host does not meet, without the names of VMs that the caller does not see.
+    pub(crate) fn broken_rules(&self, vm: &Vm) -> Vec<String> {
+        drover_state::broken_rules_as_seen(self.state, vm, |other| self.has_vm(other))
+    }
+
+    pub(crate) fn has_snapshot(&self, snapshot: &Snapshot) -> bool {
+        self.has(labels_of_snapshot(self.state, snapshot))
+    }
+
+    pub(crate) fn has_migration(&self, migration: &Migration) -> bool {
+        self.everything || self.has_owner(self.state.vm_of_migration(migration))
+    }
+
+    /// An event of a VM or of its migrations. Those of users are for administrators, as the users are.
+    pub(crate) fn has_event(&self, event: &Event) -> bool {
+        match event.subject.split_once('/') {
+            Some(("user", _)) => self.permissions.may(Role::Admin, None),
+            _ if self.everything => true,
+            Some(("vm", _)) => self.has_owner(self.state.vm_of_event(event)),
+            Some(("migration", id)) => {
+                let migration = self.state.migration(id);
+                migration.is_some_and(|migration| self.has_migration(migration))
+            }
+            _ => false,
+        }
+    }
+
+    fn has_owner(&self, vm: Option<&Vm>) -> bool {
+        vm.is_some_and(|vm| self.has_vm(vm))
+    }
+}
+
+pub(crate) fn labels_of(vm: &Vm) -> &[String] {
+    vm.spec.as_ref().map_or(&[], |spec| &spec.labels)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::command::Kind;
+    use drover_proto::v1::{
+        Command, CreateVm, DeleteVm, PlaceVm, PlacementRule, PlacementRuleKind, RaiseFeatureLevel,
+        RoleBinding, VmSpec,
+    };
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster, vm_spec};
+
+    #[test]
+    fn records_of_a_deleted_vm_do_not_show_with_another_one_of_its_name() {
+        let mut state = cluster();
+        let spec = VmSpec {
+            labels: vec!["team=web".into()],
+            ..vm_spec("vm1", 64)
+        };
+        let create = Command {
+            now_ms: 100,
+            kind: Some(Kind::CreateVm(CreateVm {
+                spec: Some(spec),
+                start: false,
+            })),
+            ..Command::default()
+        };
+        drover_state::into_result(drover_state::apply(&mut state, &create).0).unwrap();
+        let role = RoleBinding {
+            role: Role::Viewer.into(),
+            vms: "team=web".into(),
+        };
+        let permissions = Permissions::new(&[role], &[]);
+        let visible = Visible::new(&state, &permissions);
+
+        let event = |subject: &str, time_ms| Event {
+            subject: subject.into(),
+            time_ms,
+            ..Event::default()
+        };
+        assert!(visible.has_event(&event("vm/vm1", 100)));
+        assert!(!visible.has_event(&event("vm/vm1", 99)));
+        assert!(!visible.has_event(&event("vm/vm2", 100)));
+        assert!(!visible.has_event(&event("host/host1", 100)));
+
+        let snapshot = |created_ms, label: &str| Snapshot {
+            vm: "vm1".into(),
+            created_ms,
+            spec: Some(VmSpec {
+                labels: vec![label.into()],
+                ..VmSpec::default()
+            }),
+            ..Snapshot::default()
+        };
+        assert!(
+            visible.has_snapshot(&snapshot(100, "team=db")),
+            "the VM was given to the team since"
+        );
+        assert!(
+            !visible.has_snapshot(&snapshot(99, "team=db")),
+            "another team's VM"
+        );
+        assert!(visible.has_snapshot(&snapshot(99, "team=web")));
+    }
+
+    #[test]
+    fn a_vm_that_takes_a_name_in_the_same_millisecond_shows_only_its_own_events() {
+        let mut state = cluster();
+        let level = drover_state::levels::IDENTITIES;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let create = |label: &str| {
+            let spec = Some(VmSpec {
+                labels: vec![label.into()],
+                ..vm_spec("vm1", 64)
+            });
+            Kind::CreateVm(CreateVm { spec, start: false })
+        };
+        apply(&mut state, create("team=db"));
+        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "vm1".into() }));
+        apply(&mut state, create("team=web"));
+        let role = RoleBinding {
+            role: Role::Viewer.into(),
+            vms: "team=web".into(),
+        };
+        let permissions = Permissions::new(&[role], &[]);
+        let visible = Visible::new(&state, &permissions);
+        let events = state.events_after(0, usize::MAX);
+        let shown = events.filter(|event| visible.has_event(event));
+        let shown: Vec<u64> = shown.map(|event| event.seq).collect();
+        assert_eq!(shown, [state.last_event()]);
+    }
+
+    #[test]
+    fn events_of_users_are_for_administrators() {
+        let state = State::default();
+        let event = Event {
+            subject: "user/ada".into(),
+            ..Event::default()
+        };
+        for (role, sees) in [(Role::Operator, false), (Role::Admin, true)] {
+            let binding = RoleBinding {
+                role: role.into(),
+                vms: String::new(),
+            };
+            let permissions = Permissions::new(&[binding], &[]);
+            assert_eq!(Visible::new(&state, &permissions).has_event(&event), sees);
+        }
+    }
+
+    #[test]
+    fn what_a_vm_shares_with_others_does_not_tell_their_names() {
+        let mut state = cluster();
+        for (name, label) in [("web", "team=web"), ("secret", "team=db")] {
+            let apart = PlacementRule {
+                kind: PlacementRuleKind::AntiAffinity.into(),
+                name: "front".into(),
+                preferred: true,
+            };
+            let spec = VmSpec {
+                labels: vec![label.into()],
+                rules: vec![apart],
+                ..vm_spec(name, 64)
+            };
+            let create = CreateVm {
+                spec: Some(spec),
+                start: true,
+            };
+            apply(&mut state, Kind::CreateVm(create));
+            let place = PlaceVm {
+                vm: name.into(),
+                host: "host1".into(),
+                expected_epoch: 0,
+            };
+            apply(&mut state, Kind::PlaceVm(place));
+        }
+        let of_all = drover_state::placement::explain(&state, "web").unwrap();
+        assert!(of_all.broken_rules[0].contains("secret"), "{of_all:?}");
+        let volume = Volume {
+            vms: vec!["secret".into(), "web".into()],
+            ..Volume::default()
+        };
+        let role = RoleBinding {
+            role: Role::Operator.into(),
+            vms: "team=web".into(),
+        };
+        let permissions = Permissions::new(&[role], &[]);
+        let visible = Visible::new(&state, &permissions);
+        assert_eq!(visible.volume(volume).unwrap().vms, ["web"]);
+        assert_eq!(visible.volume(Volume::default()), None);
+        let shown = visible.placement(of_all.clone());
+        assert_eq!(shown.broken_rules.len(), 1);
+        assert!(!format!("{shown:?}").contains("secret"), "{shown:?}");
+        let free = |explained: &PlacementExplanation| {
+            explained
+                .hosts
+                .iter()
+                .map(|fit| fit.memory_free_permille)
+                .sum::<u32>()
+        };
+        assert!(free(&of_all) > 0 && free(&shown) == 0);
+    }
+}

@@ -1,0 +1,106 @@
+//! Connections to other controllers and to agents: one per peer, opened on first use and verified by the peer's DNS
+//! name.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use drover_pki::{Credentials, Link, dial};
+use drover_proto::v1::agent_client::AgentClient;
+use drover_proto::{ApiError, Code};
+use drover_state::limits::HOSTS_MAX;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Endpoint;
+use tonic::{Request, Status};
+
+use crate::request_id;
+
+/// A peer on the same site accepts connections within milliseconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of HTTP/2 pings, so that a broken connection is found within seconds.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the response to a ping may take.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A client of an agent.
+pub(crate) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;
+
+/// Calls an agent through `channel`.
+pub(crate) fn agent_at(channel: Link) -> Agent {
+    AgentClient::with_interceptor(channel, WithRequestId)
+}
+
+/// Names the current request in each call.
+#[derive(Clone, Copy)]
+pub(crate) struct WithRequestId;
+
+impl Interceptor for WithRequestId {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request_id::pass_on(request.metadata_mut());
+        Ok(request)
+    }
+}
+
+/// Connections by the peer's DNS name.
+pub(crate) struct Channels {
+    credentials: Arc<Credentials>,
+    open: Mutex<BTreeMap<String, (String, Link)>>,
+}
+
+impl Channels {
+    pub(crate) fn new(credentials: Arc<Credentials>) -> Self {
+        Self {
+            credentials,
+            open: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// The connection to the peer with this DNS name at `addr` (ip:port). Connects on first use and reconnects after an
+    /// error.
+    pub(crate) fn to(&self, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, channel)) = open.get(dns_name)
+            && known == addr
+        {
+            return Ok(channel.clone());
+        }
+        let channel = self.connect(&self.endpoint(dns_name, addr)?, dns_name, addr)?;
+        if open.len() >= 2 * HOSTS_MAX {
+            open.clear();
+        }
+        open.insert(dns_name.to_owned(), (addr.to_owned(), channel.clone()));
+        Ok(channel)
+    }
+
+    /// Opens a separate connection through `endpoint`.
+    pub(crate) fn connect(&self, endpoint: &Endpoint, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
+        let addr = addr.to_owned();
+        let dial = move || dial(addr.clone());
+        Ok(self.credentials.link(endpoint, dns_name, dial)?)
+    }
+
+    /// The connection settings for a peer.
+    pub(crate) fn endpoint(&self, dns_name: &str, addr: &str) -> Result<Endpoint, ApiError> {
+        let broken = |error: tonic::transport::Error| {
+            ApiError::new(
+                Code::Internal,
+                format!("{dns_name} at {addr:?} cannot be called: {error}"),
+            )
+        };
+        let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(broken)?;
+        Ok(endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true))
+    }
+
+    /// Drops the connection, so that the next call opens a new one instead of waiting for a dead one.
+    pub(crate) fn forget(&self, dns_name: &str) {
+        self.open
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(dns_name);
+    }
+}

@@ -1,0 +1,179 @@
+//! The service `Controller`, for users: the handler of each method. Its role and scope are options in controller.proto, and
+//! a method with the option `command` needs no handler.
+
+use drover_proto::rpc::{self, Rpc};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{
+    self, AttachDisk, AttachNic, CreateNetwork, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm,
+    DeleteVolume, DetachDisk, DetachNic, RequestPostCopy, ResizeVolume, RestoreVm, SetVmMemory, ShutdownVm,
+    StartVm, StopVm,
+};
+use drover_state::State;
+use tonic::{Request, Streaming};
+
+use super::requests::{Answer, Incoming};
+use super::shown::{cluster, known_migration};
+use crate::api::Api;
+use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
+use crate::api::cluster::{admission, authority, backup, bmc, controllers, events, host_checks, hosts};
+use crate::api::guests::{connect, console, forecast, migrations, snapshots, vms};
+use crate::api::storage::{exports, images, volumes};
+
+/// A method without a stream, and its handler.
+trait Handled: Rpc {
+    fn handle(
+        api: &Api,
+        request: Request<Self::Request>,
+    ) -> impl Future<Output = Answer<Self::Response>> + Send;
+}
+
+/// Each row is a method and the calls on its [`Incoming`] request.
+macro_rules! handlers {
+    ($($method:ident => $($step:ident($($argument:expr),* $(,)?)).+;)*) => {
+        $(impl Handled for rpc::$method {
+            async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+                Incoming::<Self>::new(api, request)$(.$step($($argument),*))+.await
+            }
+        })*
+    };
+}
+
+macro_rules! commands {
+    ($($method:ident)*) => { handlers! { $($method => change(Kind::$method);)* } };
+}
+
+drover_proto::command_methods!(commands);
+
+handlers! {
+    // The cluster and its controllers.
+    GetCluster => read(|api, asked| Ok(cluster(api, asked.with_spare)));
+    AddController => call(controllers::add);
+    RemoveController => call(controllers::remove);
+    MoveController => call(controllers::relocate);
+    StepDown => call(controllers::step_down);
+    GetBackup => slow(backup::TRANSFER_TIME).read(backup::backup);
+    RestoreCluster => call(backup::restore);
+    EndRecovery => slow(backup::LEASE_WAIT_MAX).call(backup::end_recovery);
+    SetAuthority => call(authority::set);
+    IssueAdminCertificate => call(authority::issue_admin);
+    ListEvents => call(events::list);
+
+    // Hosts.
+    ListHosts => read(hosts::list);
+    GetHost => read(hosts::get);
+    CheckHost => slow(host_checks::CHECK_TIME).call(host_checks::check);
+    DrainHost => change_if(Some(admission::drain), Kind::DrainHost);
+    PlanDrain => read(hosts::plan_drain);
+    PlanBalance => read(hosts::plan_balance);
+    SetHostBmc => slow(bmc::PROBE_TIMEOUT).call(bmc::set);
+
+    // VMs.
+    ListVms => read_by(vms::list);
+    GetVm => read_by(vms::get);
+    CreateVm => call(vms::create);
+    UpdateVm => call(vms::update);
+    ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
+    ExplainPlacement => read_by(vms::explain_placement);
+    ReadConsole => call(console::read);
+    WriteConsole => call(console::write);
+
+    // Volumes, snapshots, networks and images.
+    ListVolumes => read_by(volumes::list);
+    CreateVolume => slow(exports::PROBE_TIMEOUT).call(volumes::create);
+    ListSnapshots => read_by(snapshots::list);
+    GetSnapshot => read(snapshots::get);
+    ListNetworks => read(|api, _| {
+        Ok(v1::ListNetworksResponse { networks: api.consensus.read(State::networks_with_users) })
+    });
+    DeleteImage => slow(images::DELETE_TIMEOUT).call(images::delete);
+
+    // Migrations.
+    MigrateVm => call(migrations::plan);
+    ForecastMigration => slow(forecast::FORECAST_TIMEOUT).call(forecast::forecast);
+    ListMigrations => read_by(migrations::list);
+    GetMigration => read(|api, asked| known_migration(api, &asked.id));
+    WatchMigration => call(migrations::watch);
+    CancelMigration => call(migrations::cancel);
+
+    // Users, tokens and the audit log.
+    WhoAmI => read_by(users::who_am_i);
+    ListUsers => read(|api, _| {
+        Ok(v1::ListUsersResponse { users: api.consensus.read(drover_state::access::list_users) })
+    });
+    CreateUser => slow(passwords::TIMEOUT).call(users::create);
+    ChangeUser => slow(passwords::TIMEOUT).call(users::change);
+    ListTokens => read_by(tokens::list);
+    CreateToken => prepare(|_, asked| secrets::ensure(&mut asked.secret)).call(tokens::create);
+    RevokeToken => call(tokens::revoke);
+    LogIn => prepare(|_, asked| secrets::ensure(&mut asked.secret)).slow(passwords::TIMEOUT).call(log_in::log_in);
+    ListAudit => read(|api, asked| Ok(api.consensus.read(|state| drover_state::access::list_audit(state, asked))));
+    CreateJoinToken => prepare(join_tokens::prepare).call(join_tokens::create);
+    JoinCluster => call(join_tokens::join);
+
+    // The log of released versions has messages of its own for these requests.
+    StartVm => change_if(Some(admission::start), |asked| Kind::StartVm(StartVm { name: asked.name }));
+    StopVm => change(|asked| Kind::StopVm(StopVm { name: asked.name }));
+    ShutdownVm => change(|v1::ShutdownVmRequest { request_id: _, name, force_after_ms }| {
+        Kind::ShutdownVm(ShutdownVm { name, force_after_ms })
+    });
+    DeleteVm => change(|asked| Kind::DeleteVm(DeleteVm { name: asked.name }));
+    SetVmMemory => change(|asked| Kind::SetVmMemory(SetVmMemory { vm: asked.vm, memory_mib: asked.memory_mib }));
+    AttachDisk => change(|asked| Kind::AttachDisk(AttachDisk { vm: asked.vm, disk: asked.disk }));
+    DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
+    AttachNic => change(|asked| Kind::AttachNic(AttachNic { vm: asked.vm, nic: asked.nic }));
+    DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
+    ResizeVolume => change(|v1::ResizeVolumeRequest { request_id: _, name, size_bytes }| {
+        Kind::ResizeVolume(ResizeVolume { name, size_bytes })
+    });
+    DeleteVolume => change(|v1::DeleteVolumeRequest { request_id: _, name, remove_content }| {
+        Kind::DeleteVolume(DeleteVolume { name, remove_content })
+    });
+    CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name }));
+    DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
+    RestoreVm => change_if(Some(admission::restore), |asked| {
+        let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses } = asked;
+        Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses })
+    });
+    CreateNetwork => change(|asked| Kind::CreateNetwork(CreateNetwork { network: asked.network }));
+    DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));
+    PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));
+}
+
+impl Handled for rpc::NoteImport {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        images::note_import(api, request).await
+    }
+}
+
+macro_rules! service {
+    ($($method:ident $name:ident,)*) => {
+        #[tonic::async_trait]
+        impl Controller for Api {
+            type ConnectPortStream = connect::ResponseStream;
+
+            $(async fn $name(
+                &self,
+                request: Request<<rpc::$method as Rpc>::Request>,
+            ) -> Answer<<rpc::$method as Rpc>::Response> {
+                rpc::$method::handle(self, request).await
+            })*
+
+            async fn connect_port(
+                &self,
+                request: Request<Streaming<v1::ConnectPortRequest>>,
+            ) -> Answer<connect::ResponseStream> {
+                connect::connect(self, request).await
+            }
+
+            async fn import_image(
+                &self,
+                request: Request<Streaming<v1::ImportImageRequest>>,
+            ) -> Answer<v1::ImportImageResponse> {
+                images::import(self, request).await
+            }
+        }
+    };
+}
+
+drover_proto::unary_methods!(service);

@@ -1,0 +1,17 @@
+//! How a request reaches its handler on the leader.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `clients` | the service `Controller`: the handler of each method |
+//! | `requests` | its reads, changes and other calls |
+//! | `on_leader` | answers a request, or forwards it to the leader |
+//! | `channels` | connections to controllers and agents |
+//! | `actions` | audits changes that are made outside the replicated state |
+//! | `shown` | builds responses |
+
+pub(super) mod actions;
+pub(super) mod channels;
+pub(super) mod clients;
+pub(super) mod on_leader;
+pub(super) mod requests;
+pub(super) mod shown;

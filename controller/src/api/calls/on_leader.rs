@@ -1,0 +1,332 @@
+//! Every controller accepts every request: the leader answers it, the others forward it to the leader.
+//!
+//! ```text
+//!   caller ──> this controller ── leads ──> local handler
+//!                    │  └─ does not ──> leader's same method, with the caller in its metadata
+//!                    └─ nobody leads: wait for the election, at most ELECTION_WAIT, then no_leader
+//! ```
+//!
+//! Requests may be sent twice: if a response is lost, the next leader gets the request again. Changes have a request id
+//! and agents' reports an epoch, so the second one changes nothing.
+//!
+//! A forwarded call is never forwarded again: the first controller waits for a leader. Calls and responses of
+//! controllers of another formation are refused.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_pki::controller_dns;
+use drover_proto::codes::CODE_KEY;
+use drover_proto::lineage::LINEAGE_KEY;
+use drover_proto::v1::{Command, CommandResponse, command::Kind};
+use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
+use drover_state::State;
+use drover_state::levels::ACCESS;
+use prost::bytes::{Buf, BufMut, Bytes};
+use prost::{DecodeError, Message};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
+
+use crate::api::Shared;
+use crate::api::auth::caller::{Caller, Service};
+use crate::consensus::Peer;
+use crate::request_id;
+
+/// How long a request waits for a leader: several elections.
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
+/// Interval between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a forwarded call may take in addition to its requested wait.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often a forwarded call checks whether the leader has changed.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Bytes of a forwarded response; the largest is a backup.
+const ANSWER_BYTES_MAX: usize = BACKUP_MESSAGE_BYTES_MAX;
+
+/// A call that the leader answers here.
+#[derive(Clone)]
+pub(crate) struct Call {
+    pub(crate) api: Arc<Shared>,
+    pub(crate) caller: Caller,
+    /// The term in which this controller leads.
+    pub(crate) term: u64,
+}
+
+impl Call {
+    /// Proposes a command in the caller's name.
+    pub(crate) async fn propose(&self, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
+        // Only users' calls have an id in the log.
+        let about = request_id::current().map(|_| drover_state::action_and_subject(&kind));
+        let command = self.command(request_id, Some(kind))?;
+        let response = drover_state::into_result(self.api.consensus.propose(command).await?)?;
+        // Leads from the request to the names under which agents and VMMs log what follows from it.
+        if let Some((action, subject)) = about {
+            tracing::info!(
+                subject,
+                epoch = response.vm.as_ref().map(drover_state::epoch_of),
+                migration = response.migration.as_ref().map(|migration| migration.id.as_str()),
+                request_id,
+                "accepted {action}"
+            );
+        }
+        Ok(response)
+    }
+
+    /// A command in the caller's name.
+    pub(crate) fn command(&self, request_id: &str, kind: Option<Kind>) -> Result<Command, ApiError> {
+        let caller = &self.caller;
+        let mut command = Command {
+            now_ms: 0, // stamped by the leader's consensus
+            request_id: request_id.to_owned(),
+            caller: caller.audit_name(),
+            kind,
+            ..Command::default()
+        };
+        if self.api.consensus.read(|state| state.feature_level() >= ACCESS) {
+            command.from = caller.from.map(|from| from.to_string()).unwrap_or_default();
+            command.token = caller.token.clone().unwrap_or_default();
+            command.if_match = caller.if_match.clone().unwrap_or_default();
+        } else if caller.if_match.is_some() {
+            let message = "a controller is too old to compare revisions; upgrade it, or leave out If-Match";
+            return Err(ApiError::new(Code::ProtocolVersion, message));
+        }
+        Ok(command)
+    }
+
+    /// Ensures that later reads see everything that was committed before.
+    pub(crate) async fn linearize(&self) -> Result<(), ApiError> {
+        self.api.consensus.linearize().await
+    }
+
+    /// Whether an agent's report has to be written to the log, as `is_needed` says. An agent sends it only until it gets
+    /// an answer, so a leader that may have been replaced must not drop it.
+    pub(crate) async fn needs_report(&self, is_needed: impl Fn(&State) -> bool) -> Result<bool, ApiError> {
+        if self.api.consensus.read(&is_needed) {
+            return Ok(true);
+        }
+        self.linearize().await?;
+        Ok(self.api.consensus.read(is_needed))
+    }
+
+    /// Fails if this controller has lost the leadership since the call began. Long polls check this repeatedly.
+    pub(crate) fn check_still_leading(&self) -> Result<(), ApiError> {
+        if *self.api.consensus.leadership().borrow() == Some(self.term) {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Code::NoLeader,
+            "this controller is not the leader any more; try again",
+        ))
+    }
+}
+
+impl Shared {
+    /// Answers `request` with `local` if this controller leads, otherwise forwards it to `path` on the leader. `wait`
+    /// is the wait that the request asks for.
+    pub(crate) async fn on_leader<Req, Resp, Local, Answer>(
+        self: &Arc<Self>,
+        service: Service,
+        path: &'static str,
+        request: Request<Req>,
+        wait: Duration,
+        local: Local,
+    ) -> Result<Response<Resp>, Status>
+    where
+        Req: Message + Clone + 'static,
+        Resp: Message + Default + 'static,
+        Local: Fn(Call, Req) -> Answer,
+        Answer: Future<Output = Result<Resp, ApiError>>,
+    {
+        let caller = Caller::from_request(&request, &self.cluster, service)?;
+        if caller.forwarded {
+            self.consensus.formation().check_metadata(request.metadata())?;
+        }
+        let lineage = request.metadata().get(LINEAGE_KEY).cloned();
+        let message = request.into_inner();
+        let give_up = Instant::now() + ELECTION_WAIT;
+        loop {
+            let term = *self.consensus.leadership().borrow();
+            let leader = self
+                .consensus
+                .leader()
+                .filter(|leader| leader.id != self.consensus.me().id);
+            let fault = match (term, leader) {
+                (Some(term), _) => {
+                    let call = Call {
+                        api: self.clone(),
+                        caller: caller.clone(),
+                        term,
+                    };
+                    match local(call, message.clone()).await {
+                        Ok(answer) => return Ok(Response::new(answer)),
+                        Err(fault) => fault,
+                    }
+                }
+                (None, Some(leader)) if !caller.forwarded => {
+                    let encoded = message.encode_to_vec();
+                    let metadata = self.metadata(&caller, lineage.clone())?;
+                    match self.forward(&leader, path, encoded, metadata, wait).await {
+                        Ok(answer) => {
+                            let answer = Resp::decode(answer).map_err(|error| unreadable(&leader, &error))?;
+                            return Ok(Response::new(answer));
+                        }
+                        Err(fault) => fault,
+                    }
+                }
+                (None, leader) => no_leader(leader.as_ref()),
+            };
+            let again = fault.code == Code::NoLeader && !caller.forwarded && Instant::now() < give_up;
+            if !again {
+                return Err(fault.into());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The metadata of a forwarded call. `lineage`: the one that an agent has named.
+    fn metadata(
+        &self,
+        caller: &Caller,
+        lineage: Option<AsciiMetadataValue>,
+    ) -> Result<MetadataMap, ApiError> {
+        let mut metadata = caller.metadata()?;
+        request_id::pass_on(&mut metadata);
+        self.consensus.formation().name_in(&mut metadata);
+        if let Some(lineage) = lineage {
+            metadata.insert(LINEAGE_KEY, lineage);
+        }
+        Ok(metadata)
+    }
+
+    /// The leader's response; `no_leader` if there is none or the leader has changed. It takes and returns encoded
+    /// messages, so that the gRPC client is compiled once and not for each call.
+    async fn forward(
+        &self,
+        leader: &Peer,
+        path: &'static str,
+        message: Vec<u8>,
+        metadata: MetadataMap,
+        wait: Duration,
+    ) -> Result<Bytes, ApiError> {
+        let dns_name = controller_dns(Some(&leader.name));
+        let lost = |why: &str| {
+            let message = format!(
+                "the leader {} at {} did not answer: {why}",
+                leader.name, leader.addr
+            );
+            ApiError::new(Code::NoLeader, message)
+        };
+        let channel = self.channels.to(&dns_name, &leader.addr)?;
+        let call = async {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
+            let request = Request::from_parts(metadata, Extensions::default(), message);
+            let path = PathAndQuery::from_static(path);
+            let ours = |metadata: &MetadataMap| {
+                let checked = self.consensus.formation().check_metadata(metadata);
+                checked.map_err(|fault| lost(&fault.message))
+            };
+            match grpc.unary(request, path, Encoded).await {
+                Ok(answer) => ours(answer.metadata()).map(|()| answer.into_inner()),
+                Err(status) if is_transport_error(&status) => Err(lost(status.message())),
+                Err(status) => ours(status.metadata()).and(Err(refusal_by(leader, path, &status))),
+            }
+        };
+        let moved = async {
+            loop {
+                sleep(LEADER_POLL_INTERVAL).await;
+                if self.consensus.leader().is_some_and(|now| now.id != leader.id) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            answer = timeout(wait + FORWARD_TIMEOUT, call) => answer.unwrap_or_else(|_| {
+                self.channels.forget(&dns_name);
+                Err(lost("timeout"))
+            }),
+            () = moved => Err(lost("another controller leads now")),
+        }
+    }
+}
+
+/// The gRPC codec of messages that are already encoded.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Vec<u8>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Vec<u8>, frame: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        frame.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, frame: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(frame.copy_to_bytes(frame.remaining())))
+    }
+}
+
+/// The leader's refusal of a forwarded call. A leader of an older version may not know the method.
+fn refusal_by(leader: &Peer, path: &str, status: &Status) -> ApiError {
+    if status.code() != GrpcCode::Unimplemented {
+        return ApiError::from(status);
+    }
+    let method = path.rsplit('/').next().unwrap_or(path);
+    let message = format!("the leader {} is too old for {method}; upgrade it", leader.name);
+    ApiError::new(Code::ProtocolVersion, message)
+}
+
+fn unreadable(leader: &Peer, error: &DecodeError) -> ApiError {
+    let message = format!(
+        "the response of the leader {} cannot be decoded: {error}",
+        leader.name
+    );
+    ApiError::new(Code::Internal, message)
+}
+
+fn no_leader(known: Option<&Peer>) -> ApiError {
+    let message = match known {
+        Some(leader) => format!("this controller is not the leader; ask {}", leader.name),
+        None => "no leader at the moment: a majority of the controllers may be down; try again".to_owned(),
+    };
+    ApiError::new(Code::NoLeader, message)
+}
+
+/// Whether the connection failed, rather than a handler: our handlers always send an error code.
+pub(crate) fn is_transport_error(status: &Status) -> bool {
+    status.metadata().get(CODE_KEY).is_none()
+        && matches!(
+            status.code(),
+            GrpcCode::Unavailable
+                | GrpcCode::DeadlineExceeded
+                | GrpcCode::Cancelled
+                | GrpcCode::Unknown
+                | GrpcCode::Internal
+        )
+}

@@ -1,0 +1,206 @@
+//! The three kinds of users' requests: reads, changes by one command, and calls with steps of their own.
+//!
+//! Reads are linearizable: the leader confirms its leadership before it answers. With `allow_stale` any controller
+//! answers immediately from its applied state.
+
+use std::future::ready;
+use std::time::Duration;
+
+use drover_proto::rpc::Rpc;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    Cluster, CommandResponse, Host, Migration, Network, Snapshot, Token, User, Vm, Volume,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::State;
+use futures_util::future::Either;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::on_leader::Call;
+use super::shown::cluster;
+use crate::api::auth::access::Reader;
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::auth::scope::Scoped;
+use crate::api::cluster::admission::{AdmissionCheck, check_admission};
+use crate::api::{Api, Shared, wait_of};
+
+pub(crate) type Answer<T> = Result<Response<T>, Status>;
+type Look<R> = fn(&Shared, &<R as Rpc>::Request) -> Result<<R as Rpc>::Response, ApiError>;
+
+/// The object that a change returns.
+pub(crate) trait Changed: Message + Default + 'static {
+    /// The object in the response to a command, as clients see it.
+    fn from_response(call: &Call, response: CommandResponse) -> Option<Self>;
+}
+
+macro_rules! changed_objects {
+    ($($object:ident $field:ident,)*) => {
+        $(impl Changed for $object {
+            fn from_response(_: &Call, response: CommandResponse) -> Option<Self> {
+                response.$field
+            }
+        })*
+    };
+}
+
+changed_objects! {
+    Host host, Network network, Snapshot snapshot, Token token, User user, Vm vm, Volume volume,
+}
+
+impl Changed for Migration {
+    fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
+        let migration = response.migration?;
+        Some(call.api.memory.progress.merge(migration))
+    }
+}
+
+impl Changed for Cluster {
+    fn from_response(call: &Call, _: CommandResponse) -> Option<Self> {
+        Some(cluster(&call.api, true))
+    }
+}
+
+impl Call {
+    /// Proposes a command and returns the object that it changed.
+    pub(crate) async fn change<T: Changed>(&self, request_id: &str, kind: Kind) -> Result<T, ApiError> {
+        let response = self.propose(request_id, kind).await?;
+        self.changed(response)
+    }
+
+    fn changed<T: Changed>(&self, response: CommandResponse) -> Result<T, ApiError> {
+        T::from_response(self, response)
+            .ok_or_else(|| ApiError::new(Code::Internal, "the response has no object"))
+    }
+
+    /// The first answer, if the same caller has made this change before.
+    pub(crate) fn first_answer<T: Changed>(
+        &self,
+        request_id: &str,
+        kind: Kind,
+    ) -> Option<Result<T, ApiError>> {
+        let command = self.command(request_id, Some(kind)).ok()?;
+        let look = |state: &State| drover_state::known_answer(state, &command);
+        let known = self.api.consensus.read(look).ok()??;
+        Some(drover_state::into_result(known).and_then(|response| self.changed(response)))
+    }
+}
+
+/// A request for the method `R` that has arrived at this controller.
+pub(crate) struct Incoming<'a, R: Scoped> {
+    api: &'a Api,
+    request: Request<R::Request>,
+    /// How much longer than other calls it may take.
+    wait: Duration,
+}
+
+impl<'a, R: Scoped> Incoming<'a, R> {
+    /// Gives a change an id if it has none.
+    pub(crate) fn new(api: &'a Api, mut request: Request<R::Request>) -> Self {
+        if let Some(id) = R::request_id(request.get_mut()) {
+            api.shared.ensure_id(id);
+        }
+        let wait = wait_of(R::wait_ms(request.get_ref()));
+        Self { api, request, wait }
+    }
+
+    /// Allows the leader `wait` more.
+    pub(crate) fn slow(mut self, wait: Duration) -> Self {
+        self.wait += wait;
+        self
+    }
+
+    /// Completes the request before it may be forwarded, so that a retry at the leader is the same request.
+    pub(crate) fn prepare(mut self, complete: fn(&Shared, &mut R::Request)) -> Self {
+        complete(&self.api.shared, self.request.get_mut());
+        self
+    }
+
+    /// A read: from this member's state if it may be stale, otherwise from the leader's after it has confirmed its
+    /// leadership.
+    pub(crate) async fn read(self, look: Look<R>) -> Answer<R::Response> {
+        self.read_by(move |api, message, _| look(api, message)).await
+    }
+
+    /// A read whose answer depends on the reader.
+    pub(crate) async fn read_by(
+        self,
+        look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy,
+    ) -> Answer<R::Response> {
+        let (shared, message) = (&self.api.shared, self.request.get_ref());
+        if R::allows_stale(message) {
+            let caller = Caller::from_request(&self.request, &shared.cluster, Service::Controller)?;
+            let reader = shared.admit::<R>(&caller, message)?;
+            return Ok(Response::new(look(shared, message, &reader)?));
+        }
+        self.call(move |call, message| async move {
+            call.linearize().await?;
+            look(&call.api, &message, &call.reader()?)
+        })
+        .await
+    }
+
+    /// A change by one command, which is made from the request without its id.
+    pub(crate) async fn change(self, command: fn(R::Request) -> Kind) -> Answer<R::Response>
+    where
+        R::Response: Changed,
+    {
+        self.change_if(None, command).await
+    }
+
+    /// A change that the policy may refuse.
+    pub(crate) async fn change_if(
+        self,
+        admission: AdmissionCheck<R::Request>,
+        command: fn(R::Request) -> Kind,
+    ) -> Answer<R::Response>
+    where
+        R::Response: Changed,
+    {
+        let split = move |mut message: R::Request| {
+            let id = R::request_id(&mut message).map(std::mem::take);
+            (id.unwrap_or_default(), command(message))
+        };
+        let propose = move |call: Call, message: R::Request| async move {
+            let _guard = check_admission(&call, &message, admission).await?;
+            let (id, kind) = split(message);
+            call.change(&id, kind).await
+        };
+        // A VM that was deleted is out of the sight of whoever deleted it.
+        let repeated = move |call: &Call, message: R::Request| {
+            let (id, kind) = split(message);
+            call.first_answer(&id, kind)
+        };
+        self.call_again(repeated, propose).await
+    }
+
+    /// Any other call.
+    pub(crate) async fn call<Fut>(self, local: impl Fn(Call, R::Request) -> Fut) -> Answer<R::Response>
+    where
+        Fut: Future<Output = Result<R::Response, ApiError>>,
+    {
+        self.call_again(|_, _| None, local).await
+    }
+
+    /// All calls that the leader answers go through here: it checks who may make them. `repeated` has the answer for somebody
+    /// who may not make the call any more, but has made it before.
+    async fn call_again<Fut>(
+        self,
+        repeated: impl Fn(&Call, R::Request) -> Option<Result<R::Response, ApiError>>,
+        local: impl Fn(Call, R::Request) -> Fut,
+    ) -> Answer<R::Response>
+    where
+        Fut: Future<Output = Result<R::Response, ApiError>>,
+    {
+        let admitted =
+            move |call: Call, message: R::Request| match call.api.admit::<R>(&call.caller, &message) {
+                Ok(_) => Either::Left(local(call, message)),
+                Err(fault) if fault.code == Code::Unauthenticated => Either::Right(ready(Err(fault))),
+                Err(fault) => Either::Right(ready(repeated(&call, message).unwrap_or(Err(fault)))),
+            };
+        let Self { api, request, wait } = self;
+        api.shared
+            .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
+            .await
+    }
+}

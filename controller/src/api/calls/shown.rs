@@ -1,0 +1,110 @@
+//! Responses of the service `Controller`, built from the state and the leader's memory.
+
+use drover_proto::v1::{Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, Recovery};
+use drover_proto::{ApiError, Code};
+use drover_state::access::Permissions;
+use drover_state::{State, Usage};
+use prost::Message;
+
+use crate::api::Shared;
+use crate::api::auth::visible::Visible;
+
+/// Events in one response: the default and the maximum.
+const EVENTS_DEFAULT: usize = 500;
+const EVENTS_AT_ONCE_MAX: usize = 5_000;
+
+/// A migration with its current progress.
+pub(crate) fn known_migration(api: &Shared, id: &str) -> Result<Migration, ApiError> {
+    let migration = api.consensus.read(|state| state.migration(id).cloned());
+    let migration = migration.ok_or_else(|| {
+        not_found(
+            Code::MigrationNotFound,
+            "id",
+            id,
+            "no migration has this id, or it ended long ago",
+        )
+    })?;
+    Ok(api.memory.progress.merge(migration))
+}
+
+/// A hash of the migration as clients see it, equal on all controllers, to detect changes.
+pub(crate) fn migration_digest(migration: &Migration) -> u64 {
+    let hash = blake3::hash(&migration.encode_to_vec());
+    let mut first = [0; 8];
+    first.copy_from_slice(&hash.as_bytes()[..8]);
+    u64::from_le_bytes(first).max(1)
+}
+
+pub(crate) fn events(
+    state: &State,
+    request: &ListEventsRequest,
+    permissions: &Permissions,
+) -> ListEventsResponse {
+    let limit = match usize::try_from(request.limit).unwrap_or(EVENTS_AT_ONCE_MAX) {
+        0 => EVENTS_DEFAULT,
+        limit => limit.min(EVENTS_AT_ONCE_MAX),
+    };
+    let visible = Visible::new(state, permissions);
+    let events = state.events_after(request.after_seq, usize::MAX);
+    let events = events.filter(|event| visible.has_event(event)).take(limit);
+    let first = state.events_after(0, 1).next();
+    ListEventsResponse {
+        events: events.cloned().collect(),
+        last_seq: state.last_event(),
+        first_seq: first.map_or(0, |event| event.seq),
+    }
+}
+
+/// `with_spare`: also checks whether the cluster could lose hosts, which is slow.
+pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
+    let status = api.consensus.status();
+    let (settings, policy, copy, recovery, renews_certificates) = api.consensus.read(|state| {
+        (
+            *state.settings(),
+            state.policy(),
+            with_spare.then(|| state.clone()),
+            state.recovery().cloned(),
+            state.authority().is_some(),
+        )
+    });
+    // On a copy, so that this blocks nobody.
+    let no_spare = copy.as_ref().and_then(drover_state::admission::missing_capacity);
+    Cluster {
+        id: api.cluster.clone(),
+        leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
+        members: status.members,
+        settings: Some(settings),
+        term: status.term,
+        applied: status.applied,
+        answered_by: api.consensus.me().name.clone(),
+        policy: Some(policy),
+        recovery: recovery.map(|recovery| Recovery {
+            highest: Vec::new(),
+            ..recovery
+        }),
+        no_spare,
+        spare_known: with_spare,
+        ca_until_s: api.consensus.certificates().ca_s,
+        renews_certificates,
+    }
+}
+
+pub(crate) fn name_of(host: &Host) -> &str {
+    host.spec.as_ref().map_or("", |spec| spec.name.as_str())
+}
+
+/// The host with what its VMs use, and with its pools as it reported them last.
+pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
+    Host {
+        used_memory_mib: used.memory_mib,
+        used_vcpus: used.vcpus,
+        vms: used.vms,
+        pools: api.memory.leases.pools(name_of(host)),
+        ..host.clone()
+    }
+}
+
+pub(crate) fn not_found(code: Code, field: &str, value: &str, what: &str) -> ApiError {
+    let shown: String = value.chars().take(80).collect();
+    ApiError::new(code, format!("{field} is {shown:?}; {what}")).field(field)
+}

@@ -1,0 +1,41 @@
+//! The BMC that switches a host off when it is lost.
+
+use std::time::Duration;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{BmcLogin, Host, HostState, SetHostBmcRequest};
+use drover_proto::{ApiError, Code};
+
+use crate::api::calls::on_leader::Call;
+use crate::bmc::Power;
+
+/// How much longer than others a call may take that probes a BMC.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Probes the BMC first, so that a wrong address or password is found now and not when the host is lost.
+pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host, ApiError> {
+    call.linearize().await?;
+    let is_up = call.api.consensus.read(|state| {
+        let host = state.host(&asked.name)?;
+        Some(host.state() == HostState::Up)
+    });
+    if !asked.url.is_empty() && is_up.is_some() {
+        let login = BmcLogin {
+            host: asked.name.clone(),
+            user: asked.user.clone(),
+            password: asked.password.clone(),
+            certificate: asked.certificate.clone(),
+        };
+        let bmc = call.api.bmcs.open(&asked.url, &login)?;
+        let power = bmc.power().await.map_err(|fault| fault.field("url"))?;
+        if is_up == Some(true) && power == Power::Off {
+            let message = format!(
+                "the BMC reports that its machine is off, but {} is up: this is the BMC of another machine",
+                asked.name
+            );
+            return Err(ApiError::new(Code::BmcFailed, message).field("url"));
+        }
+    }
+    let request_id = std::mem::take(&mut asked.request_id);
+    call.change(&request_id, Kind::SetHostBmc(asked)).await
+}

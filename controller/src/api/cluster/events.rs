@@ -1,0 +1,57 @@
+//! The cluster's events for clients.
+
+use drover_proto::v1::{ListEventsRequest, ListEventsResponse};
+use drover_proto::{ApiError, Code, rpc};
+use tokio::time::{Instant, timeout_at};
+
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::shown;
+use crate::api::{Api, Caller, Shared, wait_of};
+
+/// Events after the last one that the client has seen; waits for one, if requested.
+pub(crate) async fn list(call: Call, request: ListEventsRequest) -> Result<ListEventsResponse, ApiError> {
+    call.linearize().await?;
+    wait_for(&call.api, &call.caller, request, || call.check_still_leading()).await
+}
+
+impl Api {
+    /// The same from this controller's state, for a stream that the leader has admitted. So events cost the leader nothing,
+    /// and a client that reads here after an event finds its change. A stream asks the leader only after a wait without
+    /// events, to learn whether this controller is cut off.
+    pub(crate) async fn own_events(
+        &self,
+        caller: &Caller,
+        request: ListEventsRequest,
+    ) -> Result<ListEventsResponse, ApiError> {
+        self.shared.admit::<rpc::ListEvents>(caller, &request)?;
+        wait_for(&self.shared, caller, request, || Ok(())).await
+    }
+}
+
+async fn wait_for(
+    api: &Shared,
+    caller: &Caller,
+    request: ListEventsRequest,
+    may_continue: impl Fn() -> Result<(), ApiError>,
+) -> Result<ListEventsResponse, ApiError> {
+    let mut changed = api.consensus.changed();
+    let until = Instant::now() + wait_of(request.wait_ms);
+    loop {
+        changed.borrow_and_update();
+        let permissions = api.permissions(caller)?;
+        let answer = api
+            .consensus
+            .read(|state| shown::events(state, &request, &permissions));
+        if !answer.events.is_empty() || Instant::now() >= until {
+            return Ok(answer);
+        }
+        // After a timeout this checks once more and then returns.
+        if let Ok(Err(_)) = timeout_at(until, changed.changed()).await {
+            return Err(ApiError::new(
+                Code::NoLeader,
+                "this controller is stopping; ask another",
+            ));
+        }
+        may_continue()?;
+    }
+}

@@ -1,0 +1,252 @@
+//! Checks a host on request; nothing of it is stored.
+//!
+//! ```text
+//!   the state ───────────── what the host has registered, compared with the other hosts
+//!   its agent ───────────── its own checks and its clock; it then listens for probes
+//!   the next two hosts ──── probe its ports for migrations and tunnels
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use drover_proto::v1::{
+    CheckHostRequest, Host, HostCheck, HostChecks, HostSpec, HostState, InspectHostRequest, ProbeHostRequest,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::{State, cpu_features_lacking};
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use tonic::{Response, Status};
+
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::shown::{name_of, not_found};
+use crate::api::guests::console::{VmLocation, agent, agent_answer};
+
+/// How long an agent may take for its checks or for a probe.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The longest check.
+pub(crate) const CHECK_TIME: Duration = AGENT_TIMEOUT.saturating_mul(2);
+/// Hosts that probe one host. With two, a fault of one of them can be told from a fault of the host.
+const PROBERS: usize = 2;
+/// A clock that differs more from the leader's is reported.
+const CLOCK_OFFSET_MS_MAX: u64 = 1000;
+/// Most checks that are taken from one answer of an agent.
+const CHECKS_MAX: usize = 256;
+
+pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostChecks, ApiError> {
+    call.linearize().await?;
+    let name = request.name;
+    let found = call.api.consensus.read(|state| {
+        let host = state.host(&name)?;
+        Some((host.clone(), registered(state, host), probers(state, &name)))
+    });
+    let missing = "no host of this name is registered";
+    let (host, mut checks, probers) =
+        found.ok_or_else(|| not_found(Code::HostNotFound, "name", &name, missing))?;
+    let inspected = match host.state() {
+        HostState::Up => inspect(&call, &host, &probers).await,
+        _ => Err(ApiError::new(Code::HostDown, format!("{name} is down"))),
+    };
+    checks.extend(inspected.unwrap_or_else(|fault| {
+        let remedy = "see `systemctl status drover-agent` there, and allow its port for the controllers";
+        vec![HostCheck::failed("agent", fault.message, remedy)]
+    }));
+    Ok(HostChecks { host: name, checks })
+}
+
+/// The hosts that are up and follow `name` in a ring, so that checking all hosts lets each of them probe.
+fn probers(state: &State, name: &str) -> Vec<Host> {
+    let up = || state.hosts().filter(|host| host.state() == HostState::Up);
+    let (after, before) = (
+        up().filter(|host| name_of(host) > name),
+        up().filter(|host| name_of(host) < name),
+    );
+    after.chain(before).take(PROBERS).cloned().collect()
+}
+
+/// The checks that need only the state.
+fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
+    let spec = spec_of(host);
+    let vmm = match &spec.vmm {
+        Some(build) => HostCheck::ok("vmm", format!("version {build}")),
+        None => HostCheck::failed(
+            "vmm",
+            "the installed VMM does not report its version",
+            "run `drover-vmm --version` there, and reinstall drover-agent",
+        ),
+    };
+    let post_copy = match spec.post_copy.as_str() {
+        "ok" => HostCheck::ok("post-copy", "works"),
+        why => HostCheck::warning("post-copy", format!("no post-copy to this host: {why}"), ""),
+    };
+    let cpu = match cpu_features_lacking(state, host).join(" ").as_str() {
+        "" => HostCheck::ok("cpu", "no other host has more CPU features"),
+        names => HostCheck::warning(
+            "cpu",
+            format!("it lacks CPU features of other hosts, so no guest sees them: {names}"),
+            "update its microcode, kernel and drover-agent; an older CPU can only be removed, by `ctl host remove`",
+        ),
+    };
+    let largest = state.hosts().filter_map(|host| host.spec.as_ref());
+    let largest = largest.map(|spec| spec.tunnel_mtu).max().unwrap_or(0);
+    let mtu = match spec.tunnel_mtu {
+        0 => None,
+        own if own < largest => Some(HostCheck::warning(
+            "mtu",
+            format!("its tunnels carry packets of {own} bytes, those of other hosts {largest}"),
+            format!(
+                "raise the MTU of the interface with {} by {} bytes",
+                spec.vxlan,
+                largest - own
+            ),
+        )),
+        own => Some(HostCheck::ok(
+            "mtu",
+            format!("its tunnels carry packets of {own} bytes"),
+        )),
+    };
+    [vmm, sandbox(&spec.sandbox), post_copy, cpu]
+        .into_iter()
+        .chain(mtu)
+        .collect()
+}
+
+fn spec_of(host: &Host) -> HostSpec {
+    host.spec.clone().unwrap_or_default()
+}
+
+/// The layers that only an agent of root or the newest kernels have are no reason for a warning.
+fn sandbox(status: &str) -> HostCheck {
+    let lacks = |layer: &str| status.contains(&format!("{layer} ("));
+    if status == "ok" {
+        HostCheck::ok("sandbox", "complete")
+    } else if !status.starts_with("without ") || lacks("Landlock") {
+        let remedy = "Landlock needs Linux 5.13, and `landlock` in the kernel parameter lsm=";
+        HostCheck::warning("sandbox", status, if lacks("Landlock") { remedy } else { "" })
+    } else if lacks("control groups") {
+        let message = "VMMs have no control groups, so their memory and threads are not limited";
+        let remedy = "use systemd 254 or later (Debian 13), with Delegate=yes and DelegateSubgroup=agent in the agent's unit";
+        HostCheck::warning("sandbox", message, remedy)
+    } else {
+        HostCheck::ok("sandbox", status)
+    }
+}
+
+/// The checks that need the agents.
+async fn inspect(call: &Call, host: &Host, probers: &[Host]) -> Result<Vec<HostCheck>, ApiError> {
+    let location = VmLocation::of_host(host);
+    let sent_ms = wall_clock_ms();
+    let answer = ask(
+        &location,
+        agent(call, &location)?.inspect_host(InspectHostRequest {}),
+    )
+    .await?;
+    let Some(mut answer) = answer else {
+        let message = "its agent is too old for the other checks";
+        return Ok(vec![HostCheck::warning(
+            "agent",
+            message,
+            "upgrade drover-agent there",
+        )]);
+    };
+    answer.checks.truncate(CHECKS_MAX);
+    answer
+        .checks
+        .extend(clock_offset(answer.now_ms, sent_ms, wall_clock_ms()));
+    let spec = spec_of(host);
+    let addr = (spec.migration_ip.parse::<IpAddr>().ok()).zip(u16::try_from(answer.probe_port).ok());
+    if let Some(addr) = addr.filter(|(_, port)| *port != 0) {
+        let probes = probers
+            .iter()
+            .map(|prober| probe(call, prober, &spec, addr.into()));
+        answer.checks.extend(join_all(probes).await.into_iter().flatten());
+    }
+    Ok(answer.checks)
+}
+
+async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) -> Vec<HostCheck> {
+    let (location, from) = (VmLocation::of_host(prober), spec_of(prober));
+    let request = ProbeHostRequest {
+        host: host.name.clone(),
+        addr: addr.to_string(),
+        vxlan: host.vxlan.clone(),
+        tunnel_mtu: host.tunnel_mtu.min(from.tunnel_mtu),
+    };
+    let answer = async { ask(&location, agent(call, &location)?.probe_host(request)).await };
+    let why = match answer.await {
+        Ok(Some(answer)) => return answer.checks.into_iter().take(CHECKS_MAX).collect(),
+        Ok(None) => "its agent is too old".to_owned(),
+        Err(fault) => fault.message,
+    };
+    let message = format!("not checked from {}: {why}", from.name);
+    vec![HostCheck::warning(
+        "ports",
+        message,
+        format!("ctl host check {}", from.name),
+    )]
+}
+
+/// The agent's answer; `None` if it does not know the call.
+async fn ask<T>(
+    location: &VmLocation,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<Option<T>, ApiError> {
+    match timeout(AGENT_TIMEOUT, call).await {
+        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Ok(None),
+        answer => agent_answer(location, answer).map(|answer| Some(answer.into_inner())),
+    }
+}
+
+fn wall_clock_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Compares a host's clock, which was read between two readings of the leader's.
+fn clock_offset(host_ms: u64, sent_ms: u64, received_ms: u64) -> Option<HostCheck> {
+    let (offset_ms, side) = match host_ms < sent_ms {
+        true => (sent_ms - host_ms, "behind"),
+        false => (host_ms.saturating_sub(received_ms), "ahead of"),
+    };
+    (offset_ms > CLOCK_OFFSET_MS_MAX).then(|| {
+        let message = format!("its clock is {offset_ms} ms {side} that of the leading controller");
+        HostCheck::warning("clock", message, "timedatectl set-ntp true, on both machines")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::CheckResult;
+
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
+        let offset = |host_ms| clock_offset(host_ms, 10_000, 15_000).map(|check| check.message);
+        assert_eq!(
+            [offset(9_000), offset(14_000), offset(16_000)],
+            [None, None, None]
+        );
+        assert!(offset(7_000).unwrap().contains("3000 ms behind"));
+        assert!(offset(17_000).unwrap().contains("2000 ms ahead"));
+    }
+
+    #[test]
+    fn the_sandbox_of_a_packaged_agent_is_no_warning_but_a_weaker_one_is() {
+        for (status, result) in [
+            ("ok", CheckResult::Ok),
+            (
+                "without namespaces (no root), Landlock's scope (old)",
+                CheckResult::Ok,
+            ),
+            (
+                "without namespaces (no root), control groups (none)",
+                CheckResult::Warning,
+            ),
+            ("without Landlock (off)", CheckResult::Warning),
+            ("no sandbox: system calls (refused)", CheckResult::Warning),
+        ] {
+            assert_eq!(sandbox(status).result(), result, "{status}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Connections to guests' ports: any controller forwards the byte stream to the agent of the VM's host.
+//!
+//! Unlike console reads they do not go through the leader, which only knows where the VM is: a stream may last for
+//! days, longer than a leadership. Each uses its own connection to the agent, because a slow reader would block all
+//! streams of a shared one. The stream ends when this controller stops, the VM migrates, or the caller may not use the VM any
+//! more.
+
+use std::future::pending;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_pki::host_dns;
+use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::rpc;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, GetVmRequest};
+use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
+use futures_util::FutureExt;
+use futures_util::stream::unfold;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Request, Response, Status};
+
+use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::channels::agent_at;
+use crate::api::calls::on_leader::is_transport_error;
+use crate::api::{Api, Shared};
+
+/// How soon a stream ends after its token has expired. Everything else that ends it is a change of the state.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a client may take to send the port.
+const PORT_NAME_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The responses to the client.
+pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectPortResponse, Status>> + Send>>;
+
+impl Api {
+    /// `ConnectPort` for a caller in this process.
+    pub(crate) async fn connect_stream(
+        &self,
+        request: Request<ReceiverStream<Result<ConnectPortRequest, Status>>>,
+    ) -> Result<Response<ResponseStream>, Status> {
+        connect(self, request).await
+    }
+}
+
+pub(crate) async fn connect<S>(api: &Api, request: Request<S>) -> Result<Response<ResponseStream>, Status>
+where
+    S: Stream<Item = Result<ConnectPortRequest, Status>> + Send + Unpin + 'static,
+{
+    let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
+    let (metadata, extensions, mut requests) = request.into_parts();
+    let first = match timeout(PORT_NAME_TIMEOUT, requests.next()).await {
+        Ok(first) => first.transpose()?.unwrap_or_default(),
+        Err(_) => return Err(ApiError::new(Code::InvalidArgument, "the client sent no port in time").into()),
+    };
+    let asked = GetVmRequest {
+        name: first.vm.clone(),
+        ..GetVmRequest::default()
+    };
+    // The leader refuses a revoked token, which this controller may not know of yet.
+    let vm = api
+        .get_vm(Request::from_parts(metadata, extensions, asked))
+        .await?
+        .into_inner();
+    api.shared.admit::<rpc::ConnectPort>(&caller, &first)?;
+    if !vm.spec.as_ref().is_some_and(|spec| spec.vsock) {
+        let message = format!(
+            "{} was created without a vsock device, which connections to its ports need",
+            first.vm
+        );
+        return Err(ApiError::new(Code::DeviceMissing, message).field("vm").into());
+    }
+    let location = api.shared.consensus.read(|state| location_in(state, &vm))?;
+    let refused = refused(api.shared.clone(), caller, first.clone()).shared();
+    let wanted = ConnectPortRequest {
+        epoch: location.epoch,
+        ..first
+    };
+    // If the client disconnects, the stream ends unfinished, and the VMM closes the connection.
+    let passed_on = tokio_stream::once(wanted).chain(requests.map_while(Result::ok));
+    // The answers end then, too, but nothing asks for those as long as the client does not read.
+    let passed_on = futures_util::StreamExt::take_until(passed_on, refused.clone());
+    let line = DedicatedConnection::default();
+    let (channels, dns_name) = (&api.shared.channels, host_dns(&location.host));
+    let endpoint = channels
+        .endpoint(&dns_name, &location.agent_addr)?
+        .executor(line.tasks());
+    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let answer = timeout(PORT_TAKEN_IN + AGENT_TIMEOUT, agent.connect_port(passed_on)).await;
+    let answers = agent_answer(&location, answer)?.into_inner();
+    let answers = answers.map(move |answer| {
+        // Keeps the connection open as long as the client reads.
+        let _ = &line;
+        answer.map_err(|status| {
+            if !is_transport_error(&status) {
+                return status;
+            }
+            let message = format!(
+                "the agent on {} disconnected: {}",
+                location.host,
+                status.message()
+            );
+            ApiError::new(Code::HostUnreachable, message).into()
+        })
+    });
+    let answers = unfold(Some((answers, refused)), |open| async {
+        let (mut answers, mut refused) = open?;
+        tokio::select! {
+            // First: without input the answers end, too, and the client is to learn why.
+            biased;
+            status = &mut refused => Some((Err(status), None)),
+            answer = answers.next() => Some((answer?, Some((answers, refused)))),
+        }
+    });
+    Ok(Response::new(Box::pin(answers)))
+}
+
+/// Returns when the caller may not connect to the VM any more. That cannot happen to one with a certificate.
+async fn refused(api: Arc<Shared>, caller: Caller, asked: ConnectPortRequest) -> Status {
+    let mut changed = api.consensus.changed();
+    while caller.token.is_some() {
+        changed.borrow_and_update();
+        if let Err(fault) = api.admit::<rpc::ConnectPort>(&caller, &asked) {
+            return fault.into();
+        }
+        if let Ok(Err(_)) = timeout(CHECK_INTERVAL, changed.changed()).await {
+            // The controller is shutting down.
+            break;
+        }
+    }
+    pending().await
+}

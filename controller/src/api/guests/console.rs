@@ -1,0 +1,182 @@
+//! The console of a VM: the leader finds the VM's host and forwards the call to its agent.
+//!
+//! If the VM migrates while a reader waits, the wait continues on the new host. Offsets stay valid, so the reader does
+//! not notice.
+
+use std::time::Duration;
+
+use drover_pki::host_dns;
+use drover_proto::v1::{
+    Host, HostState, ReadConsoleRequest, ReadConsoleResponse, Vm, WriteConsoleRequest, WriteConsoleResponse,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::State;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use crate::api::calls::channels::{Agent, agent_at};
+use crate::api::calls::on_leader::{Call, is_transport_error};
+use crate::api::wait_of;
+
+/// How long an agent may take in addition to the requested wait.
+pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum bytes of one response.
+const READ_BYTES_MAX: u32 = 1 << 20;
+/// Maximum bytes of one write.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+
+/// The host and epoch of a VM's VMM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VmLocation {
+    pub(crate) host: String,
+    pub(crate) agent_addr: String,
+    pub(crate) epoch: u64,
+}
+
+impl VmLocation {
+    /// The host itself, without a VM.
+    pub(crate) fn of_host(host: &Host) -> Self {
+        let spec = host.spec.as_ref();
+        Self {
+            host: spec.map(|spec| spec.name.clone()).unwrap_or_default(),
+            agent_addr: spec.map(|spec| spec.agent_addr.clone()).unwrap_or_default(),
+            epoch: 0,
+        }
+    }
+}
+
+pub(crate) async fn read(call: Call, request: ReadConsoleRequest) -> Result<ReadConsoleResponse, ApiError> {
+    let call = &call;
+    call.linearize().await?;
+    let until = Instant::now() + wait_of(request.wait_ms);
+    loop {
+        let location = locate_vm(call, &request.vm)?;
+        let wait = until.saturating_duration_since(Instant::now());
+        let asked = ReadConsoleRequest {
+            epoch: location.epoch,
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+            max_bytes: request.max_bytes.min(READ_BYTES_MAX),
+            ..request.clone()
+        };
+        let mut agent = agent(call, &location)?;
+        let answer = async {
+            let answer = timeout(wait + AGENT_TIMEOUT, agent.read_console(asked)).await;
+            agent_answer(
+                &location,
+                answer.map(|answer| answer.map(tonic::Response::into_inner)),
+            )
+        };
+        let fault = tokio::select! {
+            answer = answer => match answer {
+                Ok(answer) => return Ok(answer),
+                Err(fault) => fault,
+            },
+            () = wait_until_moved(call, &request.vm, &location) => continue,
+        };
+        call.check_still_leading()?;
+        // Every new epoch needs a log entry, so this loop ends.
+        if locate_vm(call, &request.vm)? == location {
+            return Err(fault);
+        }
+    }
+}
+
+pub(crate) async fn write(
+    call: Call,
+    request: WriteConsoleRequest,
+) -> Result<WriteConsoleResponse, ApiError> {
+    let call = &call;
+    call.linearize().await?;
+    if request.data.len() > WRITE_BYTES_MAX {
+        let message = format!(
+            "data has {} bytes, at most {WRITE_BYTES_MAX} are allowed at once",
+            request.data.len()
+        );
+        return Err(ApiError::new(Code::InvalidArgument, message).field("data"));
+    }
+    let location = locate_vm(call, &request.vm)?;
+    let mut agent = agent(call, &location)?;
+    let asked = WriteConsoleRequest {
+        epoch: location.epoch,
+        ..request
+    };
+    let answer = timeout(AGENT_TIMEOUT, agent.write_console(asked)).await;
+    agent_answer(
+        &location,
+        answer.map(|answer| answer.map(tonic::Response::into_inner)),
+    )
+}
+
+pub(crate) fn agent_answer<T>(
+    location: &VmLocation,
+    answer: Result<Result<T, Status>, tokio::time::error::Elapsed>,
+) -> Result<T, ApiError> {
+    let unreachable = |why: &str| {
+        let message = format!(
+            "the agent on {} at {} did not answer: {why}",
+            location.host, location.agent_addr
+        );
+        ApiError::new(Code::HostUnreachable, message)
+    };
+    match answer {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(status)) if is_transport_error(&status) => Err(unreachable(status.message())),
+        Ok(Err(status)) => Err(ApiError::from(&status)),
+        Err(_) => Err(unreachable("timeout")),
+    }
+}
+
+pub(crate) fn agent(call: &Call, location: &VmLocation) -> Result<Agent, ApiError> {
+    Ok(agent_at(
+        call.api
+            .channels
+            .to(&host_dns(&location.host), &location.agent_addr)?,
+    ))
+}
+
+pub(crate) fn locate_vm(call: &Call, vm: &str) -> Result<VmLocation, ApiError> {
+    call.api.consensus.read(|state| {
+        let shown: String = vm.chars().take(80).collect();
+        let Some(known) = state.vm(vm) else {
+            return Err(ApiError::new(Code::VmNotFound, format!("VM {shown:?} not found")).field("vm"));
+        };
+        location_in(state, known)
+    })
+}
+
+/// The location of `vm`, if its host is up.
+pub(crate) fn location_in(state: &State, vm: &Vm) -> Result<VmLocation, ApiError> {
+    let shown = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
+    let (name, epoch) = (drover_state::host_of(vm), drover_state::epoch_of(vm));
+    let Some(host) = state.host(name) else {
+        let why = match name {
+            "" => "never ran".to_owned(),
+            _ => format!("last ran on {name}, which was removed"),
+        };
+        let message = format!("{shown} {why}, so it has no console and no guest to connect to");
+        return Err(ApiError::new(Code::VmState, message).field("vm"));
+    };
+    if host.state() == HostState::Down {
+        let message = format!("{shown} is on {name}, which is down");
+        return Err(ApiError::new(Code::HostUnreachable, message));
+    }
+    Ok(VmLocation {
+        epoch,
+        ..VmLocation::of_host(host)
+    })
+}
+
+/// Returns when the VM has moved.
+async fn wait_until_moved(call: &Call, vm: &str, location: &VmLocation) {
+    let mut changed = call.api.consensus.changed();
+    loop {
+        changed.borrow_and_update();
+        if locate_vm(call, vm).as_ref() != Ok(location) {
+            return;
+        }
+        if changed.changed().await.is_err() {
+            // The controller is shutting down; wait for the agent's response or its timeout.
+            std::future::pending::<()>().await;
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Migration dry run: runs all checks of the plan and estimates time and blackout.
+//!
+//! The checks are those of the plan (`drover_state::preflight`). The estimate comes from the VMM, which can measure
+//! what its guest writes and knows the migration's rules; the bandwidth between the hosts comes from receipts of
+//! earlier migrations. A dry run writes nothing to the log.
+//!
+//! The leader caches a forecast for a while. If the same migration is then requested, its record includes the forecast,
+//! so that it can be compared with the receipt.
+
+use std::time::{Duration, Instant};
+
+use drover_proto::v1::{
+    Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationOptions, MigrationPhase,
+    PlanMigration, PreflightCheck, Reason,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::preflight::{Preflight, preflight};
+use drover_state::{State, epoch_of, host_of};
+use tokio::time::timeout;
+
+use super::console::{AGENT_TIMEOUT, agent, agent_answer, locate_vm};
+use crate::api::calls::on_leader::Call;
+
+/// How long the VMM observes its guest, plus a margin.
+pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Receipts that the bandwidth is computed from, the newest ones.
+const RECEIPTS: usize = 3;
+/// Smaller migrations measure latency rather than bandwidth, bytes.
+const RECEIPT_BYTES_MIN: u64 = 32 << 20;
+
+/// The forecast of a recent dry run of this migration.
+pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<Forecast> {
+    let epoch = call
+        .api
+        .consensus
+        .read(|state| state.vm(&asked.vm).map(epoch_of))?;
+    call.api.memory.forecasts.find(asked, epoch, Instant::now())
+}
+
+/// The request as a plan. The target of an upgrade is the VM's current host as this leader knows it; `apply` refuses
+/// the plan if the VM has moved.
+pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
+    let mut plan = PlanMigration {
+        vm: asked.vm.clone(),
+        to: asked.to.clone(),
+        options: asked.options,
+        forecast: None,
+        upgrade: asked.upgrade,
+    };
+    if plan.upgrade && plan.to.is_empty() {
+        let host = |state: &State| state.vm(&plan.vm).map(|vm| host_of(vm).to_owned());
+        plan.to = call.api.consensus.read(host).unwrap_or_default();
+    }
+    plan
+}
+
+/// The dry run. For an upgrade it only runs the checks: no pages are sent, so the guest's writes do not matter.
+pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<MigrationForecast, ApiError> {
+    let call = &call;
+    call.linearize().await?;
+    let plan = plan_of(call, &asked);
+    let (found, link) = call.api.consensus.read(|state| {
+        let found = preflight(state, &plan)?;
+        let link = link_bandwidth(state, &found.from, &found.to, found.options.plaintext);
+        Ok::<_, ApiError>((found, link))
+    })?;
+    let mut answer = to_proto(&asked.vm, &found);
+    if found.refusal().is_none() && !asked.upgrade {
+        match ask_vmm(call, &asked, &found, link).await {
+            Ok(forecast) => answer.forecast = Some(forecast),
+            Err(fault) if fault.code == Code::NoLeader => return Err(fault),
+            Err(fault) => answer.unknown = Some(Reason::from(fault)),
+        }
+    }
+    Ok(answer)
+}
+
+fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
+    let finding = |finding: &drover_state::preflight::PreflightCheck| {
+        let (message, code) = match &finding.outcome {
+            Ok(message) => (message.clone(), String::new()),
+            Err(fault) => (fault.message.clone(), fault.code.as_str().to_owned()),
+        };
+        PreflightCheck {
+            check: finding.check.to_owned(),
+            passed: finding.outcome.is_ok(),
+            message,
+            code,
+        }
+    };
+    let refusal = found.refusal().cloned();
+    MigrationForecast {
+        vm: vm.to_owned(),
+        from: found.from.clone(),
+        to: found.to.clone(),
+        options: Some(found.options),
+        findings: found.checks.iter().map(finding).collect(),
+        network_delay_s: found.network_delay_s,
+        refusal_field: refusal
+            .as_ref()
+            .map(|fault| fault.field.clone())
+            .unwrap_or_default(),
+        refusal: refusal.map(Reason::from),
+        ..MigrationForecast::default()
+    }
+}
+
+/// Gets the estimate from the VMM through its host's agent.
+async fn ask_vmm(
+    call: &Call,
+    asked: &MigrateVmRequest,
+    found: &Preflight,
+    link: Option<u64>,
+) -> Result<Forecast, ApiError> {
+    let location = locate_vm(call, &asked.vm)?;
+    let request = ForecastRequest {
+        vm: asked.vm.clone(),
+        epoch: location.epoch,
+        options: Some(MigrationOptions {
+            allow_postcopy: found.options.allow_postcopy && found.post_copy_refusal().is_none(),
+            ..found.options
+        }),
+        bandwidth_bytes_per_s: link.unwrap_or_default(),
+    };
+    let mut agent = agent(call, &location)?;
+    let answer = timeout(FORECAST_TIMEOUT + AGENT_TIMEOUT, agent.forecast(request)).await;
+    let mut forecast = agent_answer(
+        &location,
+        answer.map(|answer| answer.map(tonic::Response::into_inner)),
+    )?;
+    call.check_still_leading()?;
+    let source = if link.is_some() { "receipts" } else { "default" };
+    source.clone_into(&mut forecast.bandwidth_source);
+    forecast.made_ms = call.api.consensus.read(|state| call.api.consensus.now_ms(state));
+    // Report the error that the source would report.
+    if let (Some(why), Some(reason)) = (found.post_copy_refusal(), &mut forecast.reason) {
+        Code::PostCopyUnavailable.as_str().clone_into(&mut reason.code);
+        reason.message = format!("{}; without it: {}", why.message, reason.message);
+    }
+    let memory = &call.api.memory.forecasts;
+    memory.insert(asked.clone(), location.epoch, forecast.clone(), Instant::now());
+    Ok(forecast)
+}
+
+/// The bandwidth between two hosts in recent migrations without a limit, bytes per second.
+fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Option<u64> {
+    let between = |from: &str, to: &str| (from == one && to == other) || (from == other && to == one);
+    let (mut bytes, mut took_us) = (0_u128, 0_u128);
+    let receipts = state
+        .migrations()
+        .rev()
+        .filter(|migration| {
+            let capped = migration
+                .options
+                .is_some_and(|options| options.bandwidth_mib_s > 0);
+            migration.phase() == MigrationPhase::Done && between(&migration.from, &migration.to) && !capped
+        })
+        .filter_map(|migration| migration.receipt.as_ref())
+        .filter(|receipt| receipt.plaintext == plaintext && receipt.bytes >= RECEIPT_BYTES_MIN)
+        .take(RECEIPTS);
+    for receipt in receipts {
+        let blackout = receipt.blackout_us.unwrap_or_default();
+        let idle = blackout.total.saturating_sub(blackout.last_pages);
+        bytes += u128::from(receipt.bytes);
+        took_us += u128::from(receipt.total_ms) * 1_000;
+        took_us = took_us.saturating_sub(idle.into());
+    }
+    let rate = (bytes * 1_000_000).checked_div(took_us)?;
+    Some(u64::try_from(rate).unwrap_or(u64::MAX)).filter(|rate| *rate > 0)
+}

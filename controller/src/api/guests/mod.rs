@@ -1,0 +1,17 @@
+//! Handlers for VMs.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `vms` | VMs |
+//! | `migrations` | migrations |
+//! | `forecast` | dry runs of migrations |
+//! | `snapshots` | snapshots and restores |
+//! | `console` | forwards console calls to agents |
+//! | `connect` | forwards connections to guests |
+
+pub(super) mod connect;
+pub(super) mod console;
+pub(super) mod forecast;
+pub(super) mod migrations;
+pub(super) mod snapshots;
+pub(super) mod vms;

@@ -1,0 +1,178 @@
+//! Snapshots for clients, and agents' reports about snapshots, restores and image imports.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    BeginRestoreRequest, BeginRestoreResponse, GetSnapshotRequest, ListSnapshotsRequest,
+    ListSnapshotsResponse, ReportSnapshotRequest, ReportSnapshotResponse, ReportVolumeRequest,
+    ReportVolumeResponse, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmState, VolumeUpdate,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::{State, is_importing};
+
+use crate::api::auth::access::Reader;
+use crate::api::auth::visible::Visible;
+use crate::api::calls::on_leader::Call;
+use crate::api::{Api, Shared};
+
+impl Api {
+    /// The VM of a snapshot that the request with this id has deleted, for its repetition.
+    pub(crate) fn vm_of_deleted(&self, snapshot: &str, request_id: &str) -> Option<String> {
+        self.shared.consensus.read(|state| {
+            let deleted = state.answer_to(request_id)?.snapshot.as_ref();
+            Some(deleted.filter(|deleted| deleted.id == snapshot)?.vm.clone())
+        })
+    }
+}
+
+pub(crate) fn list(
+    api: &Shared,
+    request: &ListSnapshotsRequest,
+    reader: &Reader,
+) -> Result<ListSnapshotsResponse, ApiError> {
+    let asked = |snapshot: &&Snapshot| request.vm.is_empty() || snapshot.vm == request.vm;
+    let snapshots: Vec<Snapshot> = api.consensus.read(|state| {
+        let visible = Visible::new(state, &reader.permissions);
+        state
+            .snapshots()
+            .filter(asked)
+            .filter(|snapshot| visible.has_snapshot(snapshot))
+            .map(|snapshot| state.snapshot_for_client(snapshot))
+            .collect()
+    });
+    let merged = snapshots
+        .into_iter()
+        .map(|snapshot| api.memory.snapshots.merge(snapshot));
+    Ok(ListSnapshotsResponse {
+        snapshots: merged.collect(),
+    })
+}
+
+pub(crate) fn get(api: &Shared, request: &GetSnapshotRequest) -> Result<Snapshot, ApiError> {
+    let found = api.consensus.read(|state| {
+        state
+            .snapshot_of(&request.vm, &request.name, "name")
+            .map(|snapshot| state.snapshot_for_client(snapshot))
+    });
+    Ok(api.memory.snapshots.merge(found?))
+}
+
+/// An agent's report about a snapshot. Progress stays in memory, and reports that change nothing get a response without
+/// a log entry.
+pub(crate) async fn report(
+    call: Call,
+    request: ReportSnapshotRequest,
+) -> Result<ReportSnapshotResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    let is_taken = |state: &State| {
+        state.snapshot(&request.snapshot).is_some_and(|snapshot| {
+            let of_run = (&snapshot.host, snapshot.epoch) == (&request.host, request.epoch);
+            of_run && snapshot.phase() == SnapshotPhase::Creating
+        })
+    };
+    // Only the host that was asked to remove it may report this.
+    let is_to_remove = |state: &State| {
+        let removals = drover_state::desired(state, &request.host).removals;
+        removals.contains(&request.removal.clone().unwrap_or_default())
+    };
+    match request.news() {
+        SnapshotUpdate::Progress => {
+            let progress = request.progress.unwrap_or_default();
+            let (current, id) = match request.restore {
+                0 => (call.api.consensus.read(is_taken), request.snapshot),
+                restore => (is_restored_by(&call, &request.host, restore), String::new()),
+            };
+            if current {
+                let entry = (id, request.restore);
+                call.api.memory.snapshots.note(entry, progress);
+            }
+            Ok(ReportSnapshotResponse { current })
+        }
+        SnapshotUpdate::Done | SnapshotUpdate::Failed if !call.needs_report(is_taken).await? => {
+            let current = call.api.consensus.read(|state| {
+                let snapshot = state.snapshot(&request.snapshot);
+                snapshot.is_some_and(|snapshot| snapshot.phase() == SnapshotPhase::Ready)
+            });
+            Ok(ReportSnapshotResponse { current })
+        }
+        SnapshotUpdate::Removed if !call.needs_report(is_to_remove).await? => {
+            Ok(ReportSnapshotResponse { current: false })
+        }
+        SnapshotUpdate::Unspecified => {
+            let message = "news is unspecified, expected PROGRESS, DONE, FAILED or REMOVED";
+            Err(ApiError::new(Code::InvalidArgument, message).field("news"))
+        }
+        _ => {
+            let response = call.propose("", Kind::ReportSnapshot(request)).await?;
+            Ok(ReportSnapshotResponse {
+                current: response.current,
+            })
+        }
+    }
+}
+
+/// Whether a VM on this host is being restored under this number.
+fn is_restored_by(call: &Call, host: &str, restore: u64) -> bool {
+    call.api.consensus.read(|state| {
+        let number = |vm: &Vm| vm.restore.as_ref().map(|restore| restore.number);
+        state
+            .vms()
+            .any(|vm| drover_state::host_of(vm) == host && number(vm) == Some(restore))
+    })
+}
+
+/// An agent's report about an image import, handled like that of a snapshot.
+pub(crate) async fn report_volume(
+    call: Call,
+    request: ReportVolumeRequest,
+) -> Result<ReportVolumeResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    let is_current = |state: &State| {
+        let volume = state.volume(&request.volume);
+        volume.is_some_and(|volume| volume.content_id == request.content_id && is_importing(volume))
+    };
+    match request.news() {
+        VolumeUpdate::Unspecified => {
+            let message = "news is unspecified, expected PROGRESS, FILLED or FAILED";
+            Err(ApiError::new(Code::InvalidArgument, message).field("news"))
+        }
+        VolumeUpdate::Progress if call.api.consensus.read(is_current) => {
+            let progress = request.progress.unwrap_or_default();
+            let entry = (String::new(), request.content_id);
+            call.api.memory.snapshots.note(entry, progress);
+            Ok(ReportVolumeResponse { current: true })
+        }
+        VolumeUpdate::Filled | VolumeUpdate::Failed if call.needs_report(is_current).await? => {
+            let response = call.propose("", Kind::ReportVolume(request)).await?;
+            Ok(ReportVolumeResponse {
+                current: response.current,
+            })
+        }
+        _ => Ok(ReportVolumeResponse { current: false }),
+    }
+}
+
+/// A restored VMM asks for permission to run.
+pub(crate) async fn begin(
+    call: Call,
+    request: BeginRestoreRequest,
+) -> Result<BeginRestoreResponse, ApiError> {
+    call.caller.check_speaks_for(&request.host)?;
+    let begun = call.api.consensus.read(|state| {
+        let vm = state.vm(&request.vm)?;
+        let of_run = drover_state::epoch_of(vm) == request.epoch && drover_state::host_of(vm) == request.host;
+        match vm.restore {
+            // The host is declared down: the agent asks again after it is up.
+            Some(_) if of_run && vm.state() == VmState::Unknown => Some(false),
+            None if of_run && vm.restored == request.restore => Some(drover_state::occupies(vm)),
+            _ => None,
+        }
+    });
+    if let Some(begun) = begun {
+        return Ok(BeginRestoreResponse { begun });
+    }
+    crate::api::reach("controller.before_begin_restore").await;
+    let response = call.propose("", Kind::BeginRestore(request)).await?;
+    Ok(BeginRestoreResponse {
+        begun: response.current,
+    })
+}

@@ -1,0 +1,146 @@
+//! VMs for clients, with what only the leader's memory knows about them.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    CreateVm, CreateVmRequest, ExplainPlacementRequest, GetVmRequest, ListVmsRequest, ListVmsResponse,
+    PlacementExplanation, UpdateVmRequest, Vm, VmSpec, VmState,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::{cloud_input, with_field_of_request};
+use drover_views::vm_state_word;
+
+use crate::api::Shared;
+use crate::api::auth::access::Reader;
+use crate::api::auth::visible::Visible;
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::shown::not_found;
+use crate::api::cluster::admission::{self, check_admission};
+use crate::api::storage::images::check_boot_images;
+
+/// Creates a VM from what its guest can boot and read.
+pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
+    if let Some(spec) = &mut request.spec {
+        clear_newer_fields(spec);
+    }
+    check_boot_images(&call.api, request.spec.as_ref())?;
+    let mut spec = request.spec.clone();
+    cloud_input::prepare(spec.as_mut())?;
+    if call
+        .api
+        .consensus
+        .read(|state| state.feature_level() >= cloud_input::REWRITES)
+    {
+        request.spec = spec;
+    }
+    let _guard = check_admission(&call, &request, Some(admission::create)).await?;
+    let create = Kind::CreateVm(CreateVm {
+        spec: request.spec,
+        start: request.start,
+    });
+    call.change(&request.request_id, create).await
+}
+
+/// Clears the fields that the cluster sets from feature level 2 on. An older controller would stop at an entry that has them.
+pub(crate) fn clear_newer_fields(spec: &mut VmSpec) {
+    spec.uuid.clear();
+    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+}
+
+/// Changes a VM, after the checks of [`create`] for its new images and cloud-init options.
+pub(crate) async fn update(call: Call, mut request: UpdateVmRequest) -> Result<Vm, ApiError> {
+    let mut new = call.api.consensus.read(|state| {
+        let now = state.vm(&request.vm).and_then(|vm| vm.spec.as_ref());
+        let changed = |asked: &Option<String>, now: Option<&String>| {
+            asked.clone().filter(|name| Some(name) != now).unwrap_or_default()
+        };
+        VmSpec {
+            kernel: changed(&request.kernel, now.map(|spec| &spec.kernel)),
+            initrd: changed(&request.initrd, now.map(|spec| &spec.initrd)),
+            cloud_init: request.cloud_init.as_ref().and_then(|change| change.set.clone()),
+            ..VmSpec::default()
+        }
+    });
+    check_boot_images(&call.api, Some(&new)).map_err(with_field_of_request)?;
+    cloud_input::prepare(Some(&mut new)).map_err(with_field_of_request)?;
+    if let Some(change) = &mut request.cloud_init {
+        change.set = new.cloud_init;
+    }
+    let _guard = check_admission(&call, &request, Some(admission::update)).await?;
+    let request_id = std::mem::take(&mut request.request_id);
+    call.change(&request_id, Kind::UpdateVm(request)).await
+}
+
+/// Copies only the VMs that are answered with: the state is locked meanwhile.
+pub(crate) fn list(
+    api: &Shared,
+    request: &ListVmsRequest,
+    reader: &Reader,
+) -> Result<ListVmsResponse, ApiError> {
+    let term = *api.consensus.leadership().borrow();
+    let limit = match request.limit {
+        0 => usize::MAX,
+        limit => limit as usize,
+    };
+    let freezes = &api.memory.freezes;
+    let vms = api.consensus.read(|state| {
+        let visible = Visible::new(state, &reader.permissions);
+        let wanted = state
+            .vms_after(&request.after)
+            .filter(|vm| visible.has_vm(vm) && is_asked_for(request, vm, freezes.state_of(term, vm)));
+        let shown = wanted.take(limit).map(drover_state::without_secrets);
+        shown.map(|vm| freezes.merge(term, vm)).collect()
+    });
+    Ok(ListVmsResponse { vms })
+}
+
+/// Whether a VM in this state passes the filters of a list.
+pub(crate) fn is_asked_for(request: &ListVmsRequest, vm: &Vm, state: VmState) -> bool {
+    let Some(spec) = &vm.spec else {
+        return false;
+    };
+    let host = vm.placement.as_ref().map_or("", |placement| &placement.host);
+    let contains = |text: &String| {
+        let addresses = spec.nics.iter().map(|nic| &nic.ip);
+        let mut texts = std::iter::once(&spec.name).chain(&spec.labels).chain(addresses);
+        texts.any(|part| part.contains(text.as_str()))
+    };
+    let ListVmsRequest { label, search, .. } = request;
+    request
+        .state
+        .as_ref()
+        .is_none_or(|word| vm_state_word(state) == word)
+        && request.host.as_ref().is_none_or(|wanted| host == wanted)
+        && label.as_ref().is_none_or(|label| spec.labels.contains(label))
+        && search.as_ref().is_none_or(contains)
+}
+
+pub(crate) fn explain_placement(
+    api: &Shared,
+    request: &ExplainPlacementRequest,
+    reader: &Reader,
+) -> Result<PlacementExplanation, ApiError> {
+    api.consensus.read(|state| {
+        let explanation = drover_state::placement::explain(state, &request.vm)?;
+        Ok(Visible::new(state, &reader.permissions).placement(explanation))
+    })
+}
+
+pub(crate) fn get(api: &Shared, request: &GetVmRequest, reader: &Reader) -> Result<Vm, ApiError> {
+    let term = *api.consensus.leadership().borrow();
+    let shown = |vm: &Vm| match request.with_user_data {
+        true => Vm {
+            seed: None,
+            ..vm.clone()
+        },
+        false => drover_state::without_secrets(vm),
+    };
+    let vm = api.consensus.read(|state| {
+        let vm = state.vm(&request.name)?;
+        Some(Vm {
+            broken_rules: Visible::new(state, &reader.permissions).broken_rules(vm),
+            ..shown(vm)
+        })
+    });
+    let vm = vm.map(|vm| api.memory.freezes.merge(term, api.memory.snapshots.merge_vm(vm)));
+    vm.ok_or_else(|| not_found(Code::VmNotFound, "name", &request.name, "no VM has this name"))
+}

@@ -1,0 +1,148 @@
+//! VMs that are frozen because their host's lease has expired. Only in the leader's memory: the next heartbeat ends
+//! this state, and entries for a thousand frozen VMs would delay exactly that.
+//!
+//! Reports can be delayed and arrive out of order or through an earlier leader. The highest sequence number of the VMM
+//! counts, and a new term starts with an empty table.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use drover_proto::v1::{Reason, Vm, VmState};
+use drover_state::epoch_of;
+use drover_state::limits::VMS_MAX;
+
+/// The newest reports by VM.
+#[derive(Debug, Default)]
+pub struct Freezes(Mutex<FreezeTable>);
+
+#[derive(Debug, Default)]
+struct FreezeTable {
+    term: u64,
+    vms: BTreeMap<String, FreezeReport>,
+}
+
+#[derive(Debug)]
+struct FreezeReport {
+    /// Epoch and the VMM's sequence number.
+    at: (u64, u64),
+    frozen: bool,
+    reason: Option<Reason>,
+}
+
+impl Freezes {
+    fn table(&self) -> MutexGuard<'_, FreezeTable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores an agent's report in `term` whether the VM is frozen. `seq` is 0 for older agents, whose reports count in
+    /// the order of arrival.
+    pub(crate) fn note(
+        &self,
+        term: u64,
+        vm: &str,
+        (epoch, seq): (u64, u64),
+        frozen: bool,
+        reason: Option<Reason>,
+    ) {
+        let mut table = self.table();
+        if table.term != term {
+            table.vms.clear();
+            table.term = term;
+        }
+        // Ignore reports with a lower epoch or sequence number.
+        let is_late = |known: &FreezeReport| known.at.1 > 0 && known.at > (epoch, seq);
+        if table.vms.get(vm).is_some_and(is_late) {
+            return;
+        }
+        if table.vms.len() >= VMS_MAX {
+            table.vms.retain(|_, known| known.frozen);
+        }
+        let newest = FreezeReport {
+            at: (epoch, seq),
+            frozen,
+            reason,
+        };
+        table.vms.insert(vm.to_owned(), newest);
+    }
+
+    /// The VM with its frozen state, as the leader of `term` shows it.
+    pub(crate) fn merge(&self, term: Option<u64>, mut vm: Vm) -> Vm {
+        if let Some(freeze) = self.table().freeze_of(term, &vm) {
+            vm.set_state(VmState::Paused);
+            vm.reason.clone_from(&freeze.reason);
+        }
+        vm
+    }
+
+    /// The state that [`Self::merge`] gives it.
+    pub(crate) fn state_of(&self, term: Option<u64>, vm: &Vm) -> VmState {
+        match self.table().freeze_of(term, vm) {
+            Some(_) => VmState::Paused,
+            None => vm.state(),
+        }
+    }
+}
+
+impl FreezeTable {
+    fn freeze_of(&self, term: Option<u64>, vm: &Vm) -> Option<&FreezeReport> {
+        let name = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        self.vms.get(name).filter(|newest| {
+            term == Some(self.term)
+                && newest.frozen
+                && newest.at.0 == epoch_of(vm)
+                && matches!(vm.state(), VmState::Running | VmState::Starting)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{Placement, VmSpec};
+
+    use super::*;
+
+    const TERM: u64 = 7;
+
+    fn at(epoch: u64) -> Vm {
+        let mut vm = Vm {
+            spec: Some(VmSpec {
+                name: "vm1".into(),
+                ..VmSpec::default()
+            }),
+            placement: Some(Placement {
+                epoch,
+                ..Placement::default()
+            }),
+            ..Vm::default()
+        };
+        vm.set_state(VmState::Running);
+        vm
+    }
+
+    #[test]
+    fn a_frozen_vm_is_shown_as_paused_in_that_run_and_term_only() {
+        let freezes = Freezes::default();
+        freezes.note(TERM, "vm1", (3, 5), true, None);
+        assert_eq!(freezes.merge(Some(TERM), at(3)).state(), VmState::Paused);
+        assert_eq!(freezes.state_of(Some(TERM), &at(3)), VmState::Paused);
+        assert_eq!(freezes.merge(Some(TERM), at(4)).state(), VmState::Running);
+        assert_eq!(freezes.merge(Some(TERM + 1), at(3)).state(), VmState::Running);
+        assert_eq!(freezes.merge(None, at(3)).state(), VmState::Running);
+        freezes.note(TERM, "vm1", (3, 6), false, None);
+        assert_eq!(freezes.merge(Some(TERM), at(3)).state(), VmState::Running);
+    }
+
+    #[test]
+    fn a_report_that_was_overtaken_by_a_later_one_says_nothing() {
+        let freezes = Freezes::default();
+        freezes.note(TERM, "vm1", (3, 6), false, None);
+        freezes.note(TERM, "vm1", (3, 5), true, None);
+        freezes.note(TERM, "vm1", (2, 9), true, None);
+        assert_eq!(freezes.merge(Some(TERM), at(3)).state(), VmState::Running);
+        // An agent without sequence numbers.
+        freezes.note(TERM, "vm1", (4, 0), true, None);
+        assert_eq!(freezes.merge(Some(TERM), at(4)).state(), VmState::Paused);
+        freezes.note(TERM, "vm1", (4, 0), false, None);
+        assert_eq!(freezes.merge(Some(TERM), at(4)).state(), VmState::Running);
+    }
+}

@@ -1,0 +1,19 @@
+//! What only the leader holds, shared with reconcilers and metrics.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `leader_memory` | all parts together |
+//! | `leases` | hosts' leases |
+//! | `lost_leases` | leases of lost controllers |
+//! | `freezes` | frozen guests |
+//! | `progress` | progress of migrations |
+//! | `snapshot_progress` | progress of snapshots and imports |
+//! | `forecasts` | recent forecasts |
+
+pub mod forecasts;
+pub mod freezes;
+pub mod leader_memory;
+pub mod leases;
+pub mod lost_leases;
+pub mod progress;
+pub mod snapshot_progress;

@@ -1,0 +1,103 @@
+//! The progress of snapshots, restores and image imports. Like that of migrations it is only in the leader's memory; a
+//! new leader gets the next report within a fraction of a second.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use drover_proto::v1::{Snapshot, SnapshotPhase, SnapshotProgress, Vm, Volume};
+use drover_state::is_importing;
+
+/// Entries in the table, more than a cluster ever runs at the same time. If it is full, it is cleared, and the next
+/// reports fill it again.
+const ENTRIES_MAX: usize = 4_096;
+
+/// A snapshot by its id, a restore by its number, or an image import by its content id, which no restore uses.
+pub(crate) type Entry = (String, u64);
+
+/// Progress of snapshots, restores and image imports.
+#[derive(Debug, Default)]
+pub struct SnapshotTable {
+    entries: Mutex<BTreeMap<Entry, SnapshotProgress>>,
+}
+
+impl SnapshotTable {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Entry, SnapshotProgress>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores what an agent has reported.
+    pub(crate) fn note(&self, entry: Entry, progress: SnapshotProgress) {
+        let mut entries = self.lock();
+        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&entry) {
+            entries.clear();
+        }
+        entries.insert(entry, progress);
+    }
+
+    /// The snapshot with its progress, while it is being taken.
+    pub(crate) fn merge(&self, snapshot: Snapshot) -> Snapshot {
+        let entry = (snapshot.id.clone(), 0);
+        if snapshot.phase() != SnapshotPhase::Creating {
+            self.lock().remove(&entry);
+            return snapshot;
+        }
+        let progress = self.lock().get(&entry).copied();
+        Snapshot { progress, ..snapshot }
+    }
+
+    /// The VM with the progress of its restore.
+    pub(crate) fn merge_vm(&self, mut vm: Vm) -> Vm {
+        if let Some(restore) = &mut vm.restore {
+            restore.progress = self.lock().get(&(String::new(), restore.number)).copied();
+        }
+        vm
+    }
+
+    /// The volume with the progress of its image import.
+    pub(crate) fn merge_volume(&self, volume: Volume) -> Volume {
+        if !is_importing(&volume) {
+            return volume;
+        }
+        let progress = self.lock().get(&(String::new(), volume.content_id)).copied();
+        Volume { progress, ..volume }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn how_far_a_snapshot_is_is_shown_while_it_is_being_taken() {
+        let table = SnapshotTable::default();
+        let snapshot = |phase: SnapshotPhase| Snapshot {
+            id: "s1".into(),
+            phase: phase.into(),
+            ..Snapshot::default()
+        };
+        let progress = SnapshotProgress {
+            bytes_done: 1,
+            bytes_total: 2,
+        };
+        table.note(("s1".into(), 0), progress);
+        assert_eq!(
+            table.merge(snapshot(SnapshotPhase::Creating)).progress,
+            Some(progress)
+        );
+        assert_eq!(table.merge(snapshot(SnapshotPhase::Ready)).progress, None);
+        assert_eq!(
+            table.merge(snapshot(SnapshotPhase::Creating)).progress,
+            None,
+            "it was forgotten"
+        );
+    }
+
+    #[test]
+    fn the_table_is_bounded() {
+        let table = SnapshotTable::default();
+        for number in 0..=ENTRIES_MAX as u64 {
+            table.note((String::new(), number), SnapshotProgress::default());
+        }
+        assert_eq!(table.lock().len(), 1);
+    }
+}

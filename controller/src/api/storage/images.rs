@@ -1,0 +1,492 @@
+//! Images: any controller passes a new one on to the agents of all hosts that are up; the leader removes one from all.
+//!
+//! ```text
+//!            ┌─ queue ─► agent of host1 ─► file
+//! client ─►──┼─ queue ─► agent of host2 ─► file      the slowest host sets the pace;
+//!            └─ queue ─► agent of host3 ─► file      one that stalls or fails is left behind
+//! ```
+//!
+//! Each agent gets its own connection, as for connections to guests. The log gets only a record for the audit: hosts
+//! report their images, and a new request completes one that has failed on some.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use drover_pki::host_dns;
+use drover_proto::codes::CODE_KEY;
+use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::rpc::{self, Rpc};
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::note_action::Action;
+use drover_proto::v1::{
+    DeleteImageRequest, DeleteImageResponse, Host, HostState, Image, ImageOnHost, ImportImageRequest,
+    ImportImageResponse, ListHostsRequest, NoteImportRequest, NoteImportResponse, Reason, RemoveImageRequest,
+    VmSpec, Volume,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::levels::ACCESS;
+use drover_state::{State, check_image_unused, image_problem, is_compressed};
+use futures_util::future::join_all;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Code as GrpcCode, Request, Response, Status};
+
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::actions::{Asked, Outcome, to_the_end};
+use crate::api::calls::channels::{Channels, agent_at};
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::requests::Answer;
+use crate::api::guests::console::{VmLocation, agent, agent_answer};
+use crate::api::{Api, Shared};
+use crate::request_id;
+
+/// Imports that one controller passes on at the same time; others wait.
+const IMPORTS_MAX: usize = 4;
+static IMPORTS: Semaphore = Semaphore::const_new(IMPORTS_MAX);
+/// Bytes of one message, as `ctl` sends them.
+const PIECE_BYTES_MAX: usize = 128 << 10;
+/// Messages that may wait for one host.
+const QUEUED_MAX: usize = 8;
+/// How long the client may send nothing, and how long a host may take nothing.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an agent may take to sync the file and to compare it with an existing one.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long an agent may take to remove a file.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a deletion waits for the hosts' reports, on which the next import relies.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a deletion may take.
+pub(crate) const DELETE_TIMEOUT: Duration = REMOVE_TIMEOUT.saturating_add(REPORT_TIMEOUT);
+/// How long a new volume waits for its image's digest. `ctl` waits a little longer for the answer.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An agent that gets an image.
+struct Receiver {
+    location: VmLocation,
+    /// `None` after the host has failed or finished.
+    queue: Option<mpsc::Sender<ImportImageRequest>>,
+    task: AbortHandle,
+}
+
+type Outcomes = BTreeMap<String, Result<bool, ApiError>>;
+
+/// The messages of an import, from gRPC or from the REST interface.
+pub(crate) trait Pieces:
+    Stream<Item = Result<ImportImageRequest, Status>> + Send + Unpin + 'static
+{
+}
+
+impl<S> Pieces for S where S: Stream<Item = Result<ImportImageRequest, Status>> + Send + Unpin + 'static {}
+
+impl Api {
+    /// Bytes of data in one message of an import.
+    pub(crate) const IMAGE_PIECE_BYTES_MAX: usize = PIECE_BYTES_MAX;
+
+    /// `ImportImage` for a caller in this process.
+    pub(crate) async fn import_stream(&self, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
+        import(self, request).await
+    }
+}
+
+/// Passes the image on and returns what has become of it on each host.
+pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
+    let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
+    let (metadata, extensions, mut requests) = request.into_parts();
+    let first = next_piece(&mut requests).await?;
+    api.shared.admit::<rpc::ImportImage>(&caller, &first)?;
+    let permit = IMPORTS.acquire().await;
+    let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    // The leader refuses a revoked token, which this controller may not know of yet.
+    let asked = Request::from_parts(metadata, extensions, ListHostsRequest::default());
+    let hosts = api.list_hosts(asked).await?.into_inner().hosts;
+    tracing::info!(
+        caller = caller.audit_name(),
+        image = first.name,
+        "importing an image"
+    );
+    let api = api.clone();
+    let imported = to_the_end(async move {
+        let _permit = permit;
+        let name = first.name.clone();
+        let imported = pass_on(&api, &hosts, first, requests).await;
+        let mut note = Request::new(NoteImportRequest {
+            // Not the id in the logs, which a caller can repeat.
+            request_id: api.new_request_id(),
+            name,
+            error: imported.as_ref().err().cloned().map(Into::into),
+            hosts: imported
+                .as_ref()
+                .map(|done| done.hosts.clone())
+                .unwrap_or_default(),
+        });
+        note.extensions_mut().insert(caller);
+        if let Err(status) = record_import(&api, note).await {
+            tracing::error!(
+                error = status.message(),
+                "the import of an image is missing in the audit log"
+            );
+        }
+        imported
+    });
+    Ok(Response::new(imported.await?))
+}
+
+/// Records an import that another controller has passed on.
+pub(crate) async fn note_import(
+    api: &Api,
+    request: Request<NoteImportRequest>,
+) -> Answer<NoteImportResponse> {
+    let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
+    // The forwarding controller has admitted the import. It is recorded even if the token was revoked since.
+    if !caller.forwarded {
+        api.shared.admit::<rpc::NoteImport>(&caller, request.get_ref())?;
+    }
+    record_import(api, request).await
+}
+
+async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer<NoteImportResponse> {
+    // An older leader would not know the call.
+    if api.shared.consensus.read(State::feature_level) < ACCESS {
+        return Ok(Response::new(NoteImportResponse {}));
+    }
+    let record = |call: Call, note: NoteImportRequest| async move {
+        let outcome = match note.error {
+            Some(Reason { code, message }) => Err(ApiError::new(
+                Code::parse(&code).unwrap_or(Code::Internal),
+                message,
+            )),
+            None => Ok(note.hosts),
+        };
+        let import = Asked::new(&call, note.request_id, Action::ImportImage(note.name));
+        import.record(&outcome).await?;
+        Ok(NoteImportResponse {})
+    };
+    api.shared
+        .on_leader(
+            Service::Controller,
+            rpc::NoteImport::METHOD.path,
+            request,
+            Duration::ZERO,
+            record,
+        )
+        .await
+}
+
+async fn pass_on(
+    api: &Api,
+    hosts: &[Host],
+    first: ImportImageRequest,
+    mut requests: impl Pieces,
+) -> Result<ImportImageResponse, ApiError> {
+    let (up, down): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.state() == HostState::Up);
+    if up.is_empty() {
+        return Err(ApiError::new(Code::HostUnreachable, "no host is up"));
+    }
+    let replaced = up.iter().any(|host| is_replaced(host, &first));
+    if replaced {
+        api.shared
+            .consensus
+            .read(|state| check_image_unused(state, &first.name))?;
+    }
+    let mut outcomes = Outcomes::new();
+    let mut tasks = JoinSet::new();
+    let mut receivers = Vec::new();
+    for host in up {
+        let location = VmLocation::of_host(host);
+        match known_outcome(host, &first) {
+            Some(outcome) => {
+                outcomes.insert(location.host, outcome);
+            }
+            None => receivers.push(start(api, &mut tasks, location, &first)),
+        }
+    }
+    while receivers.iter().any(|receiver| receiver.queue.is_some()) {
+        let piece = next_piece(&mut requests).await?;
+        let passed = receivers.iter_mut().map(|receiver| receiver.pass(&piece));
+        let passed = join_all(passed).await;
+        for (receiver, passed) in receivers.iter().zip(passed) {
+            if let Err(stalled) = passed {
+                outcomes.insert(receiver.location.host.clone(), Err(stalled));
+            }
+        }
+    }
+    let until = Instant::now() + FINISH_TIMEOUT;
+    while let Ok(Some(ended)) = timeout_at(until, tasks.join_next()).await {
+        if let Ok((host, outcome)) = ended {
+            outcomes.insert(host, outcome);
+        }
+    }
+    for receiver in receivers {
+        outcomes.entry(receiver.location.host).or_insert_with(|| {
+            let message = format!("the agent did not finish within {} s", FINISH_TIMEOUT.as_secs());
+            Err(ApiError::new(Code::HostUnreachable, message))
+        });
+    }
+    Ok(ImportImageResponse {
+        hosts: shown(outcomes),
+        down: down.iter().map(|host| VmLocation::of_host(host).host).collect(),
+    })
+}
+
+/// The client's next message.
+async fn next_piece(requests: &mut impl Pieces) -> Result<ImportImageRequest, ApiError> {
+    let cancelled = |why: &str| ApiError::new(Code::Cancelled, format!("the import ended: {why}"));
+    let Ok(piece) = timeout(STALL_TIMEOUT, requests.next()).await else {
+        let why = format!("the client sent nothing for {} s", STALL_TIMEOUT.as_secs());
+        return Err(cancelled(&why));
+    };
+    let piece = piece.transpose().map_err(|status| {
+        if status.metadata().contains_key(CODE_KEY) {
+            return ApiError::from(&status);
+        }
+        cancelled(status.message())
+    })?;
+    let piece = piece.ok_or_else(|| cancelled("the client sent only a part of the image"))?;
+    if piece.data.len() > PIECE_BYTES_MAX {
+        let message = format!(
+            "data has {} bytes, at most {PIECE_BYTES_MAX} are allowed at once",
+            piece.data.len()
+        );
+        return Err(ApiError::new(Code::InvalidArgument, message).field("data"));
+    }
+    Ok(piece)
+}
+
+/// What is known without asking the host: it has the same file, or another one that may not be replaced.
+fn known_outcome(host: &Host, first: &ImportImageRequest) -> Option<Result<bool, ApiError>> {
+    let image = image_on(host, &first.name).filter(|image| !image.blake3.is_empty())?;
+    if first.blake3.is_empty() {
+        return None;
+    }
+    if image.blake3 == first.blake3 {
+        return Some(Ok(true));
+    }
+    let message = "another file has this name; choose another name, or pass --replace";
+    (!first.replace).then(|| Err(ApiError::new(Code::ImageUnusable, message).field("replace")))
+}
+
+/// Whether the host has another file of this name, or may have, that is to be replaced.
+fn is_replaced(host: &Host, first: &ImportImageRequest) -> bool {
+    let existing = image_on(host, &first.name);
+    first.replace && existing.is_some_and(|image| image.blake3.is_empty() || image.blake3 != first.blake3)
+}
+
+fn image_on<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
+    let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
+    images.unwrap_or_default().iter().find(|image| image.name == name)
+}
+
+fn start(
+    api: &Api,
+    tasks: &mut JoinSet<(String, Result<bool, ApiError>)>,
+    location: VmLocation,
+    first: &ImportImageRequest,
+) -> Receiver {
+    let (queue, pieces) = mpsc::channel(QUEUED_MAX);
+    // The queue is empty, so it takes the first message.
+    let _ = queue.try_send(first.clone());
+    let (shared, target) = (api.shared.clone(), location.clone());
+    let task = tasks.spawn(request_id::inherit(async move {
+        let outcome = store(&shared.channels, &target, pieces).await;
+        (target.host, outcome)
+    }));
+    Receiver {
+        location,
+        queue: Some(queue),
+        task,
+    }
+}
+
+async fn store(
+    channels: &Channels,
+    location: &VmLocation,
+    pieces: mpsc::Receiver<ImportImageRequest>,
+) -> Result<bool, ApiError> {
+    let connection = DedicatedConnection::default();
+    let dns_name = host_dns(&location.host);
+    let endpoint = channels
+        .endpoint(&dns_name, &location.agent_addr)?
+        .executor(connection.tasks());
+    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let answer = agent.store_image(ReceiverStream::new(pieces)).await;
+    let answer = answer.map_err(|status| too_old(&status).unwrap_or(status));
+    Ok(agent_answer(location, Ok(answer))?.into_inner().unchanged)
+}
+
+/// The error of an agent that does not know a call.
+fn too_old(status: &Status) -> Option<Status> {
+    let is_unknown = status.code() == GrpcCode::Unimplemented && status.metadata().get(CODE_KEY).is_none();
+    is_unknown.then(|| ApiError::new(Code::ProtocolVersion, "agent too old for this; upgrade it").into())
+}
+
+impl Receiver {
+    /// Queues a piece; does nothing if the host has failed. Fails if the host takes nothing any more.
+    async fn pass(&mut self, piece: &ImportImageRequest) -> Result<(), ApiError> {
+        let Some(queue) = &self.queue else {
+            return Ok(());
+        };
+        let sent = timeout(STALL_TIMEOUT, queue.send(piece.clone())).await;
+        if piece.finished || !matches!(sent, Ok(Ok(()))) {
+            self.queue = None;
+        }
+        if sent.is_ok() {
+            // If the host has failed, its task knows why.
+            return Ok(());
+        }
+        self.task.abort();
+        let message = format!("the agent took no data for {} s", STALL_TIMEOUT.as_secs());
+        Err(ApiError::new(Code::HostUnreachable, message))
+    }
+}
+
+fn shown(outcomes: Outcomes) -> Vec<ImageOnHost> {
+    let on_host = |(host, outcome): (String, Result<bool, ApiError>)| ImageOnHost {
+        host,
+        unchanged: outcome == Ok(true),
+        failure: outcome.err().map(Into::into),
+    };
+    outcomes.into_iter().map(on_host).collect()
+}
+
+/// Removes an image from all hosts.
+pub(crate) async fn delete(call: Call, request: DeleteImageRequest) -> Result<DeleteImageResponse, ApiError> {
+    let deletion = Asked::new(
+        &call,
+        request.request_id,
+        Action::DeleteImage(request.name.clone()),
+    );
+    let hosts = deletion.once(remove_everywhere(call, request.name)).await?;
+    Ok(DeleteImageResponse { hosts })
+}
+
+async fn remove_everywhere(call: Call, name: String) -> Outcome {
+    let hosts = call.api.consensus.read(|state| {
+        check_image_unused(state, &name)?;
+        Ok::<Vec<Host>, ApiError>(state.hosts().cloned().collect())
+    })?;
+    let mut outcomes = Outcomes::new();
+    let mut tasks = JoinSet::new();
+    for host in &hosts {
+        let location = VmLocation::of_host(host);
+        if host.state() == HostState::Up {
+            let (call, name) = (call.clone(), name.clone());
+            tasks.spawn(request_id::inherit(async move {
+                let outcome = remove(&call, &location, name).await;
+                (location.host, outcome)
+            }));
+        } else if image_on(host, &name).is_some() {
+            let message = "the host is down; delete the image again when it is up";
+            outcomes.insert(location.host, Err(ApiError::new(Code::HostDown, message)));
+        }
+    }
+    while let Some(ended) = tasks.join_next().await {
+        if let Ok((host, outcome)) = ended {
+            outcomes.insert(host, outcome);
+        }
+    }
+    let up = |host: &&Host| host.state() == HostState::Up;
+    let reporting = hosts.iter().filter(up).map(|host| VmLocation::of_host(host).host);
+    let reporting: Vec<String> = reporting
+        .filter(|host| outcomes.get(host).is_some_and(Result::is_ok))
+        .collect();
+    // Hosts that did not have it are not listed.
+    outcomes.retain(|_, outcome| *outcome != Ok(true));
+    if outcomes.is_empty() {
+        let message = format!("no host has an image {name:?}");
+        return Err(ApiError::new(Code::ImageNotFound, message).field("name"));
+    }
+    tracing::info!(
+        caller = call.caller.audit_name(),
+        image = name,
+        "deleted an image"
+    );
+    await_reports(&call, &name, &reporting).await;
+    Ok(shown(outcomes))
+}
+
+/// Waits until these hosts report that they do not have the image. Several may share a folder, so one that found none may
+/// still have to.
+async fn await_reports(call: &Call, name: &str, hosts: &[String]) {
+    let until = Instant::now() + REPORT_TIMEOUT;
+    let mut changed = call.api.consensus.changed();
+    loop {
+        changed.borrow_and_update();
+        let is_reported = call.api.consensus.read(|state| {
+            let mut hosts = hosts.iter().filter_map(|host| state.host(host));
+            hosts.any(|host| image_on(host, name).is_some())
+        });
+        if !is_reported || timeout_at(until, changed.changed()).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn remove(call: &Call, location: &VmLocation, name: String) -> Result<bool, ApiError> {
+    let mut agent = agent(call, location)?;
+    let answer = timeout(REMOVE_TIMEOUT, agent.remove_image(RemoveImageRequest { name })).await;
+    let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
+    Ok(!agent_answer(location, answer)?.into_inner().existed)
+}
+
+/// Refuses boot images that every host knows to be of another format, with the command that converts them.
+pub(crate) fn check_boot_images(api: &Shared, spec: Option<&VmSpec>) -> Result<(), ApiError> {
+    let Some(spec) = spec else { return Ok(()) };
+    let images = [("spec.kernel", &spec.kernel), ("spec.initrd", &spec.initrd)];
+    for (field, name) in images.into_iter().filter(|(_, name)| !name.is_empty()) {
+        let found = api.consensus.read(|state| unusable_image(state, name));
+        let is_initrd = |image: &Image| field == "spec.initrd" && is_compressed(image);
+        if let Some(image) = found.filter(|image| !is_initrd(image)) {
+            return Err(ApiError::new(Code::ImageInvalid, image_problem(&image)).field(field));
+        }
+    }
+    Ok(())
+}
+
+/// The image `name` if each host that has it reports a problem.
+fn unusable_image(state: &State, name: &str) -> Option<Image> {
+    let mut images = state.hosts().filter_map(|host| image_on(host, name)).peekable();
+    let first = images.peek().copied().cloned();
+    first.filter(|_| images.all(|image| !image.problem.is_empty()))
+}
+
+/// Waits until a host has computed the digest of a new volume's image. Refuses an image that cannot be used, with the
+/// command that converts it.
+///
+/// # Errors
+/// `image_unusable`.
+pub(crate) async fn wait_for_digest(call: &Call, volume: Option<&Volume>) -> Result<(), ApiError> {
+    let Some(name) = volume.map(|volume| &volume.image).filter(|name| !name.is_empty()) else {
+        return Ok(());
+    };
+    let unusable = |message| ApiError::new(Code::ImageUnusable, message).field("volume.image");
+    let until = Instant::now() + DIGEST_TIMEOUT;
+    let mut changed = call.api.consensus.changed();
+    loop {
+        changed.borrow_and_update();
+        let (problem, is_pending) = call.api.consensus.read(|state| {
+            let mut images = state.hosts().filter_map(|host| image_on(host, name)).peekable();
+            let is_disk = |image: &&Image| ["disk", "qcow2"].contains(&image.kind.as_str());
+            let is_pending =
+                images.peek().is_some() && images.all(|image| is_disk(&image) && image.blake3.is_empty());
+            (unusable_image(state, name), is_pending)
+        });
+        if let Some(image) = problem {
+            return Err(unusable(image_problem(&image)));
+        }
+        if !is_pending {
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            let message = format!(
+                "the hosts are still computing the digest of image {name}; try again when `ctl image list` shows it"
+            );
+            return Err(unusable(message));
+        }
+        // After a timeout this checks once more.
+        let _ = timeout_at(until, changed.changed()).await;
+        call.check_still_leading()?;
+    }
+}
