@@ -2,12 +2,12 @@
 
 import { effect, signal } from "@preact/signals";
 
-import { obstacle, type Role } from "../lib/roles";
+import { obstacle } from "../lib/roles";
 import { change, read, refusals } from "./client";
 import { type ApiError, errorOf } from "./errors";
 import { startEvents, stopEvents } from "./events";
 import { forgetAll } from "./live";
-import type { Session } from "./types";
+import type { Role, Session } from "./types";
 
 export type SessionState =
   | { state: "asking"; error: ApiError | null }

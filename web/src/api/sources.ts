@@ -15,6 +15,7 @@ import type {
   Token,
   User,
   Vm,
+  VmState,
   Volume,
 } from "./types";
 
@@ -42,7 +43,7 @@ export const vm = (name: string): Source<Vm> =>
   one("/vms/{vm}", { path: { vm: name } }, [`vm/${name}`], 5000);
 
 /** The first VMs in a state, and whether there are more. */
-export const vmsInState = (state: string): Source<Page<Vm>> =>
+export const vmsInState = (state: VmState): Source<Page<Vm>> =>
   one("/vms", { query: { state, limit: 20 } }, ["vm/", "host/"], 15_000);
 
 export const vmsOnHost = (host: string): Source<Page<Vm>> =>

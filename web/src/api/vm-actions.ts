@@ -1,9 +1,8 @@
 // What can be done with a VM, for one or for many.
 
-import type { Role } from "../lib/roles";
 import { change } from "./client";
 import { touch } from "./live";
-import type { Vm } from "./types";
+import type { Role, Vm } from "./types";
 
 export interface VmAction {
   verb: string;

@@ -1,17 +1,17 @@
 import { expect, test } from "vitest";
 
-import type { Cluster, Host, Vm } from "../api/types";
+import type { Cluster, Host, MemberRole, Vm } from "../api/types";
 import { ofCluster, ofHosts, ofVms, worstFirst } from "./attention";
 
 const NOW = Date.UTC(2026, 0, 1);
 const DAY_S = 86_400;
 
-function member(name: string, role: string, certificate_until_s: number | null = null) {
+function member(name: string, role: MemberRole, certificate_until_s: number | null = null) {
   return { id: 1, name, addr: "10.0.0.1:7001", role, matched: 1, certificate_until_s };
 }
 
 function cluster(changes: Partial<Cluster>): Cluster {
-  const members = ["leader", "follower", "follower"].map((role, index) => member(`c${index + 1}`, role));
+  const members = [member("c1", "leader"), member("c2", "follower"), member("c3", "follower")];
   return { members, awaited_hosts: null, ca_until_s: null, ...changes } as Cluster;
 }
 
@@ -51,7 +51,7 @@ test("a cluster in order needs nobody", () => {
 });
 
 test("a missing controller says what the next loss would do", () => {
-  const of = (...roles: string[]) =>
+  const of = (...roles: MemberRole[]) =>
     ofCluster(cluster({ members: roles.map((role, index) => member(`c${index}`, role)) }), NOW)[0]?.detail;
   expect(of("leader", "follower", "unreachable")).toContain("If another controller fails");
   expect(of("leader", "follower", "follower", "follower", "unreachable")).toContain(

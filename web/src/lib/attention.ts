@@ -1,6 +1,6 @@
 // What needs a person now, the worst first.
 
-import type { Cluster, Host, Page, Reason, Vm } from "../api/types";
+import type { Cluster, Host, Page, Vm, VmState } from "../api/types";
 import { bytes, counted, percent, span } from "./format";
 import { at, withQuery } from "./path";
 
@@ -121,7 +121,7 @@ function ofPools(hosts: readonly Host[]): Matter[] {
 }
 
 /** VMs that ought to run and do not. `state` is the word that they have in common. */
-export function ofVms(state: string, { items, next_page }: Page<Vm>): Matter[] {
+export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] {
   const wanted = items.filter((vm) => vm.wanted_running && !vm.deleting);
   const matters: Matter[] = wanted.slice(0, NAMED_MAX).map((vm) => ({
     tone: state === "pending" ? "warn" : "bad",
@@ -146,7 +146,7 @@ export function worstFirst(matters: Matter[]): Matter[] {
   return matters.toSorted((one, other) => Number(one.tone !== "bad") - Number(other.tone !== "bad"));
 }
 
-function reasonOf(vm: { reason: Reason | null; placement: Vm["placement"]; state: string }): string | null {
+function reasonOf(vm: Vm): string | null {
   if (vm.reason) return vm.reason.message;
   return vm.state === "unknown" && vm.placement.host ? `Host ${vm.placement.host} is lost` : null;
 }

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import type { DrainedVm, Host } from "../api/types";
+import type { DrainedVm, DrainPhase, Host } from "../api/types";
 import { drainProgress, stepOf } from "./drain";
 
 const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
@@ -10,7 +10,7 @@ const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
   reason: null,
   ...changes,
 });
-const host = (phase: string, vms: number, drained: DrainedVm[]) =>
+const host = (phase: DrainPhase, vms: number, drained: DrainedVm[]) =>
   ({ vms, drain: { phase, vms: drained } }) as Pick<Host, "drain" | "vms">;
 
 test("VMs that moved or were shut down are gone, others with a reason are stuck", () => {
@@ -26,9 +26,8 @@ test("a host that was never drained has nothing behind it", () => {
 });
 
 test("after a failed or aborted drain one plans again", () => {
-  const steps = ["moving", "empty", "failed", "aborted", "returning"].map((phase) =>
-    stepOf(host(phase, 0, [])),
-  );
+  const phases: DrainPhase[] = ["moving", "empty", "failed", "aborted", "returning"];
+  const steps = phases.map((phase) => stepOf(host(phase, 0, [])));
   expect(steps).toEqual(["drain", "reboot", "plan", "plan", "restore"]);
   expect(stepOf({ drain: null })).toBe("plan");
 });

@@ -1,5 +1,6 @@
 import { expect, test } from "vitest";
 
+import type { Role, RoleBinding } from "../api/types";
 import { obstacle } from "./roles";
 
 test("a higher role may do what a lower one may", () => {
@@ -11,7 +12,7 @@ test("a higher role may do what a lower one may", () => {
 });
 
 test("a role for some VMs counts for those with the label only", () => {
-  const bindings = [
+  const bindings: RoleBinding[] = [
     { role: "viewer", vms: null },
     { role: "operator", vms: "team=web" },
   ];
@@ -21,5 +22,5 @@ test("a role for some VMs counts for those with the label only", () => {
 });
 
 test("an unknown role allows nothing", () => {
-  expect(obstacle([{ role: "emperor", vms: null }], "viewer")).toContain("you have no role");
+  expect(obstacle([{ role: "unspecified" as Role, vms: null }], "viewer")).toContain("you have no role");
 });

@@ -1,11 +1,8 @@
 // Who may do what. The cluster decides; this only tells people beforehand.
 
-import type { RoleBinding } from "../api/types";
+import type { Role, RoleBinding } from "../api/types";
 
 /** Each may do all that those before it may. */
-export const ROLES = ["viewer", "vm-user", "operator", "admin"] as const;
-export type Role = (typeof ROLES)[number];
-
 export const ROLE_MEANINGS: Record<Role, string> = {
   viewer: "reads everything except secrets",
   "vm-user": "starts, stops and uses VMs, their consoles and snapshots",
@@ -13,8 +10,10 @@ export const ROLE_MEANINGS: Record<Role, string> = {
   admin: "full access, including users and certificates",
 };
 
-function rank(role: string): number {
-  return ROLES.findIndex((known) => known === role);
+export const ROLES = Object.keys(ROLE_MEANINGS) as Role[];
+
+function rank(role: Role): number {
+  return ROLES.indexOf(role);
 }
 
 /** Why `bindings` do not allow what needs `role`; null: they do. `labels` are those of the VM that it is about. */

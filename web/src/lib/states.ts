@@ -1,6 +1,6 @@
 // What the cluster's words for states mean to a person: all is well, something is under way, look here.
 
-import type { Host, Vm } from "../api/types";
+import type { Host, MemberRole, MigrationPhase, Vm, VmState } from "../api/types";
 
 export type Tone = "good" | "busy" | "warn" | "bad" | "off";
 
@@ -9,7 +9,7 @@ export interface State {
   word: string;
 }
 
-const VM_TONES: Record<string, Tone> = {
+const VM_TONES: Record<VmState, Tone> = {
   running: "good",
   starting: "busy",
   stopping: "busy",
@@ -18,15 +18,16 @@ const VM_TONES: Record<string, Tone> = {
   stopped: "off",
   failed: "bad",
   unknown: "bad",
+  unspecified: "warn",
 };
 
-export const VM_STATES = Object.keys(VM_TONES);
+export const VM_STATES = (Object.keys(VM_TONES) as VmState[]).filter((state) => state !== "unspecified");
 
 export function vmState(vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring">): State {
   if (vm.deleting) return { tone: "busy", word: "being deleted" };
   if (vm.migration) return { tone: "busy", word: "migrating" };
   if (vm.restoring) return { tone: "busy", word: "being restored" };
-  return { tone: VM_TONES[vm.state] ?? "warn", word: vm.state };
+  return { tone: VM_TONES[vm.state], word: vm.state };
 }
 
 export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms">): State {
@@ -46,19 +47,17 @@ export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quara
   return { tone: "good", word: host.state };
 }
 
-const ENDED = ["done", "aborted"];
-
-export function hasEnded(phase: string): boolean {
-  return ENDED.includes(phase);
+export function hasEnded(phase: MigrationPhase): boolean {
+  return phase === "done" || phase === "aborted";
 }
 
-export function migrationState(phase: string): State {
+export function migrationState(phase: MigrationPhase): State {
   if (phase === "done") return { tone: "good", word: phase };
   if (phase === "aborted") return { tone: "warn", word: phase };
   return { tone: "busy", word: phase };
 }
 
-export function memberState(role: string): State {
+export function memberState(role: MemberRole): State {
   if (role === "leader" || role === "follower") return { tone: "good", word: role };
   return { tone: role === "unreachable" ? "bad" : "busy", word: role };
 }

@@ -43,16 +43,20 @@ export function OverviewPage() {
 }
 
 function Attention({ clusterNow, hostsNow }: { clusterNow: Live<Cluster>; hostsNow: Live<Host[]> }) {
-  const failed = useLive(vmsInState(TROUBLED[0]));
-  const unknown = useLive(vmsInState(TROUBLED[1]));
-  const pending = useLive(vmsInState(TROUBLED[2]));
-  const vms = [failed, unknown, pending];
-  const all = [clusterNow, hostsNow, ...vms];
+  const vms = {
+    failed: useLive(vmsInState("failed")),
+    unknown: useLive(vmsInState("unknown")),
+    pending: useLive(vmsInState("pending")),
+  };
+  const all = [clusterNow, hostsNow, ...Object.values(vms)];
   const error = all.find((live) => live.error)?.error;
   const matters = worstFirst([
     ...(clusterNow.value ? ofCluster(clusterNow.value, now.value) : []),
     ...(hostsNow.value ? ofHosts(hostsNow.value, now.value) : []),
-    ...vms.flatMap(({ value }, index) => (value ? ofVms(TROUBLED[index] ?? "", value) : [])),
+    ...TROUBLED.flatMap((state) => {
+      const { value } = vms[state];
+      return value ? ofVms(state, value) : [];
+    }),
   ]);
   const isKnown = all.every(({ value }) => value !== null);
   return (

@@ -2,7 +2,7 @@
 
 import { expect, type Page, test } from "@playwright/test";
 
-import type { Host, Migration } from "../../src/api/types";
+import type { DrainPhase, Host, Migration } from "../../src/api/types";
 import { answer, host, hosts, migration, serve, snapshots, vm } from "./fixtures";
 
 /** Answers one change with what `apply` gives for its body. */
@@ -152,7 +152,7 @@ test("a migration is cancelled", async ({ page }) => {
 
 test("a drain is aborted", async ({ page }) => {
   const { cordon = null, drain } = hosts.find((each) => each.drain) ?? {};
-  const inPhase = (phase: string): Host =>
+  const inPhase = (phase: DrainPhase): Host =>
     host("host3", { cordon, drain: drain ? { ...drain, phase } : null });
   let current = inPhase("moving");
   await serve(page, undefined, { "/hosts/host3": () => current });

@@ -270,7 +270,7 @@ export const forecast: Forecast = {
   windows: [],
 };
 
-const options = {
+const options: Migration["options"] = {
   max_downtime_ms: 300,
   deadline_ms: null,
   bandwidth_mib_s: null,

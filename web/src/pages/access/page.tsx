@@ -1,7 +1,5 @@
 // Who may use the cluster, and with what.
 
-import "./access.css";
-
 import { forbidden } from "../../api/session";
 import { Notice } from "../../parts/notice";
 import { Page } from "../../parts/page";

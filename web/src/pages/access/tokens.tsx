@@ -4,7 +4,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { tokens } from "../../api/sources";
-import type { CreatedToken, Token } from "../../api/types";
+import type { CreatedToken, RoleBinding, Token } from "../../api/types";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { Copy } from "../../parts/copy";
@@ -14,7 +14,7 @@ import { Loaded } from "../../parts/loaded";
 import { Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { Ago } from "../../parts/time";
-import { type ChosenRole, RolesField, rolesInWords } from "./roles-field";
+import { RolesField, rolesInWords } from "./roles-field";
 
 const DAY_MS = 86_400_000;
 
@@ -138,7 +138,7 @@ interface CreateDialogProps {
 function CreateDialog({ onCreated, onClose }: CreateDialogProps) {
   const [description, setDescription] = useState("");
   const [days, setDays] = useState("90");
-  const [roles, setRoles] = useState<ChosenRole[]>([]);
+  const [roles, setRoles] = useState<RoleBinding[]>([]);
   const submit = async () => {
     const body = { description: description || null, roles, valid_ms: Number(days) * DAY_MS };
     onCreated(await change("POST", "/tokens", { body }));

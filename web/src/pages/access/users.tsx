@@ -4,7 +4,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { users } from "../../api/sources";
-import type { User } from "../../api/types";
+import type { RoleBinding, User } from "../../api/types";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -13,7 +13,7 @@ import { Loaded } from "../../parts/loaded";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { say } from "../../parts/toasts";
-import { type ChosenRole, chosenRole, RolesField, rolesInWords } from "./roles-field";
+import { RolesField, rolesInWords } from "./roles-field";
 
 type Question = { what: "create" } | { what: "change" | "delete"; user: User };
 
@@ -110,7 +110,7 @@ const PASSWORD = {
 function CreateDialog({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState("");
   const [password, setPassword] = useState("");
-  const [roles, setRoles] = useState<ChosenRole[]>([{ role: "viewer", vms: null }]);
+  const [roles, setRoles] = useState<RoleBinding[]>([{ role: "viewer", vms: null }]);
   const submit = async () => {
     await change("POST", "/users", { body: { name, roles, password: password || null } });
     touch("user/");
@@ -138,7 +138,7 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 
 function ChangeDialog({ user, onClose }: { user: User; onClose: () => void }) {
   const [password, setPassword] = useState("");
-  const [roles, setRoles] = useState(user.roles.map(chosenRole));
+  const [roles, setRoles] = useState(user.roles);
   const [isDisabled, setDisabled] = useState(user.disabled);
   const submit = async () => {
     const body = { roles, disabled: isDisabled, ...(password && { password }) };

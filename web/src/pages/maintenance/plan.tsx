@@ -6,7 +6,7 @@ import { actOnHost } from "../../api/host-actions";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { drainPlan } from "../../api/sources";
-import type { DrainPlan, Host } from "../../api/types";
+import type { DrainPlan, Host, OnStuck } from "../../api/types";
 import { counted, micros, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { useAction } from "../../parts/action";
@@ -16,8 +16,6 @@ import { Loaded } from "../../parts/loaded";
 import { Because, Notice, Problem } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { RestoreButtons } from "./restore";
-
-type OnStuck = "fail" | "wait" | "stop";
 
 const ON_STUCK = [
   ["fail", "migrate the other VMs, then fail the drain"],

@@ -8,7 +8,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { migration as migrationSource, vm as vmSource } from "../../api/sources";
-import type { Migration, Receipt } from "../../api/types";
+import type { Migration, MigrationPhase, Receipt } from "../../api/types";
 import { bytes, counted, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded, migrationState } from "../../lib/states";
@@ -29,14 +29,14 @@ const WATCHED_MS = 500;
 const ENDED_MS = 60_000;
 
 /** From here on the VM belongs to the target, and nothing can be cancelled. */
-const COMMITTED = ["committed", "post-copy"];
+const COMMITTED: MigrationPhase[] = ["committed", "post-copy"];
 
-const PHASES = [
+const PHASES: [phases: MigrationPhase[], name: string][] = [
   [["planned", "preparing"], "Prepare"],
   [["pre-copy"], "Copy memory"],
   [["switchover", "ready"], "Switch over"],
-  [["committed", "post-copy"], "Run on the target"],
-] as const;
+  [COMMITTED, "Run on the target"],
+];
 
 export function MigrationPage({ id }: { id: string }) {
   const [isOver, setOver] = useState(false);
@@ -102,8 +102,8 @@ function Actions({ migration }: { migration: Migration }) {
   );
 }
 
-function Phases({ phase }: { phase: string }) {
-  const current = PHASES.findIndex(([phases]) => phases.some((each) => each === phase));
+function Phases({ phase }: { phase: MigrationPhase }) {
+  const current = PHASES.findIndex(([phases]) => phases.includes(phase));
   return (
     <ol class="phases" aria-label="Phases">
       {PHASES.map(([, name], index) => (

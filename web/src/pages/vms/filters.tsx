@@ -4,31 +4,40 @@ import { useEffect, useState } from "preact/hooks";
 
 import { useLive } from "../../api/live";
 import { hosts } from "../../api/sources";
+import type { VmState } from "../../api/types";
 import { query, setQuery } from "../../lib/router";
 import { VM_STATES } from "../../lib/states";
 import { Button } from "../../parts/button";
 
-const NAMES = ["search", "state", "host", "label"] as const;
-export type Filters = Record<(typeof NAMES)[number], string>;
+export interface Filters {
+  search: string;
+  state: VmState | null;
+  host: string;
+  label: string;
+}
 
 /** Not a request for each letter. */
 const TYPING_MS = 250;
 
 export function currentFilters(): Filters {
   const value = (name: string) => query.value.get(name) ?? "";
-  return { search: value("search"), state: value("state"), host: value("host"), label: value("label") };
+  const state = VM_STATES.find((known) => known === value("state")) ?? null;
+  return { search: value("search"), state, host: value("host"), label: value("label") };
+}
+
+export function hasFilters(filters: Filters): boolean {
+  return Object.values(filters).some(Boolean);
 }
 
 export function FilterBar({ filters }: { filters: Filters }) {
   const known = useLive(hosts).value ?? [];
-  const isFiltered = NAMES.some((name) => filters[name] !== "");
   const clear = () => setQuery({ search: null, state: null, host: null, label: null });
   return (
     <search class="filters">
       <Typed name="search" label="Name, label or address" value={filters.search} />
       <select
         aria-label="State"
-        value={filters.state}
+        value={filters.state ?? ""}
         onChange={(event) => setQuery({ state: event.currentTarget.value })}
       >
         <option value="">Any state</option>
@@ -48,7 +57,7 @@ export function FilterBar({ filters }: { filters: Filters }) {
         {filters.host && !known.some(({ name }) => name === filters.host) && <option>{filters.host}</option>}
       </select>
       <Typed name="label" label="Label, e.g. team=web" value={filters.label} />
-      {isFiltered && (
+      {hasFilters(filters) && (
         <Button look="quiet" icon="close" onClick={clear}>
           Clear
         </Button>

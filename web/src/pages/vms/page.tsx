@@ -2,7 +2,7 @@
 
 import "./vms.css";
 
-import { useCallback, useEffect, useMemo, useState } from "preact/hooks";
+import { useCallback, useEffect, useState } from "preact/hooks";
 
 import { PagedList } from "../../api/paged";
 import { forbidden, labelsOfNewVm } from "../../api/session";
@@ -17,7 +17,7 @@ import { Problem } from "../../parts/notice";
 import { Page } from "../../parts/page";
 import { Status } from "../../parts/status";
 import { choose, ChosenBar, type ChosenProps } from "./chosen";
-import { currentFilters, FilterBar, type Filters } from "./filters";
+import { currentFilters, FilterBar, type Filters, hasFilters } from "./filters";
 
 export function VmsPage() {
   const filters = currentFilters();
@@ -46,14 +46,13 @@ function Matching({ filters }: { filters: Filters }) {
   const [chosen, setChosen] = useState(() => choose([]));
   const isRead = list.version.value > 0;
   const { pages } = list;
-  const isFiltered = useMemo(() => Object.values(filters).some((value) => value !== ""), [filters]);
   return (
     <>
       <div class="row" role="status">
         {list.error.value && <Problem error={list.error.value} />}
         {!isRead && !list.error.value && <span class="muted">Loading…</span>}
         {isRead && chosen.size === 0 && (
-          <Count count={pages.count} complete={pages.complete} isFiltered={isFiltered} />
+          <Count count={pages.count} complete={pages.complete} isFiltered={hasFilters(filters)} />
         )}
         {chosen.size > 0 && <ChosenBar chosen={chosen} setChosen={setChosen} list={list} filters={filters} />}
       </div>
