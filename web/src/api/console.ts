@@ -88,10 +88,9 @@ export class ConsoleConnection {
 
   private announce(next: number): void {
     const jump = this.offset.announce(next);
-    if (jump.kind === "lost")
-      this.listener.note(`${count(jump.bytes)} bytes of output are not kept any more`);
+    if (jump.kind === "lost") this.listener.note(`${count(jump.bytes)} bytes of output were dropped`);
     if (jump.kind !== "restarted") return;
-    this.listener.note(`${this.vm} was started anew`);
+    this.listener.note(`${this.vm} was restarted`);
     // After an interruption the controller went on at the end of the new output: read it from its beginning.
     if (next > 0) {
       this.offset.next = 0;

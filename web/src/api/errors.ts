@@ -23,7 +23,7 @@ export class ApiError extends Error {
 }
 
 export function unreachable(): ApiError {
-  return new ApiError("The controller does not answer", "unreachable");
+  return new ApiError("The controller is unreachable", "unreachable");
 }
 
 /** The error that an answer stands for. What is not the cluster's JSON, such as a proxy's page, is not shown. */

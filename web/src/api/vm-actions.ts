@@ -11,54 +11,55 @@ export interface VmAction {
   loses: string | null;
   /** Why it makes no sense for a VM in its state. */
   obstacle: (vm: Vm) => string | null;
-  run: (vm: string) => Promise<unknown>;
-  /** What is then so: `web is starting`. */
-  done: string;
+  /** Sends the request. The result completes a sentence that begins with the VM's name: `is starting`. */
+  run: (vm: string) => Promise<string>;
 }
 
-function act(send: (path: { vm: string }) => Promise<unknown>): (vm: string) => Promise<unknown> {
+export const POWER_OFF_LOSES = "The VM is powered off immediately; unwritten data is lost.";
+
+function act(send: (path: { vm: string }) => Promise<Vm>, done: string): VmAction["run"] {
   return async (vm) => {
-    const answer = await send({ vm });
+    const { left_behind: left } = await send({ vm });
     touch(`vm/${vm}`);
-    return answer;
+    return left ? done + staying("volumes", left.volumes) + staying("snapshots", left.snapshots) : done;
   };
 }
 
-const isOff = (vm: Vm) => vm.state === "stopped" || (vm.state === "failed" && !vm.wanted_running);
+function staying(kind: string, names: string[]): string {
+  return names.length > 0 ? `; these ${kind} stay: ${names.join(", ")}` : "";
+}
+
+export const isOff = (vm: Vm) => vm.state === "stopped" || (vm.state === "failed" && !vm.wanted_running);
 
 export const start: VmAction = {
   verb: "Start",
   role: "vm-user",
   loses: null,
-  obstacle: (vm) => (vm.wanted_running && vm.state !== "failed" ? `It is ${vm.state} already` : null),
-  run: act((path) => change("POST", "/vms/{vm}/start", { path })),
-  done: "is starting",
+  obstacle: (vm) => (vm.wanted_running && vm.state !== "failed" ? `The VM is already ${vm.state}` : null),
+  run: act((path) => change("POST", "/vms/{vm}/start", { path }), "is starting"),
 };
 
 export const shutdown: VmAction = {
   verb: "Shut down",
   role: "vm-user",
   loses: null,
-  obstacle: (vm) => (vm.state === "running" ? null : `It is ${vm.state}, so there is no guest to ask`),
-  run: act((path) => change("POST", "/vms/{vm}/shutdown", { path })),
-  done: "was asked to shut down",
+  obstacle: (vm) =>
+    vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be shut down`,
+  run: act((path) => change("POST", "/vms/{vm}/shutdown", { path }), "was asked to shut down"),
 };
 
 export const stop: VmAction = {
   verb: "Stop",
   role: "vm-user",
-  loses:
-    "The guest is cut off at once, as by pulling its plug: what it has not written to its disks is lost.",
-  obstacle: (vm) => (isOff(vm) ? `It is ${vm.state}` : null),
-  run: act((path) => change("POST", "/vms/{vm}/stop", { path })),
-  done: "is stopping",
+  loses: POWER_OFF_LOSES,
+  obstacle: (vm) => (isOff(vm) ? `The VM is ${vm.state}` : null),
+  run: act((path) => change("POST", "/vms/{vm}/stop", { path }), "is stopping"),
 };
 
 export const remove: VmAction = {
   verb: "Delete",
   role: "operator",
   loses: "The VM is stopped at once, and its settings are lost for good. Its volumes and snapshots stay.",
-  obstacle: (vm) => (vm.deleting ? "It is being deleted" : null),
-  run: act((path) => change("DELETE", "/vms/{vm}", { path })),
-  done: "is being deleted",
+  obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : null),
+  run: act((path) => change("DELETE", "/vms/{vm}", { path }), "is being deleted"),
 };

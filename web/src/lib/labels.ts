@@ -18,9 +18,9 @@ export function labelChange(
   return change;
 }
 
-export function listed(text: string): string[] {
+export function listed(text: string, separator = ","): string[] {
   return text
-    .split(",")
+    .split(separator)
     .map((part) => part.trim())
     .filter((part) => part !== "");
 }

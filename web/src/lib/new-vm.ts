@@ -51,10 +51,7 @@ export function volumeOf({ name, boot, pool, image, sizeMib }: NewVmForm): NewVo
 
 export function vmOf(form: NewVmForm): NewVm {
   const disk = volumeOf(form)?.name ?? (form.boot === "volume" ? form.volume : null);
-  const sshKeys = form.sshKeys
-    .split("\n")
-    .map((line) => line.trim())
-    .filter((line) => line !== "");
+  const sshKeys = listed(form.sshKeys, "\n");
   const hasCloudInit = sshKeys.length > 0 || form.userData.trim() !== "";
   return {
     name: form.name,

@@ -23,10 +23,14 @@ const VM_TONES: Record<VmState, Tone> = {
 
 export const VM_STATES = (Object.keys(VM_TONES) as VmState[]).filter((state) => state !== "unspecified");
 
-export function vmState(vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring">): State {
+export function vmState(
+  vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring" | "restarting">,
+): State {
   if (vm.deleting) return { tone: "busy", word: "being deleted" };
   if (vm.migration) return { tone: "busy", word: "migrating" };
   if (vm.restoring) return { tone: "busy", word: "being restored" };
+  const isStuck = vm.state === "paused" || vm.state === "unknown";
+  if (vm.restarting && !isStuck) return { tone: "busy", word: "restarting" };
   return { tone: VM_TONES[vm.state], word: vm.state };
 }
 

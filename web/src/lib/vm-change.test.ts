@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { Vm } from "../api/types";
-import { changeOf, formOf } from "./vm-change";
+import { changeOf, formOf, type VmForm } from "./vm-change";
 
 const VM = {
   spec: {
@@ -11,8 +11,12 @@ const VM = {
     restart: "never",
     priority: "normal",
     host: "host1",
-    rules: ["apart db"],
+    placement_rules: [{ kind: "apart", name: "db", preferred: false }],
     labels: ["team=web", "old=1"],
+    kernel: "linux",
+    initrd: null,
+    cmdline: "quiet",
+    cloud_init: { user_data_bytes: 20, hostname: "www", ssh_keys: ["key a"], own_network_config: false },
   },
 } as Vm;
 
@@ -21,23 +25,44 @@ test("a form that was not touched changes nothing", () => {
 });
 
 test("only what differs is sent", () => {
-  const form = {
+  const form: VmForm = {
     ...formOf(VM),
     vcpus: "4",
     targetMib: "512",
     host: "",
-    rules: " apart db ,on rack=a",
+    rules: [{ kind: "on", name: " rack=a ", preferred: true }],
+    kernel: "",
     labels: "team=db, tier=1=2",
   };
   expect(changeOf(VM, form)).toEqual({
     vcpus: 4,
     memory_target_mib: 512,
     host: null,
-    rules: ["apart db", "on rack=a"],
+    placement_rules: [{ kind: "on", name: "rack=a", preferred: true }],
+    kernel: null,
     labels: { team: "db", old: null, tier: "1=2" },
   });
 });
 
 test("all rules can be taken away", () => {
-  expect(changeOf(VM, { ...formOf(VM), rules: " , " })).toEqual({ rules: [] });
+  expect(changeOf(VM, { ...formOf(VM), rules: [] })).toEqual({ placement_rules: [] });
+});
+
+test("cloud-init options are kept, replaced or removed one by one", () => {
+  const sent = (edits: Partial<VmForm>) => changeOf(VM, { ...formOf(VM), ...edits }).cloud_init;
+  expect(sent({ sshKeys: "key a\n", userData: " \n" })).toBeUndefined();
+  expect(sent({ sshKeys: "key a\n\nkey b" })).toEqual({ ssh_keys: ["key a", "key b"] });
+  expect(sent({ networkConfig: "version: 2\n" })).toEqual({ network_config: "version: 2\n" });
+  expect(sent({ hostname: "", sshKeys: "", userData: null })).toEqual({
+    hostname: null,
+    ssh_keys: null,
+    user_data: null,
+  });
+});
+
+test("the seed disk is removed and added", () => {
+  expect(changeOf(VM, { ...formOf(VM), hasSeedDisk: false, hostname: "x" })).toEqual({ cloud_init: null });
+  const bare = { spec: { ...VM.spec, cloud_init: null } };
+  expect(changeOf(bare, { ...formOf(bare), hostname: "x" })).toEqual({});
+  expect(changeOf(bare, { ...formOf(bare), hasSeedDisk: true })).toEqual({ cloud_init: {} });
 });

@@ -1,6 +1,6 @@
 // What a form says that is to change of a VM, as the request for it.
 
-import type { Priority, RestartPolicy, Vm, VmChange } from "../api/types";
+import type { PlacementRule, Priority, RestartPolicy, Vm, VmChange } from "../api/types";
 import { labelChange, listed } from "./labels";
 
 /** Numbers and lists as text, as they are typed. */
@@ -13,9 +13,21 @@ export interface VmForm {
   restart: RestartPolicy;
   priority: Priority;
   host: string;
-  rules: string;
+  rules: PlacementRule[];
   labels: string;
+  kernel: string;
+  initrd: string;
+  cmdline: string;
+  hasSeedDisk: boolean;
+  hostname: string;
+  sshKeys: string;
+  /** Answers do not include it, so empty text keeps it; null removes it. */
+  userData: string | null;
+  /** Like `userData`. */
+  networkConfig: string | null;
 }
+
+type CloudInitChange = NonNullable<VmChange["cloud_init"]>;
 
 export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
   return {
@@ -26,8 +38,16 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
     restart: spec.restart,
     priority: spec.priority,
     host: spec.host ?? "",
-    rules: spec.rules.join(", "),
+    rules: spec.placement_rules,
     labels: spec.labels.join(", "),
+    kernel: spec.kernel ?? "",
+    initrd: spec.initrd ?? "",
+    cmdline: spec.cmdline,
+    hasSeedDisk: spec.cloud_init !== null,
+    hostname: spec.cloud_init?.hostname ?? "",
+    sshKeys: spec.cloud_init?.ssh_keys.join("\n") ?? "",
+    userData: "",
+    networkConfig: "",
   };
 }
 
@@ -41,10 +61,28 @@ export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   if (form.targetMib !== before.targetMib) change.memory_target_mib = Number(form.targetMib);
   if (form.restart !== before.restart) change.restart = form.restart;
   if (form.priority !== before.priority) change.priority = form.priority;
-  if (form.host !== before.host) change.host = form.host === "" ? null : form.host;
-  const rules = listed(form.rules);
-  if (rules.join() !== vm.spec.rules.join()) change.rules = rules;
+  for (const key of ["host", "kernel", "initrd", "cmdline"] as const) {
+    if (form[key] !== before[key]) change[key] = form[key].trim() || null;
+  }
+  if (JSON.stringify(form.rules) !== JSON.stringify(before.rules)) {
+    change.placement_rules = form.rules.map((rule) => ({ ...rule, name: rule.name.trim() }));
+  }
   const labels = labelChange(vm.spec.labels, listed(form.labels));
   if (Object.keys(labels).length > 0) change.labels = labels;
+  const cloudInit = cloudInitChange(before, form);
+  if (form.hasSeedDisk !== before.hasSeedDisk || (form.hasSeedDisk && Object.keys(cloudInit).length > 0)) {
+    change.cloud_init = form.hasSeedDisk ? cloudInit : null;
+  }
+  return change;
+}
+
+function cloudInitChange(before: VmForm, form: VmForm): CloudInitChange {
+  const change: CloudInitChange = {};
+  if (form.hostname !== before.hostname) change.hostname = form.hostname.trim() || null;
+  const keys = listed(form.sshKeys, "\n");
+  if (keys.join("\n") !== listed(before.sshKeys, "\n").join("\n"))
+    change.ssh_keys = keys.length > 0 ? keys : null;
+  if (form.userData?.trim() !== "") change.user_data = form.userData;
+  if (form.networkConfig?.trim() !== "") change.network_config = form.networkConfig;
   return change;
 }

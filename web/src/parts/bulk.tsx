@@ -29,13 +29,14 @@ export function BulkDialog({ action, vms, onClose }: BulkProps) {
   const [results, setResults] = useState<Result<string>[] | null>(null);
   const [isRunning, setRunning] = useState(false);
   const stop = useMemo(() => new AbortController(), []);
+  const outcomes = useMemo(() => new Map<string, string>(), []);
   const run = async () => {
     setRunning(true);
     setResults([]);
     await forEach(
       vms,
       PARALLEL,
-      action.run,
+      async (vm) => outcomes.set(vm, await action.run(vm)),
       (result) => setResults((all) => [...(all ?? []), result]),
       stop.signal,
     );
@@ -78,7 +79,7 @@ export function BulkDialog({ action, vms, onClose }: BulkProps) {
           <li key={item} class="wrap">
             <Status tone={error === null ? "good" : "bad"}>{null}</Status>
             <div>
-              {item} {error === null ? action.done : <Because reason={errorOf(error)} />}
+              {item} {error === null ? outcomes.get(item) : <Because reason={errorOf(error)} />}
             </div>
           </li>
         ))}

@@ -15,6 +15,8 @@ interface Toast {
 }
 
 const SHOWN_MS = 6000;
+/** A long message stays until it can have been read. */
+const READING_MS_PER_CHARACTER = 150;
 const SHOWN_MAX = 4;
 
 const toasts = signal<Toast[]>([]);
@@ -32,7 +34,7 @@ function remove(id: number): void {
 
 export function say(text: string): void {
   const id = add(text, null);
-  setTimeout(() => remove(id), SHOWN_MS);
+  setTimeout(() => remove(id), Math.max(SHOWN_MS, text.length * READING_MS_PER_CHARACTER));
 }
 
 export function sayError(error: ApiError): void {

@@ -17,13 +17,12 @@ export interface VmButtonProps {
 
 /** Does something with a VM, after a question if anything is lost by it. */
 export function VmButton({ action, vm, look, onDone }: VmButtonProps) {
-  const { verb, loses, run, done } = action;
+  const { verb, loses, run } = action;
   const [isAsking, setAsking] = useState(false);
   const direct = useAction();
   const why = forbidden(action.role, vm.spec.labels) ?? action.obstacle(vm);
   const submit = async () => {
-    await run(vm.name);
-    say(`${vm.name} ${done}`);
+    say(`${vm.name} ${await run(vm.name)}`);
     onDone?.();
   };
   return (

@@ -182,6 +182,6 @@ test("a console goes on when its VM is stopped and started again", async ({ page
   await call(page, "POST /vms/shop/stop");
   await expect(page.getByText("Keyboard input is ignored")).toBeVisible();
   await call(page, "POST /vms/shop/start");
-  await expect(terminal(page)).toContainText(/shop was started anew.*probe up.*probe t=/);
+  await expect(terminal(page)).toContainText(/shop was restarted.*probe up.*probe t=/);
   await ping(page, "second");
 });

@@ -1,9 +1,9 @@
 // Buttons send the right change, and the page shows what the cluster then has.
 
-import { expect, type Page, test } from "@playwright/test";
+import { expect, type Locator, type Page, test } from "@playwright/test";
 
 import type { DrainPhase, Host, Migration } from "../../src/api/types";
-import { answer, host, hosts, migration, serve, snapshots, vm } from "./fixtures";
+import { answer, host, hosts, migration, serve, snapshots, UUID, vm } from "./fixtures";
 
 /** Answers one change with what `apply` gives for its body. */
 async function onChange(page: Page, request: string, apply: (body: unknown) => unknown): Promise<void> {
@@ -136,6 +136,105 @@ test("a size is typed with a unit, and an invalid one is not sent", async ({ pag
   await memory.fill("1.5G");
   await submit(page, "Save");
   expect(changes).toEqual([{ memory_mib: 1536 }]);
+});
+
+test("a VM restarts gracefully, and is then forced", async ({ page }) => {
+  const web = vm("web");
+  const restarts: unknown[] = [];
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "POST /vms/web/restart", (body) => {
+    restarts.push(body);
+    return Object.assign(web, { restarting: true });
+  });
+  await page.goto("/vms/web");
+  await expect(page.getByRole("region", { name: "Status" })).toContainText(UUID);
+  await click(page, "Restart");
+  await submit(page, "Restart web");
+  await expect(page.getByText("restarting", { exact: true })).toBeVisible();
+  await expect(page.getByText("If the guest ignores the power button")).toBeVisible();
+
+  await click(page, "Restart");
+  await page.getByLabel("Force the restart").check();
+  await expect(page.getByRole("dialog")).toContainText("unwritten data is lost");
+  await submit(page, "Restart web");
+  expect(restarts).toEqual([{ force: false }, { force: true }]);
+});
+
+test("a deletion names the volumes and snapshots that stay", async ({ page }) => {
+  await serve(page);
+  const left_behind = { volumes: ["shared-tools", "web-root"], snapshots: ["s7"] };
+  await onChange(page, "DELETE /vms/web", () => vm("web", { deleting: true, left_behind }));
+  await page.goto("/vms/web");
+  await click(page, "Delete");
+  await submit(page, "Delete web");
+  await expect(page.getByText("web is being deleted")).toHaveText(
+    "web is being deleted; these volumes stay: shared-tools, web-root; these snapshots stay: s7",
+  );
+});
+
+test.describe("on a phone", () => {
+  test.use({ viewport: { width: 360, height: 740 } });
+
+  const overflow = (box: Locator) => box.evaluate((element) => element.scrollWidth - element.clientWidth);
+
+  test("rules, kernel and cloud-init of a stopped VM change in one request", async ({ page }) => {
+    const web = vm("web", { state: "stopped", wanted_running: false });
+    web.spec.cmdline = "quiet";
+    web.spec.cloud_init = { user_data_bytes: 20, hostname: null, ssh_keys: [], own_network_config: true };
+    const changes: unknown[] = [];
+    await serve(page, undefined, { "/vms/web": web });
+    await onChange(page, "PATCH /vms/web", (body) => {
+      changes.push(body);
+      return Object.assign(web, { state: "running", wanted_running: true });
+    });
+    await page.goto("/vms/web");
+    await click(page, "Change");
+    const dialog = page.getByRole("dialog");
+    await dialog.getByLabel("CPU profile").selectOption("host");
+    await dialog.getByText("Kernel and cloud-init").click();
+    await dialog.getByLabel("Kernel").fill("linux");
+    await dialog.getByLabel("Initrd").fill("linux-initrd");
+    await dialog.getByLabel("Command line").clear();
+    await dialog.getByLabel("New user data").fill("#cloud-config\n");
+    await dialog.getByLabel("Remove the network configuration").check();
+    await click(page, "Remove the rule web");
+    await click(page, "Add a rule");
+    await dialog.getByLabel("Group", { exact: true }).fill("db");
+    expect(await overflow(dialog)).toBe(0);
+    await submit(page, "Save");
+    expect(changes).toEqual([
+      {
+        cpu_profile: "host",
+        kernel: "linux",
+        initrd: "linux-initrd",
+        cmdline: null,
+        cloud_init: { user_data: "#cloud-config\n", network_config: null },
+        placement_rules: [
+          { kind: "on", name: "rack=a", preferred: true },
+          { kind: "apart", name: "db", preferred: false },
+        ],
+      },
+    ]);
+
+    await click(page, "Change");
+    await expect(dialog).toContainText("can be changed only while the VM is stopped");
+    await expect(dialog.getByText("Kernel and cloud-init")).toHaveCount(0);
+  });
+
+  test("a snapshot of a deleted VM is marked, and cannot be restored in place", async ({ page }) => {
+    const own = { ...snapshots[0], name: "nightly" };
+    const items = [{ ...own, id: "s3", vm_uuid: null, vm_deleted: true }, own];
+    await serve(page, undefined, { "/snapshots": { items, next_page: null } });
+    await onChange(page, "DELETE /snapshots/s3", () => items.shift());
+    await page.goto("/vms/web-00000");
+    const panel = page.getByRole("region", { name: "Snapshots" });
+    const old = panel.getByRole("row").filter({ hasText: "of a deleted VM" });
+    await expect(old.getByRole("button")).toHaveText(["New VM", "Delete"]);
+    expect(await overflow(panel.locator(".scroll"))).toBe(0);
+    await click(page, "Delete nightly (s3)");
+    await submit(page, "Delete the snapshot");
+    await expect(panel.locator("tbody th")).toHaveText(["nightly"]);
+  });
 });
 
 test("a migration is cancelled", async ({ page }) => {

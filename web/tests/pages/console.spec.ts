@@ -25,7 +25,7 @@ test("after an interruption the console goes on at its offset, and says what is 
   const terminal = page.locator(".xterm-rows");
   await expect(terminal).toContainText("second part");
   await expect(terminal).toContainText("first part");
-  await expect(terminal).toContainText("[500 bytes of output are not kept any more]");
+  await expect(terminal).toContainText("[500 bytes of output were dropped]");
   expect(offsets).toEqual([null, "1010"]);
 });
 

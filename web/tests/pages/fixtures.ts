@@ -21,6 +21,7 @@ import type {
 
 const GIB = 2 ** 30;
 const now = Date.now();
+export const UUID = "3f2b8c1e-7a54-4d09-9e6b-52c0d1a7f438";
 
 export const admin: Session = {
   caller: "user/ada",
@@ -119,6 +120,7 @@ const STATES = [
 export function vm(name: string, changes: Partial<Vm> = {}): Vm {
   return {
     name,
+    uuid: UUID,
     state: "running",
     placement: { host: "host1", epoch: 4 },
     wanted_running: true,
@@ -141,6 +143,10 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
       priority: "normal",
       host: null,
       rules: ["apart web", "on rack=a (preferred)"],
+      placement_rules: [
+        { kind: "apart", name: "web", preferred: false },
+        { kind: "on", name: "rack=a", preferred: true },
+      ],
       labels: ["team=web", "tier=1"],
       disks: [
         { volume: `${name}-root`, read_only: false, serial: null, error: null, trouble: null },
@@ -167,6 +173,8 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
     without_lease: false,
     broken_rules: [],
     deleting: false,
+    restarting: false,
+    left_behind: null,
     created_ms: now - 40 * 86_400_000,
     started_ms: now - 5 * 86_400_000,
     started_because: null,
@@ -284,6 +292,7 @@ const options: Migration["options"] = {
 export const migration: Migration = {
   id: "m42",
   vm: "web-00002",
+  vm_uuid: UUID,
   from: "host1",
   to: "host2",
   phase: "pre-copy",
@@ -445,6 +454,8 @@ export const snapshots: Snapshot[] = [
     id: "s7",
     name: "before-upgrade",
     vm: "web-00000",
+    vm_uuid: UUID,
+    vm_deleted: false,
     phase: "ready",
     reason: null,
     pool: "default",
@@ -464,6 +475,8 @@ export const snapshots: Snapshot[] = [
     id: "s9",
     name: "nightly",
     vm: "web-00000",
+    vm_uuid: UUID,
+    vm_deleted: false,
     phase: "creating",
     reason: null,
     pool: "default",
@@ -494,6 +507,7 @@ export const events: Event[] = [
   time_ms: now - 140_000 + index * 9000,
   kind,
   subject,
+  vm_uuid: null,
   message,
 }));
 

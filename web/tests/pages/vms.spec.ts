@@ -42,7 +42,7 @@ test("an action for many says for each VM what became of it", async ({ page }) =
   await page.getByLabel("Select web-00001").check();
   await page.getByRole("region", { name: "Selected VMs" }).getByRole("button", { name: "Stop" }).click();
   const dialog = page.getByRole("dialog");
-  await expect(dialog).toContainText("what it has not written to its disks is lost");
+  await expect(dialog).toContainText("unwritten data is lost");
   await dialog.getByRole("button", { name: "Stop 2 VMs" }).click();
   await expect(dialog).toContainText("1 accepted, 1 refused");
   await expect(dialog).toContainText("web-00001 is being restored");

@@ -5,6 +5,7 @@ import { useState } from "preact/hooks";
 import { useLive } from "../../api/live";
 import { forbidden, labelsOfNewVm } from "../../api/session";
 import { hosts, images, networks, volumes } from "../../api/sources";
+import { imageNames } from "../../lib/images";
 import { listed } from "../../lib/labels";
 import { EMPTY_VM, type NewVmForm } from "../../lib/new-vm";
 import { at } from "../../lib/path";
@@ -30,10 +31,6 @@ const RESTARTS = [
   ["on-failure", "on failure, also on another host (highly available)"],
   ["never", "never"],
 ] as const;
-
-/** Kinds of images that are disks; the others are kernels. */
-const DISKS = ["disk", "qcow2"];
-const KERNELS = ["elf-pvh", "elf-linux", "bzimage"];
 
 export function NewVmPage() {
   const [form, setForm] = useState<NewVmForm>({ ...EMPTY_VM, labels: labelsOfNewVm().join() });
@@ -143,8 +140,6 @@ function BootFields({ form, set }: FieldsProps) {
   const found = useLive(images).value ?? [];
   const free = (useLive(volumes).value ?? []).filter(({ vms }) => vms.length === 0);
   const pools = new Set((useLive(hosts).value ?? []).flatMap((host) => host.pools));
-  const named = (kinds: string[]) =>
-    found.filter(({ kind, problem }) => problem === null && kinds.includes(kind)).map(({ name }) => name);
   switch (form.boot) {
     case "image":
       return (
@@ -153,7 +148,7 @@ function BootFields({ form, set }: FieldsProps) {
             label="Image"
             value={form.image}
             onValue={set("image")}
-            options={named(DISKS)}
+            options={imageNames(found, "disk")}
             required
           />
           <SizeField label="Size" unit="GiB" value={form.sizeMib} onValue={set("sizeMib")} />
@@ -177,7 +172,7 @@ function BootFields({ form, set }: FieldsProps) {
             label="Kernel"
             value={form.kernel}
             onValue={set("kernel")}
-            options={named(KERNELS)}
+            options={imageNames(found, "kernel")}
             required
           />
           <TextField label="Command line" value={form.cmdline} onValue={set("cmdline")} />

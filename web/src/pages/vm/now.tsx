@@ -28,6 +28,7 @@ export function NowPanel({ vm }: { vm: Vm }) {
           ["Guest memory", memory && guestMemory(memory)],
           ["VMM", vmm && <Vmm vm={vm} version={vmm.version} />],
           ["Created", <Ago key="created" ms={vm.created_ms} />],
+          ["UUID", vm.uuid && <code>{vm.uuid}</code>],
         ]}
       />
     </Panel>

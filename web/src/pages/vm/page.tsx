@@ -18,6 +18,7 @@ import { MigrationsPanel } from "./migrations";
 import { NicsPanel } from "./nics";
 import { NowPanel } from "./now";
 import { PlacementPanel } from "./placement";
+import { RestartButton } from "./restart";
 import { SettingsPanel } from "./settings";
 import { SnapshotsPanel } from "./snapshots";
 import { Standing } from "./standing";
@@ -63,6 +64,7 @@ function Actions({ vm }: { vm: Vm }) {
       {start.obstacle(vm) === null && <VmButton action={start} vm={vm} look="main" />}
       {stop.obstacle(vm) === null && (
         <>
+          <RestartButton vm={vm} />
           <VmButton action={shutdown} vm={vm} />
           <VmButton action={stop} vm={vm} />
         </>

@@ -5,7 +5,8 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
 import type { Vm } from "../../api/types";
-import { counted, mib } from "../../lib/format";
+import { isOff } from "../../api/vm-actions";
+import { bytes, counted, mib } from "../../lib/format";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
@@ -13,6 +14,8 @@ import { Choice, TextField } from "../../parts/field";
 import { Facts, Panel } from "../../parts/panel";
 import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
+import { BootFields } from "./boot-fields";
+import { RulesField } from "./rules-field";
 
 const RESTARTS = [
   ["on-failure", "on failure, also on another host (highly available)"],
@@ -52,8 +55,10 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
           ["Placement", spec.rules.join(", ")],
           ["Labels", spec.labels.join(", ")],
           ["Boots", spec.kernel === null ? "from its first disk" : `image ${spec.kernel}`],
+          ["Initrd", spec.initrd],
           ["Command line", spec.cmdline && <code>{spec.cmdline}</code>],
           ["CPU profile", spec.cpu_profile],
+          ["cloud-init", spec.cloud_init && cloudInitSummary(spec.cloud_init)],
         ]}
       />
       {isOpen && <SettingsDialog vm={vm} etag={etag} onClose={() => setOpen(false)} />}
@@ -61,13 +66,26 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
   );
 }
 
+function cloudInitSummary(cloud: NonNullable<Vm["spec"]["cloud_init"]>): string {
+  const parts = [
+    cloud.hostname !== null && `hostname ${cloud.hostname}`,
+    counted(cloud.ssh_keys.length, "SSH key"),
+    cloud.user_data_bytes > 0 && `${bytes(cloud.user_data_bytes)} of user data`,
+    cloud.own_network_config && "custom network configuration",
+  ];
+  return parts.filter(Boolean).join(", ");
+}
+
 function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; onClose: () => void }) {
   // As it was when the form was opened: what somebody else changes meanwhile is not overwritten.
   const [before] = useState({ vm, etag });
   const [form, setForm] = useState<VmForm>(() => formOf(vm));
   const known = useLive(hosts).value ?? [];
-  const set = (name: keyof VmForm) => (value: string) => setForm({ ...form, [name]: value });
-  const isOff = vm.state === "stopped";
+  const set =
+    <K extends keyof VmForm>(name: K) =>
+    (value: VmForm[K]) =>
+      setForm({ ...form, [name]: value });
+  const isStopped = isOff(vm);
   const changes = changeOf(before.vm, form);
   const submit = async () => {
     await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes, ifMatch: before.etag });
@@ -82,7 +100,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
       onSubmit={submit}
       onClose={onClose}
     >
-      {isOff && (
+      {isStopped && (
         <div class="columns">
           <TextField label="vCPUs" type="number" min={1} max={32} value={form.vcpus} onValue={set("vcpus")} />
           <SizeField
@@ -94,7 +112,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
           />
         </div>
       )}
-      {isOff && (
+      {isStopped && (
         <Choice
           label="CPU profile"
           value={form.cpuProfile}
@@ -102,12 +120,14 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
           options={CPU_PROFILES}
         />
       )}
-      {!isOff && (
+      {isStopped && <BootFields vm={vm} form={form} set={set} />}
+      {!isStopped && (
         <p class="muted small">
-          vCPUs, memory and the CPU profile can be changed only while the VM is stopped.
+          vCPUs, memory, CPU profile, kernel, initrd, command line and cloud-init can be changed only while
+          the VM is stopped.
         </p>
       )}
-      {!isOff && vm.spec.balloon && (
+      {!isStopped && vm.spec.balloon && (
         <SizeField
           label="Memory for the guest"
           unit="MiB"
@@ -127,12 +147,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         onValue={set("host")}
         options={known.map(({ name }) => name)}
       />
-      <TextField
-        label="Placement rules"
-        hint="together GROUP, apart GROUP or on KEY=VALUE, separated by commas. Add (preferred) to make a rule optional"
-        value={form.rules}
-        onValue={set("rules")}
-      />
+      <RulesField value={form.rules} onValue={set("rules")} />
       <TextField
         label="Labels"
         hint="KEY=VALUE, separated by commas. Roles can be limited to VMs with a label"

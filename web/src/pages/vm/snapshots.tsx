@@ -4,7 +4,7 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { snapshotsOf } from "../../api/sources";
-import type { Snapshot, Vm } from "../../api/types";
+import type { Snapshot, SnapshotPhase, Vm } from "../../api/types";
 import { bytes, micros, percent } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -19,9 +19,20 @@ import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { say } from "../../parts/toasts";
 
-const TONES: Record<string, Tone> = { ready: "good", creating: "busy", deleting: "busy", failed: "bad" };
+const TONES: Record<SnapshotPhase, Tone> = {
+  ready: "good",
+  creating: "busy",
+  deleting: "busy",
+  failed: "bad",
+  unspecified: "warn",
+};
 
 type Question = { what: "take" } | { what: "restore" | "clone" | "delete"; snapshot: Snapshot };
+
+/** A snapshot of a deleted VM may have the same name as one of the current VM. */
+function nameOf({ id, name, vm_deleted }: Snapshot): string {
+  return vm_deleted && name !== id ? `${name} (${id})` : name;
+}
 
 export function SnapshotsPanel({ vm }: { vm: Vm }) {
   const [question, setQuestion] = useState<Question | null>(null);
@@ -88,7 +99,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
       )}
       {question?.what === "delete" && (
         <Confirm
-          title={`Delete the snapshot ${question.snapshot.name}?`}
+          title={`Delete the snapshot ${nameOf(question.snapshot)}?`}
           submit="Delete the snapshot"
           loses={`The snapshot is deleted permanently. ${vm.name} and its disks are not affected.`}
           onSubmit={async () => {
@@ -103,16 +114,20 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
 }
 
 function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (question: Question) => void }) {
-  const { name, phase, progress, reason } = snapshot;
+  const { phase, progress, reason, vm_deleted } = snapshot;
+  const name = nameOf(snapshot);
   const notReady = phase === "ready" ? null : `The snapshot is not ready (${phase})`;
   const operator = forbidden("operator", vm.spec.labels);
   const restoring =
     vm.state === "stopped" ? null : `Stop ${vm.name} first, or create a new VM from the snapshot`;
   return (
     <tr>
-      <th class="wrap">{name}</th>
+      <th class="wrap">
+        {name}
+        {vm_deleted && <div class="small muted">of a deleted VM with this name</div>}
+      </th>
       <td>
-        <Status tone={TONES[phase] ?? "warn"}>
+        <Status tone={TONES[phase]}>
           {phase}
           {progress && ` ${percent(progress.bytes_done, progress.bytes_total)} %`}
         </Status>
@@ -124,15 +139,17 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
         <Ago ms={snapshot.created_ms} />
       </td>
       <td class="number">
-        <Button
-          little
-          look="quiet"
-          label={`Restore ${name}`}
-          why={operator ?? notReady ?? restoring}
-          onClick={() => ask({ what: "restore", snapshot })}
-        >
-          Restore
-        </Button>
+        {!vm_deleted && (
+          <Button
+            little
+            look="quiet"
+            label={`Restore ${name}`}
+            why={operator ?? notReady ?? restoring}
+            onClick={() => ask({ what: "restore", snapshot })}
+          >
+            Restore
+          </Button>
+        )}
         <Button
           little
           look="quiet"
@@ -184,11 +201,13 @@ function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () =>
     navigate(at`/vms/${name}`);
   };
   return (
-    <FormDialog title={`New VM from ${snapshot.name}`} submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog title={`New VM from ${nameOf(snapshot)}`} submit="Create" onSubmit={submit} onClose={onClose}>
       <p>The new VM resumes from the snapshot, with its own volumes.</p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
       <Check checked={hasNewAddresses} onValue={setNewAddresses}>
-        Assign new addresses, so that the VM can run alongside {snapshot.vm}
+        {snapshot.vm_deleted
+          ? "Assign new addresses instead of those of the deleted VM"
+          : `Assign new addresses, so that the VM can run alongside ${snapshot.vm}`}
       </Check>
     </FormDialog>
   );

@@ -41,6 +41,12 @@ export function Standing({ vm }: { vm: Vm }) {
           controllers again.
         </Notice>
       )}
+      {vm.restarting && vm.state === "running" && (
+        <Notice tone="info">
+          The VM starts again when its guest has shut down. If the guest ignores the power button, force the
+          restart.
+        </Notice>
+      )}
       {migration !== null && (
         <Notice
           tone="info"

@@ -1,0 +1,53 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch } from "../../api/live";
+import { forbidden } from "../../api/session";
+import type { Vm } from "../../api/types";
+import { POWER_OFF_LOSES } from "../../api/vm-actions";
+import { Button } from "../../parts/button";
+import { FormDialog } from "../../parts/dialog";
+import { Check } from "../../parts/field";
+import { Notice } from "../../parts/notice";
+import { say } from "../../parts/toasts";
+
+/** Stays usable during a restart, so that a guest that ignores the power button can be forced. */
+export function RestartButton({ vm }: { vm: Vm }) {
+  const [isOpen, setOpen] = useState(false);
+  const why =
+    forbidden("vm-user", vm.spec.labels) ??
+    (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be restarted`) ??
+    (vm.wanted_running ? null : "The VM is shutting down");
+  return (
+    <>
+      <Button why={why} onClick={() => setOpen(true)}>
+        Restart
+      </Button>
+      {isOpen && <RestartDialog vm={vm.name} onClose={() => setOpen(false)} />}
+    </>
+  );
+}
+
+function RestartDialog({ vm, onClose }: { vm: string; onClose: () => void }) {
+  const [force, setForce] = useState(false);
+  const submit = async () => {
+    await change("POST", "/vms/{vm}/restart", { path: { vm }, body: { force } });
+    touch(`vm/${vm}`);
+    say(`${vm} is restarting`);
+  };
+  return (
+    <FormDialog
+      title={`Restart ${vm}?`}
+      submit={`Restart ${vm}`}
+      danger={force}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      <p>The guest is asked to shut down. The VM then starts again, on the same host if possible.</p>
+      <Check checked={force} onValue={setForce}>
+        Force the restart: do not wait for the guest
+      </Check>
+      {force && <Notice tone="warn">{POWER_OFF_LOSES}</Notice>}
+    </FormDialog>
+  );
+}
