@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
 use drover_proto::v1;
+use drover_views::requests::NewRole;
 use serde::Deserialize;
 
 use crate::consensus::{Peer, Tuning};
-use crate::roles::NewRole;
 
 /// Largest configuration file, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -13,6 +13,5 @@ pub mod reconcile;
 mod request_id;
 mod request_limits;
 mod rest;
-mod roles;
 pub mod server;
 pub mod services;

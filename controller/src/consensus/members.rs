@@ -16,8 +16,8 @@ use drover_proto::v1::{
     AdmitController, AwaitedController, Command, CommandResponse, ForgetController, JoinResponse, RaftNode,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::State;
 use drover_state::levels::EXCHANGES;
+use drover_state::{State, known_answer};
 use openraft::ChangeMembers;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::watch;
@@ -191,12 +191,7 @@ impl Members {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let forget = async |id: u64| {
-            let forget = ForgetController {
-                id,
-                message: format!("{} removed the controller {name}", by.caller),
-                name: name.to_owned(),
-            };
-            let forgotten = self.propose_by(by.clone(), Kind::ForgetController(forget));
+            let forgotten = self.propose_by(by.clone(), removal(id, name, by));
             forgotten.await.map(drop)
         };
         let answers = |id: u64| id == metrics.id || self.contacts.within(id, self.window);
@@ -212,6 +207,13 @@ impl Members {
             let id = awaited.ok_or_else(|| unknown_controller(name))?;
             return forget(id).await;
         };
+        // A repeated request must not remove a new member of the same name.
+        let command = Command {
+            kind: Some(removal(member.id, name, by)),
+            ..by.clone()
+        };
+        self.shared
+            .read(|state| known_answer(state, &command).map(drop))?;
         // The removed member need not support this feature level.
         let others: Vec<Peer> = peers_of(membership).filter(|peer| peer.id != member.id).collect();
         if self.shared.read(State::feature_level) < EXCHANGES {
@@ -293,6 +295,15 @@ impl Members {
             }
         }
     }
+}
+
+/// The command that records the removal of the member `id`.
+fn removal(id: u64, name: &str, by: &Command) -> Kind {
+    Kind::ForgetController(ForgetController {
+        id,
+        message: format!("{} removed the controller {name}", by.caller),
+        name: name.to_owned(),
+    })
 }
 
 fn unknown_controller(name: &str) -> ApiError {

@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::response::IntoResponse;
-use drover_pki::ClusterCa;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     self, GetClusterRequest, PlanBalanceRequest, SetAuthorityRequest, SetPolicyRequest, StepDownRequest,
@@ -81,9 +80,6 @@ async fn set_authority(call: Call, Input(new): Input<NewAuthority>) -> Answer<Cl
         // The leader sets this.
         key_id: Vec::new(),
     };
-    // The leader would report malformed PEM as an internal error.
-    ClusterCa::from_pem(&authority.certificate, &authority.chain, &authority.key)
-        .map_err(|error| RestError::invalid("", format!("invalid CA: {error}")))?;
     let request = SetAuthorityRequest {
         request_id: call.id(),
         authority: Some(authority),

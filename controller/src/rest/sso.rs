@@ -22,6 +22,7 @@ use drover_oidc::{CALLBACK_PATH, Config, OidcError, Provider};
 use drover_pki::neighbourhood;
 use drover_proto::v1::{LogInRequest, RoleBinding, SingleSignOn};
 use drover_state::access::check_roles;
+use drover_views::requests::NewRole;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -29,7 +30,6 @@ use super::access::open_session;
 use super::auth::{cookie_in, host_in};
 use super::error::RestError;
 use super::{Peer, Rest};
-use crate::roles::NewRole;
 
 const START_PATH: &str = "/sso/start";
 const ATTEMPT_COOKIE: &str = "__Host-drover-sso";

@@ -79,3 +79,11 @@ pub use subjects::action_and_subject;
 pub use validate::export;
 pub use vm_uuid::uuid_of;
 pub use volumes::{check_nbd_support, is_importing};
+
+/// Checks the name of a new image by the rule for the images of VMs and volumes.
+///
+/// # Errors
+/// `invalid_argument` of `field`.
+pub fn check_image_name(field: &str, name: &str) -> Result<(), drover_proto::ApiError> {
+    fields::image_name(field, name)
+}

@@ -25,7 +25,13 @@ pub(crate) fn believed(authority: &Authority, credentials: &Credentials) -> Resu
 
 pub(crate) async fn set(call: Call, asked: SetAuthorityRequest) -> Result<Cluster, ApiError> {
     let given = asked.authority.unwrap_or_default();
-    let named = |fault: ApiError| fault.field("authority");
+    let named = |mut fault: ApiError| {
+        // Malformed PEM is an internal error only in the controller's own files.
+        if fault.code == Code::Internal {
+            fault.code = Code::InvalidArgument;
+        }
+        fault.field("authority")
+    };
     let ca = believed(&given, &call.api.credentials).map_err(named)?;
     let authority = Authority {
         key_id: ca.key_id()?,

@@ -3,12 +3,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
-    AddControllerRequest, Cluster, MoveControllerRequest, RemoveControllerRequest, StepDownRequest,
+    AddControllerRequest, AuditRecord, Cluster, ListAuditRequest, MoveControllerRequest,
+    RemoveControllerRequest, StepDownRequest,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::access::list_audit;
 use tokio::time::{Instant, sleep};
 
 use crate::api::calls::actions::{Asked, Outcome, to_the_end};
@@ -86,8 +89,31 @@ async fn keeps_answering(call: &Call, name: &str) -> bool {
 pub(crate) async fn remove(call: Call, asked: RemoveControllerRequest) -> Result<Cluster, ApiError> {
     call.linearize().await?;
     let by = call.command(&asked.request_id, None)?;
-    call.api.consensus.remove_member(&asked.name, &by).await?;
+    if let Err(fault) = call.api.consensus.remove_member(&asked.name, &by).await {
+        // The name is unknown now, or belongs to a new controller.
+        let is_gone = matches!(fault.code, Code::ControllerNotFound | Code::RequestIdReused);
+        if !(is_gone && has_removed(&call, &asked)) {
+            return Err(fault);
+        }
+    }
     Ok(cluster(&call.api, false))
+}
+
+/// Whether the same request has removed the controller before. The stored answer cannot be looked up, because its command
+/// contains the id of the member that is gone; the audit log has the name.
+fn has_removed(call: &Call, asked: &RemoveControllerRequest) -> bool {
+    let filter = ListAuditRequest {
+        caller: call.caller.audit_name(),
+        subject: format!("controller/{}", asked.name),
+        ..ListAuditRequest::default()
+    };
+    let is_removal = |record: &AuditRecord| {
+        record.request_id == asked.request_id
+            && record.action == rpc::RemoveController::METHOD.name
+            && record.error.is_none()
+    };
+    let found = call.api.consensus.read(|state| list_audit(state, &filter));
+    found.records.iter().any(is_removal)
 }
 
 /// Changes the address of a controller.

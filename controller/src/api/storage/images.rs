@@ -25,7 +25,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::ACCESS;
-use drover_state::{State, check_image_unused, image_problem, is_compressed};
+use drover_state::{State, check_image_name, check_image_unused, image_problem, is_compressed};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -97,6 +97,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
     let (metadata, extensions, mut requests) = request.into_parts();
     let first = next_piece(&mut requests).await?;
     api.shared.admit::<rpc::ImportImage>(&caller, &first)?;
+    check_image_name("name", &first.name)?;
     let permit = IMPORTS.acquire().await;
     let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     // The leader refuses a revoked token, which this controller may not know of yet.

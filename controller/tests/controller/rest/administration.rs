@@ -96,6 +96,27 @@ async fn invalid_changes_of_controllers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_removal_of_a_controller_gets_the_first_answer() {
+    let (_cluster, admin) = cluster_with_host().await;
+    let new = json!({"name": "c2", "addr": reserved_addr()});
+    admin.post("/controllers", new.clone()).await.done();
+    let keyed = admin.and("idempotency-key", "remove");
+    let removal = async || {
+        keyed.delete("/controllers/c2").await.done()["members"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    assert_eq!(removal().await, 1);
+    assert_eq!(removal().await, 1);
+    let refused = admin.delete("/controllers/c2").await;
+    assert_eq!(refused.refusal(404).0, "controller_not_found");
+
+    admin.post("/controllers", new).await.done();
+    assert_eq!(removal().await, 2, "the new c2 stays");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_bmc_that_cannot_be_used_is_refused() {
     let (_cluster, admin) = cluster_with_host().await;
     let bmc = serve_bmc().await;

@@ -88,6 +88,8 @@ async fn an_invalid_upload_is_refused_before_its_body_is_read() {
         (&form, "/images/a.raw", MIB, 415),
         (&operator, "/images/a.raw", 0, 400),
         (&operator, "/images/a.raw?blake3=abc", MIB, 400),
+        (&operator, "/images/.hidden", MIB, 400),
+        (&operator, "/images/a%2Fb", MIB, 400),
         // The VM boots from this image.
         (&operator, "/images/probe?replace=true", MIB, 409),
     ] {
