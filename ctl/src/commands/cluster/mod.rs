@@ -97,17 +97,18 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
 
 /// `ctl cluster set`
 async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
-    let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
-    let mut policy = cluster.policy.unwrap_or_default();
+    let mut change = v1::PolicyChange::default();
     match command {
         PolicyCommand::FailuresToTolerate { hosts, enforce } => {
-            (policy.failures_to_tolerate, policy.enforce) = (*hosts, *enforce);
+            (change.failures_to_tolerate, change.enforce) = (Some(*hosts), Some(*enforce));
         }
-        PolicyCommand::Balance { balance } => policy.balance = *balance == Switch::On,
+        PolicyCommand::Balance { balance } => change.balance = Some(*balance == Switch::On),
     }
+    // Every release that knows `SetPolicy` also knows `change`.
     let request = v1::SetPolicyRequest {
-        policy: Some(policy),
-        ..Default::default()
+        request_id: String::new(),
+        policy: None,
+        change: Some(change),
     };
     let view = ClusterView::from(session.client.ask::<rpc::SetPolicy>(request).await?);
     let sentence = view.policy_line();
