@@ -314,6 +314,10 @@ fn classify(addr: &str, status: &Status) -> CallError {
             CallError::Unanswered(root_cause(status))
         }
         GrpcCode::Internal if transport => CallError::Unanswered(root_cause(status)),
+        GrpcCode::Unimplemented => {
+            let message = format!("the controller at {addr} is too old for this request; upgrade it");
+            CallError::Refused(ApiError::new(Code::ProtocolVersion, message))
+        }
         _ => CallError::Refused(ApiError::from(status)),
     }
 }
@@ -414,7 +418,7 @@ mod tests {
         );
         assert!(matches!(
             classify("a:1", &Status::unimplemented("no such call")),
-            CallError::Refused(_)
+            CallError::Refused(fault) if fault.code == Code::ProtocolVersion
         ));
     }
 

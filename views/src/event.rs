@@ -4,6 +4,8 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::wire::some;
+
 /// An event in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct EventView {
@@ -15,6 +17,8 @@ pub struct EventView {
     pub kind: String,
     /// Object of the event, such as `vm/vm1`, `host/host1` or `migration/m1`.
     pub subject: String,
+    /// UUID of the VM that is the subject; null if the subject is not a VM, or the VM had none.
+    pub vm_uuid: Option<String>,
     /// Human-readable description of the event.
     pub message: String,
 }
@@ -27,13 +31,14 @@ impl From<v1::Event> for EventView {
             kind,
             subject,
             message,
-            vm_uuid: _,
+            vm_uuid,
         } = event;
         Self {
             seq,
             time_ms,
             kind,
             subject,
+            vm_uuid: some(vm_uuid),
             message,
         }
     }

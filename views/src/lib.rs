@@ -49,7 +49,7 @@ pub use reason::ReasonView;
 pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};
 pub use vm::{
-    CloudView, DiskView, MemoryView, NicView, PlacementView, Priority, RestartPolicy, SpecView, VmState,
-    VmView, vm_state_word,
+    CloudView, DiskView, LeftBehindView, MemoryView, NicView, PlacementView, Priority, RestartPolicy,
+    SpecView, VmState, VmView, vm_state_word,
 };
 pub use volume::{PoolSpace, PoolView, VolumeState, VolumeView};

@@ -18,6 +18,8 @@ pub struct MigrationView {
     pub id: String,
     /// Name of the VM.
     pub vm: String,
+    /// UUID of the VM; null if the VM had none.
+    pub vm_uuid: Option<String>,
     /// Name of the source host.
     pub from: String,
     /// Name of the target host. It equals `from` for a VMM upgrade.
@@ -61,7 +63,7 @@ pub struct ReceiptView {
     pub pages: u64,
     /// Number of pages sent as runs of zeros.
     pub zero_pages: u64,
-    /// Method of dirty page tracking as reported by the source, such as `bitmap` or `ring`.
+    /// Method of dirty page tracking: `bitmap`, or `none` for a VMM upgrade.
     pub tracker: String,
     /// Number of TCP streams that carried pages.
     pub streams: u32,
@@ -201,6 +203,7 @@ impl From<v1::Migration> for MigrationView {
         Self {
             id: migration.id,
             vm: migration.vm,
+            vm_uuid: some(migration.vm_uuid),
             from: migration.from,
             to: migration.to,
             phase: phase.into(),

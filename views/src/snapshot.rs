@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::units;
+use crate::wire::some;
 
 /// A snapshot: the memory, devices and disks of a VM at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -15,8 +16,12 @@ pub struct SnapshotView {
     pub id: String,
     /// Name of the snapshot. It equals the ID if no name was given.
     pub name: String,
-    /// Name of the VM of which the snapshot was taken. That VM may have been deleted since.
+    /// Name of the VM of which the snapshot was taken.
     pub vm: String,
+    /// UUID of that VM; null if the VM had none.
+    pub vm_uuid: Option<String>,
+    /// Whether that VM was deleted. The snapshot can then be restored only as a new VM.
+    pub vm_deleted: bool,
     /// Current phase of the snapshot.
     pub phase: SnapshotPhase,
     /// Reason why the snapshot failed; null if it did not fail.
@@ -110,6 +115,8 @@ impl From<v1::Snapshot> for SnapshotView {
             id: snapshot.id,
             name: snapshot.name,
             vm: snapshot.vm,
+            vm_uuid: some(spec.uuid),
+            vm_deleted: snapshot.vm_deleted,
             phase,
             reason: ReasonView::from_proto(snapshot.reason),
             pool: snapshot.pool,

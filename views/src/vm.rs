@@ -15,6 +15,8 @@ use crate::wire::some;
 pub struct VmView {
     /// Name of the VM.
     pub name: String,
+    /// UUID of the VM, which unlike its name is never reused; null until all controllers support UUIDs.
+    pub uuid: Option<String>,
     /// Current state of the VM.
     pub state: VmState,
     /// Host and run epoch of the current or last run.
@@ -50,6 +52,11 @@ pub struct VmView {
     pub broken_rules: Vec<String>,
     /// Whether the VM is being deleted.
     pub deleting: bool,
+    /// Objects that remain after the deletion of the VM; null except in the answer to a deletion, and until all
+    /// controllers support UUIDs.
+    pub left_behind: Option<LeftBehindView>,
+    /// Whether a restart that a user requested waits for the current run to end.
+    pub restarting: bool,
     /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
     /// Time of the last start, in Unix milliseconds; null if the VM was never started.
@@ -95,6 +102,30 @@ pub struct PlacementView {
     pub host: Option<String>,
     /// Run epoch, which increases with each start and hand-over; 0 if no VM of this name was ever started.
     pub epoch: u64,
+}
+
+/// The objects that remain after a VM is deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct LeftBehindView {
+    /// Names of the VM's volumes, sorted.
+    pub volumes: Vec<String>,
+    /// IDs of the VM's snapshots, oldest first.
+    pub snapshots: Vec<String>,
+}
+
+impl From<v1::LeftBehind> for LeftBehindView {
+    fn from(v1::LeftBehind { volumes, snapshots }: v1::LeftBehind) -> Self {
+        Self { volumes, snapshots }
+    }
+}
+
+impl LeftBehindView {
+    /// The objects in a line: `volume data, snapshot s1`; `None` if there are none.
+    pub fn line(&self) -> Option<String> {
+        let volumes = self.volumes.iter().map(|name| format!("volume {name}"));
+        let snapshots = self.snapshots.iter().map(|id| format!("snapshot {id}"));
+        some(volumes.chain(snapshots).collect::<Vec<_>>().join(", "))
+    }
 }
 
 /// The configuration of a VM.
@@ -369,8 +400,9 @@ impl From<v1::Vm> for VmView {
         let state = VmState::from(vm.state());
         let runs = matches!(state, VmState::Running | VmState::Paused);
         let devices = vm.devices.filter(|_| runs).unwrap_or_default();
-        let name = vm.spec.as_ref().map(|spec| spec.name.clone());
-        let mut spec = SpecView::from(vm.spec.unwrap_or_default());
+        let spec = vm.spec.unwrap_or_default();
+        let (name, uuid) = (spec.name.clone(), some(spec.uuid.clone()));
+        let mut spec = SpecView::from(spec);
         for device in devices.devices {
             if let Some(disk) = spec.disks.iter_mut().find(|disk| disk.volume == device.volume) {
                 disk.error = device.reason.map(|reason| reason.message);
@@ -383,7 +415,8 @@ impl From<v1::Vm> for VmView {
         }
         let placement = vm.placement.unwrap_or_default();
         Self {
-            name: name.unwrap_or_default(),
+            name,
+            uuid,
             state,
             placement: PlacementView {
                 host: some(placement.host),
@@ -403,6 +436,8 @@ impl From<v1::Vm> for VmView {
             without_lease: vm.without_lease,
             broken_rules: vm.broken_rules,
             deleting: vm.deleting,
+            left_behind: vm.left_behind.map(LeftBehindView::from),
+            restarting: vm.restarting,
             created_ms: vm.created_ms,
             started_ms: some(vm.started_ms),
             started_because: some(vm.started_because),
@@ -568,6 +603,8 @@ mod tests {
         assert_eq!(json["placement"], json!({"host": "host1", "epoch": 3}));
         assert_eq!(json["reason"], json!(null));
         assert_eq!(json["migration"], json!(null));
+        assert_eq!(json["uuid"], json!(null));
+        assert_eq!(json["left_behind"], json!(null));
         assert_eq!(json["spec"]["cpu_profile"], "baseline");
         assert_eq!(json["spec"]["restart"], "never");
     }

@@ -21,7 +21,7 @@ use super::error::Refusal;
 
 /// The only route for those who have no token yet.
 const LOG_IN: &str = "log_in";
-const ABOUT: &str = "Everything that `ctl` can do with a cluster, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
+const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// What the names in paths are.

@@ -2,16 +2,17 @@
 
 use axum::Json;
 use axum::response::IntoResponse;
-use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest, ListVmsRequest,
-    ShutdownVmRequest, StartVmRequest, StopVmRequest, Vm,
+    DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest, ListVmsRequest, RestartVmRequest,
+    ShutdownVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest, Vm,
 };
+use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
-use drover_views::requests::{NewVm, VmChange};
+use drover_views::requests::{FallbackStep, NewVm, VmChange, fallback_steps};
 use drover_views::{ExplanationView, VmState, VmView};
 use serde::Deserialize;
+use tonic::{Response, Status};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -29,6 +30,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(start_vm))
         .routes(routes!(stop_vm))
         .routes(routes!(shutdown_vm))
+        .routes(routes!(restart_vm))
         .routes(routes!(explain_placement))
 }
 
@@ -103,45 +105,40 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
 
 /// Change a VM
 ///
-/// The change is applied in steps: the CPU profile; size, host, rules and labels; `restart` and `priority`;
-/// `memory_target_mib`. If a step is refused, the earlier steps remain applied. `If-Match` guards only the first.
+/// All changes are applied, or none. Until all controllers are upgraded, CPU profile, kernel, initrd, command line and
+/// cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards the first.
 #[utoipa::path(patch, path = "/vms/{vm}", request_body = VmChange, responses((status = 200, body = VmView)))]
-async fn change_vm(mut call: Call, At(name): At<String>, Input(change): Input<VmChange>) -> Answer<VmView> {
+async fn change_vm(call: Call, At(name): At<String>, Input(change): Input<VmChange>) -> Answer<VmView> {
     let field = rules_field(change.placement_rules.is_some());
-    let steps = change.steps(&name)?;
-    let mut changed = None;
-    if let Some(request) = steps.cpu_profile {
-        let request = call.change::<rpc::UpdateVm>(request);
-        changed = Some(message(call.api.update_vm(request)).await?);
-        call.next_step();
-    }
-    if let Some(request) = steps.spec {
-        let result = message(call.api.change_vm(call.change::<rpc::ChangeVm>(request))).await;
-        changed = Some(result.map_err(|error| error.rename_field("rules", field))?);
-        call.next_step();
-    }
-    if let Some(request) = steps.availability {
-        let request = call.change::<rpc::SetVmAvailability>(request);
-        changed = Some(message(call.api.set_vm_availability(request)).await?);
-        call.next_step();
-    }
-    if let Some(request) = steps.memory {
-        let request = call.change::<rpc::SetVmMemory>(request);
-        changed = Some(message(call.api.set_vm_memory(request)).await?);
-    }
-    match changed {
-        Some(vm) => Ok(Json(vm.into())),
-        None => {
-            let request = GetVmRequest {
-                name,
-                ..GetVmRequest::default()
-            };
-            answer(call.api.get_vm(call.with(request))).await
-        }
+    match update(call, change.request(name)?).await {
+        Ok(vm) => Ok(Json(vm.into_inner().into())),
+        Err(status) => Err(RestError::from(status).rename_field("rules", field)),
     }
 }
 
+/// Sends `UpdateVm`, or its fallback if a controller is too old for it.
+async fn update(mut call: Call, request: UpdateVmRequest) -> Result<Response<Vm>, Status> {
+    let api = call.api.clone();
+    let mut result = api.update_vm(call.change::<rpc::UpdateVm>(request.clone())).await;
+    if matches!(&result, Err(status) if ApiError::from(status).code == Code::ProtocolVersion) {
+        for step in fallback_steps(request) {
+            let sent = match step {
+                FallbackStep::Spec(part) => api.change_vm(call.change::<rpc::ChangeVm>(part)),
+                FallbackStep::Availability(part) => {
+                    api.set_vm_availability(call.change::<rpc::SetVmAvailability>(part))
+                }
+                FallbackStep::Memory(part) => api.set_vm_memory(call.change::<rpc::SetVmMemory>(part)),
+            };
+            result = Ok(sent.await?);
+            call.next_step();
+        }
+    }
+    result
+}
+
 /// Stop and delete a VM
+///
+/// Its volumes and snapshots remain; `left_behind` lists them.
 #[utoipa::path(delete, path = "/vms/{vm}", responses((status = 200, body = VmView)))]
 async fn delete_vm(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<VmView> {
     let request_id = call.id();
@@ -180,6 +177,36 @@ async fn shutdown_vm(call: Call, At(name): At<String>, Input(how): Input<Shutdow
         force_after_ms: how.force_after_ms.unwrap_or_default(),
     };
     answer(call.api.shutdown_vm(call.with(request))).await
+}
+
+/// The options of a restart.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Restart {
+    /// End the current run immediately, without shutting the guest down. Cannot be combined with `force_after_ms`.
+    #[serde(default)]
+    force: bool,
+    /// Time after which the run is ended if the guest has not shut down, in milliseconds. Default: no limit.
+    force_after_ms: Option<u64>,
+}
+
+/// Shut the guest down and start the VM again
+///
+/// The restart is complete when the VM is `running` in a later epoch than in the answer, and `restarting` is false. It
+/// was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
+#[utoipa::path(post, path = "/vms/{vm}/restart", request_body = Option<Restart>, responses((status = 200, body = VmView)))]
+async fn restart_vm(call: Call, At(name): At<String>, Input(how): Input<Restart>) -> Answer<VmView> {
+    let Restart {
+        force,
+        force_after_ms,
+    } = how;
+    let request = RestartVmRequest {
+        request_id: call.id(),
+        name,
+        force,
+        force_after_ms: force_after_ms.unwrap_or_default(),
+    };
+    answer(call.api.restart_vm(call.with(request))).await
 }
 
 /// Show which hosts are suitable for a VM, and why others are not

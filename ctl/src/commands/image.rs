@@ -53,7 +53,7 @@ pub enum ImageCommand {
     List,
     /// Copy an image to all hosts that are up
     Import(ImportArgs),
-    /// Delete an image from all hosts, unless a VM boots from it
+    /// Delete an image from all hosts, unless a VM boots from it or a snapshot needs it
     #[command(alias = "rm")]
     Delete {
         /// Name of the image

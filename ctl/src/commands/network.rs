@@ -24,7 +24,7 @@ pub enum NetworkCommand {
     },
     /// Change which addresses and DNS servers new NICs get; existing NICs keep theirs
     Set(SetNetworkArgs),
-    /// Delete an unused network
+    /// Delete a network, unless a VM uses it or a snapshot needs it
     #[command(alias = "rm")]
     Delete {
         /// Name of the network

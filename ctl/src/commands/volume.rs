@@ -27,7 +27,7 @@ pub enum VolumeCommand {
     /// List volumes and the VMs that use them
     #[command(alias = "ls")]
     List,
-    /// Delete an unused volume and its data; the data of an NBD export stays
+    /// Delete a volume and its data, unless a VM uses it or a snapshot needs it; an NBD export keeps its data
     #[command(alias = "rm")]
     Delete {
         /// Name of the volume

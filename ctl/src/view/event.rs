@@ -35,6 +35,7 @@ mod tests {
             time_ms: 1_700_000_000_000,
             kind: "vm.running".to_owned(),
             subject: "vm/vm1".to_owned(),
+            vm_uuid: None,
             message: "on host1".to_owned(),
         };
         let line = event.line();

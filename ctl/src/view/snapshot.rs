@@ -3,7 +3,7 @@
 use drover_views::units::{bytes, micros};
 use drover_views::{SnapshotPhase, SnapshotView, SnapshotVolumeView};
 
-use super::cell::joined;
+use super::cell::{dash, joined};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
@@ -24,8 +24,9 @@ impl Tabular for SnapshotView {
                 "-".to_owned()
             }
         };
+        let deleted = if self.vm_deleted { ",deleted" } else { "" };
         vec![
-            self.vm.clone(),
+            format!("{}{deleted}", self.vm),
             self.name.clone(),
             self.id.clone(),
             self.phase.to_string(),
@@ -44,10 +45,12 @@ impl Detailed for SnapshotView {
             format!("{} ({}{how})", volume.volume, bytes(volume.size_bytes))
         };
         let volumes: Vec<String> = self.volumes.iter().map(volume).collect();
+        let deleted = if self.vm_deleted { " (deleted)" } else { "" };
         let mut fields = vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
-            ("vm", self.vm.clone()),
+            ("vm", format!("{}{deleted}", self.vm)),
+            ("vm uuid", dash(self.vm_uuid.as_deref())),
             ("phase", self.phase.to_string()),
         ];
         if let Some(reason) = &self.reason {

@@ -13,6 +13,15 @@ fn started(vm: &VmView) -> String {
     when + &because.unwrap_or_default()
 }
 
+/// The state, with a deletion or restart in progress.
+fn state_cell(vm: &VmView) -> String {
+    match (vm.deleting, vm.restarting) {
+        (true, _) => format!("{},deleting", vm.state),
+        (false, true) => format!("{},restarting", vm.state),
+        (false, false) => vm.state.to_string(),
+    }
+}
+
 impl Tabular for VmView {
     const HEAD: &'static [&'static str] = &[
         "NAME",
@@ -32,11 +41,7 @@ impl Tabular for VmView {
     fn row(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            if self.deleting {
-                format!("{},deleting", self.state)
-            } else {
-                self.state.to_string()
-            },
+            state_cell(self),
             dash(self.placement.host.as_deref()),
             self.placement.epoch.to_string(),
             self.spec.vcpus.to_string(),
@@ -51,6 +56,7 @@ impl Detailed for VmView {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![
             ("name", self.name.clone()),
+            ("uuid", dash(self.uuid.as_deref())),
             ("state", self.state.to_string()),
             ("host", dash(self.placement.host.as_deref())),
             ("epoch", self.placement.epoch.to_string()),
@@ -75,7 +81,8 @@ impl Detailed for VmView {
             fields.extend(id.clone().map(|id| (label, id)));
         }
         let wanted = if self.wanted_running { "running" } else { "stopped" };
-        fields.push(("wanted", wanted.to_owned()));
+        let restart = if self.restarting { ", after a restart" } else { "" };
+        fields.push(("wanted", format!("{wanted}{restart}")));
         fields.extend(self.spec_rows());
         fields.extend([
             ("migration", dash(self.migration.as_deref())),

@@ -29,6 +29,14 @@ pub struct State {
     pub lose_answers: u32,
     /// VMs, each with the states that the next reads show.
     pub vms: BTreeMap<String, (v1::Vm, Vec<v1::VmState>)>,
+    /// Calls that this controller is too old for.
+    pub unknown_calls: Vec<&'static str>,
+    /// Updates of VMs.
+    pub updates: Vec<v1::UpdateVmRequest>,
+    /// Restarts of VMs.
+    pub restarts: Vec<v1::RestartVmRequest>,
+    /// The placement policy.
+    pub policy: v1::Policy,
     /// Controllers.
     pub members: Vec<v1::Member>,
     /// What has come of a backup.
@@ -288,6 +296,9 @@ impl Service {
     fn enter(&self, call: &'static str, request_id: &str) -> Result<MutexGuard<'_, State>, Status> {
         let mut state = self.0.lock().unwrap();
         state.calls.push((call, request_id.to_owned()));
+        if state.unknown_calls.contains(&call) {
+            return Err(Status::unimplemented(""));
+        }
         match state.refuse_all.clone() {
             Some(fault) => Err(fault.into()),
             None => Ok(state),
@@ -324,6 +335,39 @@ fn no_vm(name: &str) -> Status {
     ApiError::new(Code::VmNotFound, format!("no VM is named \"{name}\""))
         .field("name")
         .into()
+}
+
+/// Applies those settings of an update that tests read back.
+fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Answer<v1::Vm> {
+    let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
+        return Err(no_vm(&request.vm));
+    };
+    let spec = vm.spec.get_or_insert_default();
+    if let Some(target_mib) = request.memory_target_mib {
+        if target_mib > spec.memory_mib {
+            return Err(ApiError::new(Code::InvalidArgument, "more than its memory").into());
+        }
+        spec.memory_target_mib = target_mib;
+        spec.memory_revision += 1;
+    }
+    if request.vcpus != 0 {
+        spec.vcpus = request.vcpus;
+    }
+    if request.restart != 0 {
+        spec.restart = request.restart;
+    }
+    if request.priority != 0 {
+        spec.priority = request.priority;
+    }
+    if !request.cpu_profile.is_empty() {
+        spec.cpu_profile = request.cpu_profile;
+    }
+    if let Some(kernel) = request.kernel {
+        spec.kernel = kernel;
+    }
+    spec.rules.extend(request.rules);
+    let vm = vm.clone();
+    answer(state, vm)
 }
 
 #[tonic::async_trait]
@@ -543,19 +587,13 @@ impl Controller for Service {
 
     async fn set_vm_memory(&self, request: Request<v1::SetVmMemoryRequest>) -> Answer<v1::Vm> {
         let request = request.into_inner();
-        let mut state = self.enter("set_vm_memory", &request.request_id)?;
-        let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
-            let message = format!("no VM is named \"{}\"", request.vm);
-            return Err(ApiError::new(Code::VmNotFound, message).field("vm").into());
+        let state = self.enter("set_vm_memory", &request.request_id)?;
+        let part = v1::UpdateVmRequest {
+            vm: request.vm,
+            memory_target_mib: Some(request.memory_mib),
+            ..Default::default()
         };
-        let spec = vm.spec.get_or_insert_default();
-        if request.memory_mib > spec.memory_mib {
-            return Err(ApiError::new(Code::InvalidArgument, "more than its memory").into());
-        }
-        spec.memory_target_mib = request.memory_mib;
-        spec.memory_revision += 1;
-        let vm = vm.clone();
-        answer(state, vm)
+        update(state, part)
     }
 
     async fn confirm_host_off(&self, request: Request<v1::ConfirmHostOffRequest>) -> Answer<v1::Host> {
@@ -728,9 +766,15 @@ impl Controller for Service {
 
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Answer<v1::Cluster> {
         let request = request.into_inner();
-        let state = self.enter("set_policy", &request.request_id)?;
+        let mut state = self.enter("set_policy", &request.request_id)?;
+        let (now, change) = (state.policy, request.change.unwrap());
+        state.policy = v1::Policy {
+            failures_to_tolerate: change.failures_to_tolerate.unwrap_or(now.failures_to_tolerate),
+            enforce: change.enforce.unwrap_or(now.enforce),
+            balance: change.balance.unwrap_or(now.balance),
+        };
         let cluster = v1::Cluster {
-            policy: request.policy,
+            policy: Some(state.policy),
             ..v1::Cluster::default()
         };
         answer(state, cluster)
@@ -755,52 +799,56 @@ impl Controller for Service {
         answer(state, plan)
     }
 
-    async fn restart_vm(&self, _: Request<v1::RestartVmRequest>) -> Answer<v1::Vm> {
-        Err(Status::unimplemented("real clusters test it"))
+    /// A forced restart is complete with the next read; the guest ignores any other.
+    async fn restart_vm(&self, request: Request<v1::RestartVmRequest>) -> Answer<v1::Vm> {
+        let request = request.into_inner();
+        let mut state = self.enter("restart_vm", &request.request_id)?;
+        let Some((vm, _)) = state.vms.get_mut(&request.name) else {
+            return Err(no_vm(&request.name));
+        };
+        let accepted = v1::Vm {
+            restarting: true,
+            reason: Some(ApiError::new(Code::Restarting, "the guest has not shut down").into()),
+            ..vm.clone()
+        };
+        if request.force {
+            vm.placement.get_or_insert_default().epoch += 1;
+        } else {
+            vm.clone_from(&accepted);
+        }
+        state.restarts.push(request);
+        answer(state, accepted)
     }
 
     async fn update_vm(&self, request: Request<v1::UpdateVmRequest>) -> Answer<v1::Vm> {
         let request = request.into_inner();
         let mut state = self.enter("update_vm", &request.request_id)?;
-        let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
-            return Err(no_vm(&request.vm));
-        };
-        vm.spec.get_or_insert_default().cpu_profile = request.cpu_profile;
-        let vm = vm.clone();
-        answer(state, vm)
+        state.updates.push(request.clone());
+        update(state, request)
     }
 
     async fn change_vm(&self, request: Request<v1::ChangeVmRequest>) -> Answer<v1::Vm> {
         let request = request.into_inner();
-        let mut state = self.enter("change_vm", &request.request_id)?;
-        let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
-            return Err(no_vm(&request.vm));
+        let state = self.enter("change_vm", &request.request_id)?;
+        let part = v1::UpdateVmRequest {
+            vm: request.vm,
+            vcpus: request.vcpus,
+            rules: request.rules,
+            ..Default::default()
         };
-        let spec = vm.spec.get_or_insert_default();
-        if request.vcpus > 0 {
-            spec.vcpus = request.vcpus;
-        }
-        spec.rules.extend(request.rules);
-        let vm = vm.clone();
-        answer(state, vm)
+        update(state, part)
     }
 
     async fn set_vm_availability(&self, request: Request<v1::SetVmAvailabilityRequest>) -> Answer<v1::Vm> {
         let request = request.into_inner();
-        let mut state = self.enter("set_vm_availability", &request.request_id)?;
-        let Some((vm, _)) = state.vms.get_mut(&request.vm) else {
-            let message = format!("no VM is named \"{}\"", request.vm);
-            return Err(ApiError::new(Code::VmNotFound, message).field("vm").into());
+        let state = self.enter("set_vm_availability", &request.request_id)?;
+        let part = v1::UpdateVmRequest {
+            vm: request.vm,
+            restart: request.restart,
+            priority: request.priority,
+            ..Default::default()
         };
-        let spec = vm.spec.get_or_insert_default();
-        if request.restart != 0 {
-            spec.restart = request.restart;
-        }
-        if request.priority != 0 {
-            spec.priority = request.priority;
-        }
-        let vm = vm.clone();
-        answer(state, vm)
+        update(state, part)
     }
 
     async fn attach_disk(&self, request: Request<v1::AttachDiskToVmRequest>) -> Answer<v1::Vm> {

@@ -22,5 +22,6 @@ mod network;
 mod snapshot;
 mod support;
 mod terminal;
+mod vm;
 mod volume;
 mod wait;

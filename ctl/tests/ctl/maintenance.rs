@@ -153,10 +153,10 @@ fn the_policy_is_set_and_shown() {
         shown,
         "host failures to tolerate: 2 (enforced); balancing: manual\n"
     );
-    assert_eq!(
-        fake.run("cluster set balance on -o json").json()["policy"]["balance"],
-        true
-    );
+    let policy = &fake.run("cluster set balance on -o json").json()["policy"];
+    assert_eq!(policy["balance"], true);
+    assert_eq!(policy["failures_to_tolerate"], 2);
+    assert_eq!(fake.calls("get_cluster"), 0);
 }
 
 #[test]

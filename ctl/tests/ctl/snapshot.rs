@@ -291,3 +291,19 @@ fn a_deleted_snapshot_is_waited_for_until_its_files_are_gone() {
     assert!(fake.state().snapshots.is_empty());
     assert_eq!(fake.run("vm snapshot delete vm1 s7").code, Some(3));
 }
+
+#[test]
+fn a_snapshot_of_a_deleted_vm_is_marked() {
+    let fake = Fake::start();
+    let mut orphan = ready();
+    orphan.vm_deleted = true;
+    orphan.spec.get_or_insert_default().uuid = "u1".into();
+    fake.state().snapshots = vec![(orphan, vec![])];
+    let listed = fake.run("vm snapshot list");
+    assert!(listed.stdout.contains("\nvm1,deleted "), "{listed:?}");
+    let json = fake.run("vm snapshot show vm1 s7 -o json").json();
+    assert_eq!(
+        (&json["vm_uuid"], &json["vm_deleted"]),
+        (&json!("u1"), &json!(true))
+    );
+}

@@ -11,6 +11,7 @@ mod migration;
 mod network;
 mod rules;
 mod vm;
+mod vm_change;
 mod volume;
 
 use drover_proto::{ApiError, Code};
@@ -22,7 +23,8 @@ pub use self::labels::LabelChange;
 pub use self::migration::NewMigration;
 pub use self::network::{NetworkChange, NewNetwork};
 pub use self::rules::NewPlacementRule;
-pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm, VmChange, VmChangeSteps};
+pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm};
+pub use self::vm_change::{CloudInitChange, FallbackStep, VmChange, fallback_steps};
 pub use self::volume::NewVolume;
 
 /// For `#[serde(default, deserialize_with = …)]`: distinguishes `null`, which removes a value, from a missing field.

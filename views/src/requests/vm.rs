@@ -1,11 +1,11 @@
-//! Requests that create or change a VM. The keys are those of `spec` in answers.
+//! Requests that create a VM or its devices. The keys are those of `spec` in answers.
 
 use drover_proto::{ApiError, v1};
 use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
 use super::rules::placement_rules;
-use super::{LabelChange, NewPlacementRule, invalid, present};
+use super::{NewPlacementRule, invalid};
 use crate::{Priority, RestartPolicy};
 
 /// A new VM.
@@ -263,125 +263,6 @@ impl From<NewCloudInit> for v1::CloudInit {
     }
 }
 
-/// Changes to a VM. Absent fields stay unchanged.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"restart": "on-failure", "labels": {"team": "web", "old": null}}))]
-pub struct VmChange {
-    /// Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
-    pub vcpus: Option<u32>,
-    /// Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
-    pub memory_mib: Option<u64>,
-    /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
-    /// stopped.
-    pub cpu_profile: Option<String>,
-    /// Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
-    pub memory_target_mib: Option<u64>,
-    /// Restart policy.
-    pub restart: Option<RestartPolicy>,
-    /// Priority for placement when capacity is short.
-    pub priority: Option<Priority>,
-    /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
-    #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<String>)]
-    pub host: Option<Option<String>>,
-    /// Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
-    /// `placement_rules`.
-    pub rules: Option<Vec<String>>,
-    /// Placement rules that replace all current rules. Cannot be combined with `rules`.
-    pub placement_rules: Option<Vec<NewPlacementRule>>,
-    /// Add the rules to the current ones instead. Not available in JSON.
-    #[serde(skip)]
-    pub keep_rules: bool,
-    /// Labels to set or remove. Other labels stay unchanged.
-    #[serde(default)]
-    #[schema(required = false)]
-    pub labels: LabelChange,
-}
-
-/// The requests of a [`VmChange`], in the order in which they are sent. A step that changes nothing is `None`.
-#[derive(Debug)]
-pub struct VmChangeSteps {
-    /// CPU profile, which only `UpdateVm` can change.
-    pub cpu_profile: Option<v1::UpdateVmRequest>,
-    /// Size, host, rules and labels.
-    pub spec: Option<v1::ChangeVmRequest>,
-    /// Restart policy and priority.
-    pub availability: Option<v1::SetVmAvailabilityRequest>,
-    /// Balloon target.
-    pub memory: Option<v1::SetVmMemoryRequest>,
-}
-
-impl VmChange {
-    /// The requests that change the VM `vm`.
-    pub fn steps(self, vm: &str) -> Result<VmChangeSteps, ApiError> {
-        let Self {
-            vcpus,
-            memory_mib,
-            cpu_profile,
-            memory_target_mib,
-            restart,
-            priority,
-            host,
-            rules,
-            placement_rules: rule_objects,
-            keep_rules,
-            labels,
-        } = self;
-        let rules = placement_rules(rules, rule_objects)?;
-        let (set_labels, remove_labels) = labels.split();
-        let mut spec = v1::ChangeVmRequest {
-            request_id: String::new(),
-            vm: String::new(),
-            vcpus: vcpus.unwrap_or_default(),
-            memory_mib: memory_mib.unwrap_or_default(),
-            host: host.map(Option::unwrap_or_default),
-            clear_rules: rules.is_some() && !keep_rules,
-            rules: rules.unwrap_or_default(),
-            set_labels,
-            remove_labels,
-        };
-        let changes_spec = spec != v1::ChangeVmRequest::default();
-        vm.clone_into(&mut spec.vm);
-        let availability = v1::SetVmAvailabilityRequest {
-            request_id: String::new(),
-            vm: vm.to_owned(),
-            restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
-            priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
-        };
-        let set_profile = |cpu_profile: String| v1::UpdateVmRequest {
-            request_id: String::new(),
-            vm: vm.to_owned(),
-            cpu_profile,
-            vcpus: 0,
-            memory_mib: 0,
-            host: None,
-            clear_rules: false,
-            rules: Vec::new(),
-            set_labels: Vec::new(),
-            remove_labels: Vec::new(),
-            restart: v1::RestartPolicy::Unspecified.into(),
-            priority: v1::VmPriority::Unspecified.into(),
-            memory_target_mib: None,
-            kernel: None,
-            initrd: None,
-            cmdline: None,
-            clear_cloud_init: false,
-            cloud_init: None,
-        };
-        Ok(VmChangeSteps {
-            cpu_profile: cpu_profile.map(set_profile),
-            spec: changes_spec.then_some(spec),
-            availability: (restart.is_some() || priority.is_some()).then_some(availability),
-            memory: memory_target_mib.map(|memory_mib| v1::SetVmMemoryRequest {
-                request_id: String::new(),
-                vm: vm.to_owned(),
-                memory_mib,
-            }),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
@@ -401,18 +282,6 @@ mod tests {
             assert_eq!(spec.balloon(), v1::Balloon::On);
             assert_eq!(spec.cloud_init.is_some(), has_seed);
         }
-    }
-
-    #[test]
-    fn a_change_has_only_the_steps_that_it_needs() {
-        let steps = |body| from_value::<VmChange>(body).unwrap().steps("web").unwrap();
-        let priority = steps(json!({"priority": "high"}));
-        assert!(priority.spec.is_none() && priority.availability.is_some() && priority.memory.is_none());
-        let spec = steps(json!({"rules": []})).spec.unwrap();
-        assert!(spec.clear_rules && spec.vm == "web");
-        let profile = steps(json!({"cpu_profile": "host"}));
-        assert_eq!(profile.cpu_profile.unwrap().cpu_profile, "host");
-        assert!(profile.spec.is_none());
     }
 
     #[test]

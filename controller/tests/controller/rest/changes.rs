@@ -68,6 +68,88 @@ async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_a_vm_is_applied_whole_or_not_at_all() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &["web"]).await;
+    let before = program.get("/vms/web").await;
+    let change = |target_mib: u64| json!({"labels": {"team": "web"}, "priority": "high", "memory_target_mib": target_mib});
+    for target_mib in [0, 1, 65] {
+        let refused = program.patch("/vms/web", change(target_mib)).await;
+        assert_eq!(refused.refusal(400).1, "memory_target_mib");
+        assert_eq!(program.get("/vms/web").await.done(), before.done());
+    }
+
+    let decided = program.and("if-match", before.headers["etag"].to_str().unwrap());
+    let spec = decided.patch("/vms/web", change(32)).await.done()["spec"].take();
+    assert_eq!(
+        json!([spec["labels"], spec["priority"], spec["memory_target_mib"]]),
+        json!([["team=web"], "high", 32])
+    );
+    for outdated in [
+        change(48),
+        json!({"priority": "low"}),
+        json!({"cmdline": "quiet"}),
+    ] {
+        let refused = decided.patch("/vms/web", outdated).await;
+        assert_eq!(refused.refusal(412).0, "changed");
+    }
+    assert_eq!(program.get("/vms/web").await.done()["spec"], spec);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn boot_and_cloud_init_options_are_set_kept_and_removed() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &["web"]).await;
+    let change = json!({"cmdline": "quiet", "cloud_init": {"user_data": "#!/bin/sh\n", "hostname": "shop"}});
+    let vm = program.patch("/vms/web", change).await.done();
+    assert_eq!(vm["spec"]["cmdline"], "quiet");
+    assert_eq!(vm["spec"]["cloud_init"]["hostname"], "shop");
+
+    let change = json!({"cmdline": null, "cloud_init": {"hostname": null}});
+    let vm = program.patch("/vms/web", change).await.done();
+    assert_eq!(vm["spec"]["cmdline"], "");
+    assert_eq!(vm["spec"]["kernel"], "probe");
+    assert_eq!(vm["spec"]["cloud_init"]["hostname"], Value::Null);
+    assert_eq!(vm["spec"]["cloud_init"]["user_data_bytes"], 10);
+
+    let vm = program
+        .patch("/vms/web", json!({"cloud_init": null}))
+        .await
+        .done();
+    assert_eq!(vm["spec"]["cloud_init"], Value::Null);
+    // The VM has no disk to boot from.
+    let refused = program.patch("/vms/web", json!({"kernel": null})).await;
+    assert_eq!(refused.refusal(400).1, "kernel");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_lists_what_it_leaves_behind() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &["web"]).await;
+    let volume = json!({"name": "data", "size_bytes": 1 << 20});
+    program.post("/volumes", volume).await.done();
+    let vm = program
+        .post("/vms/web/disks", json!({"volume": "data"}))
+        .await
+        .done();
+    assert_eq!(vm["left_behind"], Value::Null);
+    let deleted = program.delete("/vms/web").await.done();
+    assert_eq!(
+        deleted["left_behind"],
+        json!({"volumes": ["data"], "snapshots": []})
+    );
+    let events = program.get("/events?after=0").await.done();
+    let is_deletion = |event: &&Value| event["kind"] == "vm.deleted";
+    let event = events["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(is_deletion)
+        .unwrap();
+    assert_eq!(event["vm_uuid"].as_str().unwrap(), vm["uuid"].as_str().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_vm_that_boots_from_its_disk_gets_a_seed_disk_unless_it_is_declined() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &["direct"]).await;

@@ -20,10 +20,10 @@ use crate::support::http::{Http, Reply};
 use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
-const WITHOUT_ROUTE: [&str; 2] = [
-    // `PATCH /vms/{vm}` sets the restart policy and the priority by `ChangeVm`.
+const WITHOUT_ROUTE: [&str; 3] = [
+    // `PATCH /vms/{vm}` sends `UpdateVm`, and these three only while a controller is too old for it.
+    rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,
-    // `PATCH /vms/{vm}` sets the balloon target by `ChangeVm`.
     rpc::SetVmMemory::METHOD.name,
 ];
 
@@ -267,6 +267,8 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
         .read("GET /vms/{vm}/snapshots/{snapshot}", &["web", "before"])
         .await;
     assert_eq!(snapshot["id"], id.as_str());
+    assert!(vm["uuid"].is_string(), "{vm}");
+    assert_eq!(snapshot["vm_uuid"], vm["uuid"]);
     program
         .refused("POST /snapshots/{id}/restore", &[&id], "snapshot_not_ready")
         .await;
@@ -275,6 +277,7 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     let new = json!({"vm": "web", "to": "host2", "max_throttle_percent": 50});
     let migration = program.done("POST /migrations", &[], new).await;
     assert_eq!(migration["options"]["max_throttle_percent"], 50);
+    assert_eq!(migration["vm_uuid"], vm["uuid"]);
     let id = migration["id"].as_str().unwrap().to_owned();
     program
         .refused("POST /migrations/{id}/postcopy", &[&id], "postcopy_not_allowed")
@@ -308,7 +311,12 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     program.read("DELETE /vms/{vm}/nics/{nic}", &["web", "lan"]).await;
 
     let force = json!({"force_after_ms": 60_000});
-    program.done("POST /vms/{vm}/shutdown", &["web"], force).await;
+    let vm = program
+        .done("POST /vms/{vm}/restart", &["web"], force.clone())
+        .await;
+    assert_eq!(vm["restarting"], true);
+    let vm = program.done("POST /vms/{vm}/shutdown", &["web"], force).await;
+    assert_eq!(vm["restarting"], false);
     let vm = program.read("POST /vms/{vm}/stop", &["web"]).await;
     assert_eq!(vm["wanted_running"], false);
     assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);

@@ -1,4 +1,4 @@
-//! What `ctl vm create` tells a guest's cloud-init: files read, and nothing of them shown.
+//! The cloud-init options of `ctl vm create` and `ctl vm set`. Errors never show the content of their files.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::NewCloudInit;
+use drover_views::requests::{CloudInitChange, NewCloudInit};
 
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
@@ -29,9 +29,58 @@ pub struct CloudArgs {
     /// Network configuration [default: the NICs with their assigned addresses]
     #[arg(long, value_name = "FILE", help_heading = "cloud-init")]
     pub network_config: Option<PathBuf>,
-    /// Do not add a seed disk, e.g. if the guest is already configured
+    /// No seed disk, e.g. if the guest is already configured
     #[arg(long, conflicts_with_all = ["user_data", "hostname", "ssh_keys", "network_config"], help_heading = "cloud-init")]
     pub no_cloud_init: bool,
+}
+
+/// The options of `ctl vm set` that remove a cloud-init option.
+#[derive(Debug, Args)]
+pub struct ClearCloudArgs {
+    /// Remove the user data
+    #[arg(long, conflicts_with = "user_data", help_heading = "cloud-init")]
+    pub no_user_data: bool,
+    /// Use the name of the VM as host name
+    #[arg(long, conflicts_with = "hostname", help_heading = "cloud-init")]
+    pub no_hostname: bool,
+    /// Remove the SSH keys from the seed disk; the guest keeps those that it has
+    #[arg(long, conflicts_with = "ssh_keys", help_heading = "cloud-init")]
+    pub no_ssh_keys: bool,
+    /// Use the generated network configuration
+    #[arg(long, conflicts_with = "network_config", help_heading = "cloud-init")]
+    pub no_network_config: bool,
+}
+
+/// Reads the files, for `VmChange::cloud_init`. Removing an option does not give a VM a seed disk.
+pub fn change(
+    args: &CloudArgs,
+    clear: ClearCloudArgs,
+    has_seed: bool,
+) -> Result<Option<Option<CloudInitChange>>> {
+    let ClearCloudArgs {
+        no_user_data,
+        no_hostname,
+        no_ssh_keys,
+        no_network_config,
+    } = clear;
+    let clears = no_user_data || no_hostname || no_ssh_keys || no_network_config;
+    let NewCloudInit {
+        user_data,
+        hostname,
+        ssh_keys,
+        network_config,
+    } = match read(args)? {
+        Some(new) => new,
+        None if args.no_cloud_init => return Ok(Some(None)),
+        None if clears && has_seed => NewCloudInit::default(),
+        None => return Ok(None),
+    };
+    Ok(Some(Some(CloudInitChange {
+        user_data: (no_user_data || args.user_data.is_some()).then_some(user_data),
+        hostname: (no_hostname || args.hostname.is_some()).then_some(hostname),
+        ssh_keys: (no_ssh_keys || !args.ssh_keys.is_empty()).then_some(ssh_keys),
+        network_config: (no_network_config || args.network_config.is_some()).then_some(network_config),
+    })))
 }
 
 /// Reads the files; `None` if no option configures cloud-init.
@@ -143,7 +192,8 @@ pub async fn show(session: &Session, name: &str) -> Result<()> {
     };
     let vm = session.client.ask::<rpc::GetVm>(request).await?;
     let Some(cloud) = vm.spec.and_then(|spec| spec.cloud_init) else {
-        let message = format!("{name} has no cloud-init data; it can only be set by `ctl vm create`");
+        let message =
+            format!("{name} has no cloud-init data; add it with `ctl vm set {name} --user-data FILE`");
         return Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message));
     };
     let mut out = std::io::stdout().lock();

@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::{NewDisk, NewNic};
-use drover_views::{VmState, VmView};
+use drover_views::{LeftBehindView, VmState, VmView};
 
 use self::devices::{parse_disk, parse_nic};
 use super::{Session, migrate};
@@ -35,7 +35,10 @@ To log in to a guest whose sshd listens on vsock port 22 (by default with system
 /// How `ctl vm --help` groups the commands.
 pub const VM_GROUPS: &[Group] = &[
     ("Create and show", &["create", "list", "show", "delete"]),
-    ("Run", &["start", "stop", "shutdown", "migrate", "upgrade"]),
+    (
+        "Run",
+        &["start", "stop", "shutdown", "restart", "migrate", "upgrade"],
+    ),
     (
         "Change",
         &["set", "attach-disk", "detach-disk", "attach-nic", "detach-nic"],
@@ -66,6 +69,8 @@ pub enum VmCommand {
     Stop(VmActionArgs),
     /// Shut the guest down (power button) and wait until the VM has stopped
     Shutdown(ShutdownArgs),
+    /// Shut the guest down, start the VM again and wait until it runs
+    Restart(RestartArgs),
     /// Migrate a running VM to another host (same as `ctl migrate`)
     Migrate(migrate::MigrateArgs),
     /// Attach a volume as a disk and wait until the VM has it
@@ -89,7 +94,7 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change memory, vCPUs, CPU profile, restart policy or placement of a VM
+    /// Change size, kernel, cloud-init, restart policy, placement or labels of a VM
     Set(spec::SetArgs),
     /// Attach a NIC and wait until the VM has it
     AttachNic {
@@ -126,7 +131,7 @@ pub enum VmCommand {
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         timeout: Option<Duration>,
     },
-    /// Stop and delete a VM
+    /// Stop and delete a VM; its volumes and snapshots remain
     #[command(alias = "rm")]
     Delete(VmActionArgs),
     /// Open the serial console of a VM; Ctrl-] closes it
@@ -165,6 +170,20 @@ pub struct ShutdownArgs {
     pub force_after: Option<Duration>,
 }
 
+/// `ctl vm restart …`
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    /// The VM, and how to wait
+    #[command(flatten)]
+    pub act: VmActionArgs,
+    /// Restart immediately, without shutting the guest down
+    #[arg(long, conflicts_with = "force_after")]
+    pub force: bool,
+    /// Force the restart if the guest has not shut down after this time, which is added to --timeout
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    pub force_after: Option<Duration>,
+}
+
 /// `ctl vm …`
 pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
     let (client, request_id) = (&session.client, String::new());
@@ -195,6 +214,7 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
             act.timeout = act.timeout.saturating_add(force_after.unwrap_or_default());
             wait_and_report(session, &act, vm, Goal::Stopped).await
         }
+        VmCommand::Restart(args) => restart(session, args).await,
         VmCommand::Delete(args) => {
             let name = args.vm.clone();
             let request = v1::DeleteVmRequest { request_id, name };
@@ -213,6 +233,29 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
         VmCommand::Console(args) => console::run(session, &args).await,
         VmCommand::Upgrade(args) => upgrade::run(session, &args).await,
     }
+}
+
+/// `ctl vm restart`
+async fn restart(session: &Session, args: RestartArgs) -> Result<()> {
+    let RestartArgs {
+        mut act,
+        force,
+        force_after,
+    } = args;
+    let request = v1::RestartVmRequest {
+        request_id: String::new(),
+        name: act.vm.clone(),
+        force,
+        force_after_ms: force_after.map_or(0, to_ms),
+    };
+    let vm = session.client.ask::<rpc::RestartVm>(request).await?;
+    act.timeout = act.timeout.saturating_add(force_after.unwrap_or_default());
+    let goal = Goal::Restarted(epoch_of(&vm));
+    wait_and_report(session, &act, vm, goal).await
+}
+
+fn epoch_of(vm: &v1::Vm) -> u64 {
+    vm.placement.as_ref().map_or(0, |placement| placement.epoch)
 }
 
 /// `ctl vm list`
@@ -238,6 +281,8 @@ async fn show(session: &Session, name: &str) -> Result<()> {
 enum Goal {
     /// The guest runs.
     Running,
+    /// The guest runs, and has booted since this epoch.
+    Restarted(u64),
     /// Nothing of it runs.
     Stopped,
     /// It is no more.
@@ -248,6 +293,7 @@ impl Goal {
     fn word(self) -> &'static str {
         match self {
             Self::Running => "running",
+            Self::Restarted(_) => "restarted",
             Self::Stopped => "stopped",
             Self::Gone => "deleted",
         }
@@ -266,14 +312,22 @@ impl Goal {
             (Self::Running, v1::VmState::Running) | (Self::Stopped, v1::VmState::Stopped) => Ok(true),
             // What failed does not run either.
             (Self::Stopped, v1::VmState::Failed) if !vm.desired_running => Ok(true),
-            (Self::Running, v1::VmState::Failed) if !restarts(vm) => {
+            (Self::Running | Self::Restarted(_), v1::VmState::Failed) if !restarts(vm) => {
                 let reason = vm.reason.clone().unwrap_or_default();
                 let message = format!("{name} failed: {}", reason.message);
                 Err(CliError::new(Exit::Failed, &reason.code, message))
             }
-            (Self::Running, _) if !vm.desired_running => {
+            (Self::Running | Self::Restarted(_), _) if !vm.desired_running => {
                 let message = format!("{name} was stopped in the meantime");
                 Err(CliError::new(Exit::Refused, Code::VmStopped.as_str(), message))
+            }
+            // A migration also raises the epoch, but keeps `restarting`.
+            (Self::Restarted(epoch), v1::VmState::Running) if !vm.restarting => {
+                if epoch_of(vm) > epoch {
+                    return Ok(true);
+                }
+                let message = format!("the restart of {name} was cancelled");
+                Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message))
             }
             (Self::Stopped, _) if vm.desired_running => {
                 let message = format!("{name} was started in the meantime");
@@ -293,16 +347,20 @@ fn restarts(vm: &v1::Vm) -> bool {
 
 async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::Vm, goal: Goal) -> Result<()> {
     let accepted = VmView::from(accepted);
+    let left = accepted.left_behind.as_ref().and_then(LeftBehindView::line);
+    let left = left
+        .map(|left| format!("\nleft behind: {left}"))
+        .unwrap_or_default();
     if args.no_wait {
         let sentence = match accepted.deleting {
-            true => format!("deleting {}", accepted.name),
+            true => format!("deleting {}{left}", accepted.name),
             false => accepted.sentence(),
         };
         return session.out.done(&accepted, &sentence);
     }
     match await_goal(session, &args.vm, args.timeout, goal).await? {
         Some(view) => session.out.done(&view, &view.sentence()),
-        None => session.out.done(&accepted, &format!("{} deleted", args.vm)),
+        None => session.out.done(&accepted, &format!("{} deleted{left}", args.vm)),
     }
 }
 
@@ -396,6 +454,28 @@ mod tests {
             Exit::Refused
         );
         assert!(!Goal::Gone.reached(&vm(Running, false, Never)).unwrap());
+    }
+
+    #[test]
+    fn a_restart_is_done_only_in_a_later_epoch_without_the_mark() {
+        use v1::VmState::{Failed, Running, Starting, Stopping};
+        for (state, desired_running, restarting, epoch, expected) in [
+            (Running, true, true, 3, Ok(false)),
+            // Migrated while its guest shuts down.
+            (Running, true, true, 4, Ok(false)),
+            (Stopping, true, true, 3, Ok(false)),
+            (Starting, true, false, 4, Ok(false)),
+            (Running, true, false, 4, Ok(true)),
+            (Running, true, false, 3, Err(Exit::Refused)),
+            (Running, false, false, 4, Err(Exit::Refused)),
+            (Failed, true, false, 4, Err(Exit::Failed)),
+        ] {
+            let mut vm = vm(state, desired_running, v1::RestartPolicy::Never);
+            vm.restarting = restarting;
+            vm.placement.get_or_insert_default().epoch = epoch;
+            let reached = Goal::Restarted(3).reached(&vm);
+            assert_eq!(reached.map_err(|failure| failure.exit), expected, "{vm:?}");
+        }
     }
 
     #[test]

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use drover_proto::{rpc, v1};
+use drover_proto::{Code, rpc, v1};
 use drover_views::PlacementRuleKind::{self, Affinity, AntiAffinity, HostLabel};
-use drover_views::requests::{LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange};
+use drover_views::requests::{
+    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, fallback_steps,
+};
 use drover_views::{Priority, RestartPolicy, VmView};
 
-use super::cloud::{self, CloudArgs};
+use super::cloud::{self, ClearCloudArgs, CloudArgs};
 use super::devices::{parse_disk, parse_nic, runs, until};
 use super::{Goal, await_goal};
+use crate::client::Client;
 use crate::commands::Session;
 use crate::failure::{Exit, Result};
 use crate::units::{parse_duration, parse_mib};
@@ -18,6 +21,8 @@ use crate::wait::{WAIT_DEFAULT, WaitArgs, WaitStatus};
 
 const CPU_PROFILES: [&str; 5] = ["cluster", "baseline", "x86-64-v2", "x86-64-v3", "host"];
 
+/// Heading of the options for kernel, initrd and command line.
+const BOOT: &str = "Boot";
 /// Heading of the options for devices.
 const DEVICES: &str = "Devices";
 /// Heading of the labels, for which users can have roles.
@@ -105,9 +110,24 @@ pub enum BalloonMode {
     Off,
 }
 
+/// What `ctl vm set --help` ends with.
+const SET_HELP: &str = "\
+All options are applied, or none. Settings without an option stay unchanged. The options for boot and
+cloud-init require a stopped VM.";
+
+/// The options of `ctl vm set`, of which at least one is required.
+#[rustfmt::skip]
+const SETTINGS: [&str; 27] = [
+    "memory", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
+    "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels",
+    "user_data", "hostname", "ssh_keys", "network_config", "no_cloud_init",
+    "no_user_data", "no_hostname", "no_ssh_keys", "no_network_config",
+];
+
 /// `ctl vm set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["memory", "vcpus", "cpu_profile", "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels"])))]
+#[command(override_usage = "ctl vm set <VM> <OPTIONS>", after_help = SET_HELP)]
+#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(SETTINGS)))]
 pub struct SetArgs {
     /// Name of the VM
     pub vm: String,
@@ -124,6 +144,21 @@ pub struct SetArgs {
     /// How to wait
     #[command(flatten)]
     pub wait: WaitArgs,
+    /// Kernel image (see `ctl image list`)
+    #[arg(long, help_heading = BOOT)]
+    pub image: Option<String>,
+    /// Boot from the first disk, without kernel image and initrd
+    #[arg(long, conflicts_with_all = ["image", "initrd"], help_heading = BOOT)]
+    pub no_image: bool,
+    /// Initrd image
+    #[arg(long, value_name = "IMAGE", help_heading = BOOT)]
+    pub initrd: Option<String>,
+    /// Remove the initrd
+    #[arg(long, conflicts_with = "initrd", help_heading = BOOT)]
+    pub no_initrd: bool,
+    /// Kernel command line; "" removes it
+    #[arg(long, value_name = "TEXT", help_heading = BOOT)]
+    pub cmdline: Option<String>,
     /// Restart policy: never, or on-failure (highly available: also if its host is lost)
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
@@ -148,6 +183,12 @@ pub struct SetArgs {
     /// Remove the label with this key; can be repeated
     #[arg(long = "no-label", alias = "remove-label", value_name = "KEY", help_heading = ACCESS)]
     pub remove_labels: Vec<String>,
+    /// cloud-init options to set
+    #[command(flatten)]
+    pub cloud: CloudArgs,
+    /// cloud-init options to remove
+    #[command(flatten)]
+    pub clear_cloud: ClearCloudArgs,
 }
 
 /// The placement rules of a VM.
@@ -240,7 +281,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
     let mut view = VmView::from(session.client.ask::<rpc::CreateVm>(request).await?);
     if lacks_login {
         session.out.note(&format!(
-            "Nobody can log in to a cloud image without --ssh-key or --user-data; to add one, delete {name} and create it again"
+            "Nobody can log in to a cloud image without --ssh-key or --user-data; add one with `ctl vm set {name}` while the VM is stopped"
         ));
     }
     if wait && let Some(running) = await_goal(session, &name, timeout, Goal::Running).await? {
@@ -257,6 +298,11 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         vcpus,
         cpu_profile,
         wait,
+        image,
+        no_image,
+        initrd,
+        no_initrd,
+        cmdline,
         restart,
         priority,
         host,
@@ -265,73 +311,81 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         no_rules,
         labels,
         remove_labels,
+        cloud,
+        clear_cloud,
     } = args;
-    let client = &session.client;
-    let mut vm = client.vm(&name).await?;
+    let vm = session.client.vm(&name).await?;
     let memory_target_mib = memory.filter(|mib| uses_balloon(&vm, *mib));
-    let sets_profile = cpu_profile.is_some();
+    let before = vm.spec.unwrap_or_default();
     let change = VmChange {
         vcpus,
         memory_mib: memory.filter(|_| memory_target_mib.is_none()),
         cpu_profile,
+        kernel: image.or(no_image.then(String::new)),
+        initrd: initrd.or((no_image || no_initrd).then(String::new)),
+        cmdline,
+        cloud_init: cloud::change(&cloud, clear_cloud, before.cloud_init.is_some())?,
         memory_target_mib,
         restart,
         priority,
-        host: if any_host { Some(None) } else { host.map(Some) },
+        host: host.or(any_host.then(String::new)),
         rules: None,
         placement_rules: Some(rules.into_rules()),
         keep_rules: !no_rules,
         labels: LabelChange::new(&labels, remove_labels)?,
     };
-    let steps = change.steps(&name)?;
-    if let Some(request) = steps.cpu_profile {
-        vm = client.ask::<rpc::UpdateVm>(request).await?;
-    }
-    if let Some(request) = steps.spec {
-        vm = client.ask::<rpc::ChangeVm>(request).await?;
-    }
-    if let Some(request) = steps.availability {
-        vm = client.ask::<rpc::SetVmAvailability>(request).await?;
-    }
-    if let Some(request) = steps.memory {
-        return set_balloon(session, &vm, request, &wait).await;
+    // The rows of `ctl vm show` that the answer repeats.
+    let shown = [
+        ("cpu profile", change.cpu_profile.is_some()),
+        ("kernel", change.kernel.is_some()),
+        ("initrd", change.initrd.is_some()),
+        ("cmdline", change.cmdline.is_some()),
+        ("cloud-init", change.cloud_init.is_some()),
+    ];
+    let answer = update(&session.client, change.request(name.clone())?).await;
+    let mut vm = answer.map_err(|mut error| {
+        let grows = memory_target_mib.is_some_and(|mib| mib > before.memory_mib);
+        if grows && matches!(error.exit, Exit::Usage | Exit::Refused) {
+            error.message += "; to give the VM more memory, stop it first";
+        }
+        error
+    })?;
+    if memory_target_mib.is_some() && !wait.no_wait {
+        let what = format!("the balloon target of {name}");
+        vm = until(session, &name, what, wait.timeout, memory_status).await?;
     }
     let view = VmView::from(vm);
-    let mut text = view.shape();
-    if sets_profile {
-        text += &format!(", CPU profile {}", view.spec.cpu_profile);
+    let mut text = match memory_target_mib {
+        Some(_) => format!("{name}: memory {}", view.memory_line()),
+        None => view.shape(),
+    };
+    for (label, value) in view.spec_rows() {
+        if shown.contains(&(label, true)) {
+            text += &format!("\n{label}: {value}");
+        }
     }
     session.out.done(&view, &text)
+}
+
+/// Sends `UpdateVm`, or its fallback if a controller is too old for it.
+async fn update(client: &Client, request: v1::UpdateVmRequest) -> Result<v1::Vm> {
+    let mut answer = client.ask::<rpc::UpdateVm>(request.clone()).await;
+    if matches!(&answer, Err(failure) if failure.code == Code::ProtocolVersion.as_str()) {
+        for step in fallback_steps(request) {
+            answer = Ok(match step {
+                FallbackStep::Spec(part) => client.ask::<rpc::ChangeVm>(part).await?,
+                FallbackStep::Availability(part) => client.ask::<rpc::SetVmAvailability>(part).await?,
+                FallbackStep::Memory(part) => client.ask::<rpc::SetVmMemory>(part).await?,
+            });
+        }
+    }
+    answer
 }
 
 /// Whether `--memory` sets the balloon target rather than the size of the VM.
 fn uses_balloon(vm: &v1::Vm, memory_mib: u64) -> bool {
     let fits = |spec: &v1::VmSpec| spec.balloon() == v1::Balloon::On && memory_mib <= spec.memory_mib;
     runs(vm) || vm.spec.as_ref().is_some_and(fits)
-}
-
-async fn set_balloon(
-    session: &Session,
-    vm: &v1::Vm,
-    request: v1::SetVmMemoryRequest,
-    wait: &WaitArgs,
-) -> Result<()> {
-    let name = request.vm.clone();
-    let grows = (vm.spec.as_ref()).is_some_and(|spec| request.memory_mib > spec.memory_mib);
-    let answer = session.client.ask::<rpc::SetVmMemory>(request).await;
-    let mut vm = answer.map_err(|mut error| {
-        if grows && matches!(error.exit, Exit::Usage | Exit::Refused) {
-            error.message += "; to give the VM more memory, stop it first";
-        }
-        error
-    })?;
-    if !wait.no_wait {
-        let what = format!("the balloon target of {name}");
-        vm = until(session, &name, what, wait.timeout, memory_status).await?;
-    }
-    let view = VmView::from(vm);
-    let sentence = format!("{name}: memory {}", view.memory_line());
-    session.out.done(&view, &sentence)
 }
 
 /// Whether the VMM of a VM that runs knows what is wanted. When the guest does it is the guest's affair.

@@ -1,0 +1,315 @@
+//! The request that changes a VM, and its replacement for controllers that do not know `UpdateVm`.
+
+use drover_proto::{ApiError, v1};
+use serde::{Deserialize, Deserializer};
+use utoipa::ToSchema;
+
+use super::rules::placement_rules;
+use super::{LabelChange, NewPlacementRule, invalid, present};
+use crate::{Priority, RestartPolicy};
+
+/// Changes to a VM. Absent fields stay unchanged.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"restart": "on-failure", "labels": {"team": "web", "old": null}}))]
+pub struct VmChange {
+    /// Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
+    pub vcpus: Option<u32>,
+    /// Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
+    pub memory_mib: Option<u64>,
+    /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
+    /// stopped.
+    pub cpu_profile: Option<String>,
+    /// Name of the kernel image; null boots the VM from its first disk. Can be changed only while the VM is stopped.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub kernel: Option<String>,
+    /// Name of the initrd image; null removes it. Requires a kernel. Can be changed only while the VM is stopped.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub initrd: Option<String>,
+    /// Kernel command line, at most 2048 bytes; null removes it. Can be changed only while the VM is stopped.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub cmdline: Option<String>,
+    /// Changes to the cloud-init configuration, which add a seed disk if the VM has none; null removes the seed disk.
+    /// Can be changed only while the VM is stopped.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<CloudInitChange>)]
+    pub cloud_init: Option<Option<CloudInitChange>>,
+    /// Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
+    pub memory_target_mib: Option<u64>,
+    /// Restart policy.
+    pub restart: Option<RestartPolicy>,
+    /// Priority for placement when capacity is short.
+    pub priority: Option<Priority>,
+    /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub host: Option<String>,
+    /// Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
+    /// `placement_rules`.
+    pub rules: Option<Vec<String>>,
+    /// Placement rules that replace all current rules. Cannot be combined with `rules`.
+    pub placement_rules: Option<Vec<NewPlacementRule>>,
+    /// Add the rules to the current ones instead. Not available in JSON.
+    #[serde(skip)]
+    pub keep_rules: bool,
+    /// Labels to set or remove. Other labels stay unchanged.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub labels: LabelChange,
+}
+
+impl VmChange {
+    /// The request that changes the VM `vm`.
+    pub fn request(self, vm: String) -> Result<v1::UpdateVmRequest, ApiError> {
+        let Self {
+            vcpus,
+            memory_mib,
+            cpu_profile,
+            kernel,
+            initrd,
+            cmdline,
+            cloud_init,
+            memory_target_mib,
+            restart,
+            priority,
+            host,
+            rules,
+            placement_rules: rule_objects,
+            keep_rules,
+            labels,
+        } = self;
+        // The cluster would take 0 for all of the memory.
+        if memory_target_mib == Some(0) {
+            let message = "memory_target_mib must be between 16 and the memory size of the VM, got 0";
+            return Err(invalid("memory_target_mib", message));
+        }
+        let rules = placement_rules(rules, rule_objects)?;
+        let (set_labels, remove_labels) = labels.split();
+        Ok(v1::UpdateVmRequest {
+            request_id: String::new(),
+            vm,
+            vcpus: vcpus.unwrap_or_default(),
+            memory_mib: memory_mib.unwrap_or_default(),
+            cpu_profile: cpu_profile.unwrap_or_default(),
+            kernel,
+            initrd,
+            cmdline,
+            clear_cloud_init: matches!(cloud_init, Some(None)),
+            cloud_init: cloud_init.flatten().map(v1::CloudInitChange::from),
+            memory_target_mib,
+            restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
+            priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
+            host,
+            clear_rules: rules.is_some() && !keep_rules,
+            rules: rules.unwrap_or_default(),
+            set_labels,
+            remove_labels,
+        })
+    }
+}
+
+/// Changes to the cloud-init configuration of a VM. Absent fields stay unchanged. A change of any field except
+/// `hostname` makes cloud-init set the guest up again.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CloudInitChange {
+    /// User data for cloud-init, at most 16 KiB; null removes it. It may contain secrets, so REST answers never include
+    /// it.
+    #[serde(default, deserialize_with = "text_as_bytes")]
+    #[schema(value_type = Option<String>, write_only)]
+    pub user_data: Option<Vec<u8>>,
+    /// Host name of the guest; null selects the name of the VM.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub hostname: Option<String>,
+    /// Public SSH keys, as lines of `authorized_keys`, that replace all current ones; null removes them.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub ssh_keys: Option<Vec<String>>,
+    /// Network configuration for cloud-init, at most 8 KiB; null selects the generated one.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub network_config: Option<String>,
+}
+
+/// Its user data may hold secrets.
+impl std::fmt::Debug for CloudInitChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CloudInitChange").finish_non_exhaustive()
+    }
+}
+
+impl From<CloudInitChange> for v1::CloudInitChange {
+    fn from(change: CloudInitChange) -> Self {
+        let CloudInitChange {
+            user_data,
+            hostname,
+            ssh_keys,
+            network_config,
+        } = change;
+        // The cluster clears an option before it sets it, so an empty value removes it.
+        Self {
+            clear_user_data: user_data.is_some(),
+            clear_hostname: hostname.is_some(),
+            clear_ssh_keys: ssh_keys.is_some(),
+            clear_network_config: network_config.is_some(),
+            set: Some(v1::CloudInit {
+                user_data: user_data.unwrap_or_default(),
+                hostname: hostname.unwrap_or_default(),
+                ssh_keys: ssh_keys.unwrap_or_default(),
+                network_config: network_config.unwrap_or_default(),
+                user_data_bytes: 0,
+            }),
+        }
+    }
+}
+
+/// Reads `null` as the empty value, which removes a setting. Only a missing field is `None`.
+fn null_as_empty<'de, D, T>(input: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(Some(Option::<T>::deserialize(input)?.unwrap_or_default()))
+}
+
+fn text_as_bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<u8>>, D::Error> {
+    let text: Option<String> = null_as_empty(input)?;
+    Ok(text.map(String::into_bytes))
+}
+
+/// A part of an update, as a request that released controllers know.
+#[derive(Debug)]
+pub enum FallbackStep {
+    /// Size, host, rules and labels.
+    Spec(v1::ChangeVmRequest),
+    /// Restart policy and priority.
+    Availability(v1::SetVmAvailabilityRequest),
+    /// Balloon target.
+    Memory(v1::SetVmMemoryRequest),
+}
+
+/// The requests to send, in this order, after `update` was refused with `protocol_version`. Empty if they could not make
+/// all of its changes, so that the refusal stands.
+///
+/// The balloon target comes last: the oldest release knows only that request, and so refuses before any change.
+pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
+    let v1::UpdateVmRequest {
+        request_id: _,
+        vm,
+        vcpus,
+        memory_mib,
+        cpu_profile,
+        kernel: None,
+        initrd: None,
+        cmdline: None,
+        clear_cloud_init: false,
+        cloud_init: None,
+        memory_target_mib,
+        restart,
+        priority,
+        host,
+        clear_rules,
+        rules,
+        set_labels,
+        remove_labels,
+    } = update
+    else {
+        return Vec::new();
+    };
+    if !cpu_profile.is_empty() {
+        return Vec::new();
+    }
+    let mut steps = Vec::new();
+    if restart != 0 || priority != 0 {
+        steps.push(FallbackStep::Availability(v1::SetVmAvailabilityRequest {
+            request_id: String::new(),
+            vm: vm.clone(),
+            restart,
+            priority,
+        }));
+    }
+    if let Some(memory_mib) = memory_target_mib {
+        steps.push(FallbackStep::Memory(v1::SetVmMemoryRequest {
+            request_id: String::new(),
+            vm: vm.clone(),
+            memory_mib,
+        }));
+    }
+    let spec = v1::ChangeVmRequest {
+        request_id: String::new(),
+        vm: String::new(),
+        vcpus,
+        memory_mib,
+        host,
+        clear_rules,
+        rules,
+        set_labels,
+        remove_labels,
+    };
+    // An update that changes nothing still needs an answer.
+    if spec != v1::ChangeVmRequest::default() || steps.is_empty() {
+        steps.insert(0, FallbackStep::Spec(v1::ChangeVmRequest { vm, ..spec }));
+    }
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn request(body: Value) -> v1::UpdateVmRequest {
+        let change: VmChange = from_value(body).unwrap();
+        change.request("web".to_owned()).unwrap()
+    }
+
+    #[test]
+    fn null_removes_a_setting_and_an_absent_key_keeps_it() {
+        let update = request(json!({"kernel": "linux", "initrd": null, "host": null, "rules": []}));
+        let expected = v1::UpdateVmRequest {
+            vm: "web".to_owned(),
+            kernel: Some("linux".to_owned()),
+            initrd: Some(String::new()),
+            host: Some(String::new()),
+            clear_rules: true,
+            ..v1::UpdateVmRequest::default()
+        };
+        assert_eq!(update, expected);
+        assert!(request(json!({"cloud_init": null})).clear_cloud_init);
+
+        let update = request(json!({"cloud_init": {"user_data": "#!/bin/sh", "ssh_keys": null}}));
+        assert!(!update.clear_cloud_init);
+        let cloud = update.cloud_init.unwrap();
+        assert!(cloud.clear_ssh_keys && !cloud.clear_hostname && !cloud.clear_network_config);
+        assert_eq!(cloud.set.unwrap().user_data, b"#!/bin/sh");
+    }
+
+    #[test]
+    fn the_fallback_has_only_the_steps_that_it_needs_and_the_balloon_last() {
+        use FallbackStep::{Availability, Memory, Spec};
+        let steps = |body| fallback_steps(request(body));
+        let all = steps(json!({"memory_target_mib": 64, "priority": "high", "vcpus": 2}));
+        assert!(matches!(&all[..], [Spec(spec), Availability(_), Memory(_)] if spec.vm == "web"));
+        assert!(matches!(steps(json!({"memory_target_mib": 64}))[..], [Memory(_)]));
+        assert!(matches!(steps(json!({}))[..], [Spec(_)]));
+    }
+
+    #[test]
+    fn a_setting_that_only_an_update_has_prevents_the_whole_fallback() {
+        for mut body in [
+            json!({"cpu_profile": "host"}),
+            json!({"kernel": "linux"}),
+            json!({"initrd": null}),
+            json!({"cmdline": ""}),
+            json!({"cloud_init": null}),
+            json!({"cloud_init": {}}),
+        ] {
+            body["priority"] = json!("high");
+            assert!(fallback_steps(request(body.clone())).is_empty(), "{body}");
+        }
+    }
+
+    #[test]
+    fn no_log_has_user_data() {
+        let change: CloudInitChange = from_value(json!({"user_data": "password: x"})).unwrap();
+        assert_eq!(format!("{change:?}"), "CloudInitChange { .. }");
+    }
+}
