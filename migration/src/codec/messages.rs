@@ -205,7 +205,7 @@ pub struct StateFrame {
     /// From the source's connect until it began to pause, µs.
     #[prost(uint64, tag = "9")]
     pub before_blackout_us: u64,
-    /// How dirty pages were found: "bitmap" or "ring".
+    /// How dirty pages were found: "bitmap", or "none" for a VMM upgrade.
     #[prost(string, tag = "10")]
     pub tracker: String,
     /// Highest throttle of each vCPU before the pause, percent of its time.

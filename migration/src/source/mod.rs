@@ -72,7 +72,7 @@ pub struct Params {
     pub cpu_profile: String,
     /// Who made the CPU that the guest sees, as CPUID has it.
     pub cpu_vendor: String,
-    /// How dirty pages are found, for the receipt: `"bitmap"` or `"ring"`.
+    /// How dirty pages are found, for the receipt: `"bitmap"`, or `"none"` for a VMM upgrade.
     pub tracker: &'static str,
     /// Whether the connection that `dial` makes has passed the memory itself: no page is sent, no dirty log is
     /// needed.
