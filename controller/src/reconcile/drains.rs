@@ -169,12 +169,14 @@ impl HostDrain<'_> {
             .find(|vm| vm.desired_running && !was_stopped(vm))
     }
 
-    /// A user's shutdown takes the place of the drain's, but gives the guest no more time than that would have.
+    /// A user's shutdown takes the place of the drain's, but gives the guest no more time than that would have. A restart
+    /// does not.
     fn has_ignored_users_shutdown(&self, vm: &Vm) -> bool {
         let stuck = self.entry(name_of(vm)).filter(|entry| entry.reason.is_some());
         let stuck_ms = stuck.map_or(u64::MAX, |entry| entry.since_ms.saturating_add(STUCK_AFTER_MS));
         self.drain.on_stuck() == OnStuck::Stop
             && vm.shutdown != 0
+            && !vm.restarting
             && vm.force_after_ms != SHUTDOWN_MS
             && vm.state() != VmState::Stopping
             && self.now_ms >= stuck_ms.min(self.drain.deadline_ms).saturating_add(SHUTDOWN_MS)
@@ -518,6 +520,22 @@ mod tests {
             apply(&mut state, force);
             assert_eq!(state.vm("deaf").unwrap().state(), VmState::Stopping);
         }
+    }
+
+    #[test]
+    fn a_guest_that_ignores_its_restart_is_shut_down_by_the_drain() {
+        let mut state = draining(&[("deaf", 400)], OnStuck::Stop);
+        let restart = drover_proto::v1::RestartVmRequest {
+            name: "deaf".into(),
+            ..Default::default()
+        };
+        apply(&mut state, Kind::RestartVm(restart));
+        let deadline_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
+        let next = Drains.plan(&state, at(deadline_ms + SHUTDOWN_MS));
+        assert!(
+            matches!(&next[..], [Kind::NoteDrain(note)] if note.stops),
+            "{next:?}"
+        );
     }
 
     #[test]

@@ -28,7 +28,9 @@ impl Reconciler for Shutdowns {
         let before = std::mem::take(&mut self.0);
         let mut commands = Vec::new();
         for vm in state.vms() {
-            if vm.shutdown == 0 || vm.force_after_ms == 0 || vm.state() == VmState::Stopping {
+            // A restart is not forced while the host is lost; its time begins again when the host returns.
+            let waits = vm.state() == VmState::Stopping || (vm.restarting && vm.state() == VmState::Unknown);
+            if vm.shutdown == 0 || vm.force_after_ms == 0 || waits {
                 continue;
             }
             let Some(spec) = vm.spec.as_ref() else { continue };
@@ -50,7 +52,7 @@ impl Reconciler for Shutdowns {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{
-        CreateVm, DeleteVm, PlaceVm, ReportVmRequest, RestartVmRequest, ShutdownVm, StartVm,
+        CreateVm, DeleteVm, HostDown, PlaceVm, ReportVmRequest, RestartVmRequest, ShutdownVm, StartVm,
     };
 
     use super::*;
@@ -128,6 +130,21 @@ mod tests {
         let vm = state.vm("vm1").unwrap();
         assert!(vm.state() == VmState::Stopping && vm.desired_running && vm.restarting);
         assert!(task.plan(&state, later(begin, 20)).is_empty());
+    }
+
+    #[test]
+    fn a_restart_is_not_forced_while_its_host_is_lost() {
+        let (mut state, begin) = (running(), now());
+        let mut task = Shutdowns::default();
+        let restart = RestartVmRequest {
+            name: "vm1".into(),
+            force_after_ms: 10,
+            ..Default::default()
+        };
+        apply(&mut state, Kind::RestartVm(restart));
+        task.plan(&state, begin);
+        apply(&mut state, Kind::HostDown(HostDown { host: "host1".into() }));
+        assert!(task.plan(&state, later(begin, 10)).is_empty());
     }
 
     #[test]

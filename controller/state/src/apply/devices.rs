@@ -20,7 +20,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::restarts::explain_restart;
+use super::restarts::{check_restartable, explain_restart};
 use super::{Applied, Tx, bounded};
 use crate::fields::quoted;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
@@ -378,6 +378,8 @@ impl Tx<'_> {
         if !vm.restarting {
             return self.stop(name);
         }
+        // The next run after a lost host is left to the failover, which waits for the BMC and the grace period.
+        check_restartable(vm)?;
         let message = format!("the guest of {name} has not shut down in time: its restart is forced");
         self.vm_event("vm.restarting", name, message);
         self.force_restart(name);

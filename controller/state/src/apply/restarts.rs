@@ -54,7 +54,7 @@ impl Tx<'_> {
 }
 
 /// A restart never overrides a stop or a hold, and so needs no admission control: that takes `StartVm`.
-fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
+pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
     check_not_deleting("name", vm)?;
     check_no_restore("name", vm)?;
     let name = &spec_of(vm).name;

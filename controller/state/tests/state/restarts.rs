@@ -251,17 +251,10 @@ fn the_shutdown_of_a_drain_replaces_the_restart() {
 
 #[test]
 fn a_vm_without_a_lease_waits_for_its_lost_host() {
-    for (restart, late) in [
-        (graceful(), None),
-        (forced(), None),
-        (restart_vm("vm1", false, 1), Some(time_is_over(1))),
-    ] {
+    for restart in [graceful(), forced()] {
         let mut c = running();
         c.ok(restart);
         c.ok(host_down("host2"));
-        if let Some(late) = late {
-            c.ok(late);
-        }
         assert!(reason(&c).contains("confirm-off"), "{}", reason(&c));
         assert_eq!(c.refused(place("vm1", "host1", 1)), Code::VmState);
         c.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
@@ -277,7 +270,9 @@ fn the_restart_of_a_vm_with_a_lease_continues_on_its_host_or_ends_by_failover() 
     let mut c = running_as(highly_available(create("vm1")));
     c.ok(graceful());
     c.ok(host_down("host2"));
-    assert_eq!(c.refused(forced()), Code::HostDown);
+    for force in [forced(), time_is_over(1)] {
+        assert_eq!(c.refused(force), Code::HostDown);
+    }
     let mut returned = c.clone();
     returned.ok(host_up("host2", "boot-1"));
     assert!(reason(&returned).starts_with("restarting"));
