@@ -304,6 +304,10 @@ impl Tx<'_> {
         };
         let known = spec_of(self.vm_mut(name));
         let uuid = known.uuid.clone();
+        // An agent that reports no UUID drops these counters too. Another instance id would make cloud-init run again.
+        let counted = if spec.uuid.is_empty() { known } else { spec };
+        let (cloud_init_revision, cloud_init_instance) =
+            (counted.cloud_init_revision, counted.cloud_init_instance);
         let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision);
         let changed =
             is_new || revisions(spec) > revisions(known) || host_wins && revisions(spec) == revisions(known);
@@ -333,6 +337,8 @@ impl Tx<'_> {
                 name: name.to_owned(),
                 uuid,
                 cloud_init,
+                cloud_init_revision,
+                cloud_init_instance,
                 cpu_profile,
                 ..spec.clone()
             });

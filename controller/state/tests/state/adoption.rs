@@ -648,6 +648,28 @@ fn a_missing_invalid_or_taken_uuid_in_a_report_is_not_adopted() {
 }
 
 #[test]
+fn the_report_of_an_older_agent_keeps_the_instance_id_of_cloud_init() {
+    let mut old = cluster();
+    old.ok(create("one"));
+    old.ok(update("one", |asked| asked.cloud_init = Some(Default::default())));
+    old.run("one", "host1");
+    let Kind::AdoptHost(mut said) = report_of("host1", &old.state) else {
+        unreachable!()
+    };
+    let told = said.runs.as_mut().unwrap().vms[0].desired.as_mut().unwrap();
+    let spec = told.spec.as_mut().unwrap();
+    assert_eq!(spec.cloud_init_instance, 1);
+    spec.uuid.clear();
+    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+    let mut c = restored(&old.state, &old);
+    c.ok(Kind::AdoptHost(said));
+    end_recovery(&mut c);
+    is_on(&c, "one", "host1", 1);
+    let spec = c.vm("one").spec.as_ref().unwrap();
+    assert_eq!((spec.cloud_init_revision, spec.cloud_init_instance), (1, 1));
+}
+
+#[test]
 fn a_reported_vm_inherits_nothing_from_the_backups_vm_of_its_name() {
     let mut old = cluster();
     let cloud_init = Some(CloudInit {
