@@ -77,7 +77,7 @@ view_enum! {
         Refused = "refused",
         /// A dry run found that the VM can be upgraded.
         WouldUpgrade = "would-upgrade",
-        /// The VM was skipped after an earlier failure.
+        /// The VM was skipped after an earlier failure; if `migration` is set, `ctl` stopped waiting for its upgrade.
         NotTried = "not-tried",
     }
 }
@@ -121,7 +121,10 @@ impl UpgradeView {
             ),
             UpgradeOutcome::UpToDate => format!("{vm} is up to date: VMM {}", vmm(&self.before)),
             UpgradeOutcome::WouldUpgrade => format!("{vm} can be upgraded to VMM {}", vmm(&self.installed)),
-            UpgradeOutcome::NotTried => format!("{vm} was skipped"),
+            UpgradeOutcome::NotTried => match &self.migration {
+                Some(id) => format!("the upgrade of {vm} continues as {id}"),
+                None => format!("{vm} was skipped"),
+            },
             outcome => format!("{vm}: {outcome}{why}"),
         }
     }
@@ -157,6 +160,14 @@ mod tests {
         assert!(!up_to_date(Some(build("a1")), Some(&build("a2"))));
         assert!(!up_to_date(None, None), "neither is known");
         assert!(!up_to_date(Some(build("a1")), None));
+    }
+
+    #[test]
+    fn an_upgrade_that_was_not_watched_to_its_end_is_not_called_skipped() {
+        let mut view = UpgradeView::new(&vm(None), None);
+        assert_eq!(view.sentence(), "vm1 was skipped");
+        view.migration = Some("m1".to_owned());
+        assert_eq!(view.sentence(), "the upgrade of vm1 continues as m1");
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub struct State {
     pub lose_answers: u32,
     /// VMs, each with the states that the next reads show.
     pub vms: BTreeMap<String, (v1::Vm, Vec<v1::VmState>)>,
+    /// The VM that has the name after the next deletion.
+    pub after_deletion: Option<v1::Vm>,
     /// Calls that this controller is too old for.
     pub unknown_calls: Vec<&'static str>,
     /// Updates of VMs.
@@ -492,6 +494,9 @@ impl Controller for Service {
             return Err(no_vm(&request.name));
         };
         vm.deleting = true;
+        if let Some(next) = state.after_deletion.take() {
+            state.vms.insert(request.name, (next, vec![]));
+        }
         answer(state, vm)
     }
 

@@ -139,3 +139,16 @@ fn delete_lists_what_it_leaves_behind() {
         "vm1 deleted\nleft behind: volume data, snapshot s1\n"
     );
 }
+
+#[test]
+fn delete_waits_for_the_deleted_vm_and_not_for_a_new_one_with_its_name() {
+    for (deleting, exit) in [(true, 7), (false, 0)] {
+        let fake = with_vm1(vm("vm1", VmState::Running));
+        fake.state().after_deletion = Some(v1::Vm {
+            deleting,
+            ..vm("vm1", VmState::Running)
+        });
+        let ended = fake.run("vm delete vm1 --timeout 1ms");
+        assert_eq!(ended.code, Some(exit), "{ended:?}");
+    }
+}

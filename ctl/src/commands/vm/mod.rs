@@ -369,7 +369,8 @@ async fn await_goal(session: &Session, name: &str, timeout: Duration, goal: Goal
     let what = format!("{name} to be {}", goal.word());
     let wait = Wait::new(session.out, what, Deadline::after(timeout));
     let ask = async || match goal {
-        Goal::Gone => session.client.find_vm(name).await,
+        // A VM that is not being deleted is a new one with the same name.
+        Goal::Gone => Ok(session.client.find_vm(name).await?.filter(|vm| vm.deleting)),
         _ => session.client.vm(name).await.map(Some),
     };
     let status = |vm: &Option<v1::Vm>| {

@@ -270,7 +270,7 @@ async fn taken(
             let note = format!("cancelling {name} of {vm} (Ctrl-C again: stop watching)");
             session.out.note(&note);
             delete(session, vm, id).await?;
-            gone(session, begun, Deadline::never()).await?;
+            gone(session, begun, deadline).await?;
             let message = format!("{name} of {vm} was cancelled and removed");
             Err(CliError::new(
                 Exit::Interrupted,
