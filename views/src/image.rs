@@ -72,6 +72,12 @@ impl From<v1::ImageOnHost> for ImageOnHostView {
 }
 
 impl ImageChangeView {
+    /// The result for the image `name`.
+    pub fn new(name: String, hosts: Vec<v1::ImageOnHost>, down: Vec<String>) -> Self {
+        let hosts = hosts.into_iter().map(ImageOnHostView::from).collect();
+        Self { name, hosts, down }
+    }
+
     /// The hosts on which it did not fail, as a sentence after `done`, e.g. "a.raw imported to".
     pub fn sentence(&self, done: &str) -> String {
         let names = |unchanged| {

@@ -101,6 +101,25 @@ impl From<v1::Network> for NetworkView {
 }
 
 impl NetworkView {
+    /// A function that converts each of `networks`, with the problems that `hosts` report for it.
+    pub fn with_problems(
+        networks: &[v1::Network],
+        hosts: Vec<v1::Host>,
+    ) -> impl Fn(v1::Network) -> NetworkView + use<> {
+        let names = networks
+            .iter()
+            .flat_map(|network| [&network.name, &network.trunk]);
+        let known: BTreeSet<String> = names.cloned().chain(["vxlan".to_owned()]).collect();
+        move |network: v1::Network| {
+            let mut view = Self::from(network);
+            for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
+                view.note(&spec.name, &spec.networking, &known);
+                view.note_nat(&spec.name, &spec.nat);
+            }
+            view
+        }
+    }
+
     /// What it is, in a line: `vxlan 7, 10.1.0.0/24, MTU 1450`.
     pub fn what(&self) -> String {
         let subnet = self.subnet.as_deref().unwrap_or("no subnet");
@@ -108,7 +127,7 @@ impl NetworkView {
     }
 
     /// Adds what `host` says of this network in its `networking`: each part begins with what it is about, one of `known`, or is about all.
-    pub fn note(&mut self, host: &str, networking: &str, known: &BTreeSet<String>) {
+    fn note(&mut self, host: &str, networking: &str, known: &BTreeSet<String>) {
         let own = match self.kind {
             NetworkKind::Vxlan => "vxlan",
             NetworkKind::Bridge => self.trunk.as_deref().unwrap_or(&self.name),
@@ -123,7 +142,7 @@ impl NetworkView {
     }
 
     /// Adds why `host` cannot be its gateway host, as long as there is none.
-    pub fn note_nat(&mut self, host: &str, nat: &str) {
+    fn note_nat(&mut self, host: &str, nat: &str) {
         if self.nat && self.gateway_host.is_none() && nat != "ok" {
             let why = some(nat.to_owned()).unwrap_or_else(|| "it offers no tunnels".to_owned());
             self.problems

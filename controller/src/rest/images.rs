@@ -4,7 +4,7 @@ use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{DeleteImageRequest, ImportImageRequest, ListHostsRequest};
 use drover_proto::{ApiError, Code};
-use drover_views::{HostView, ImageChangeView, ImageOnHostView, ImageView};
+use drover_views::{HostView, ImageChangeView, ImageView};
 use futures_util::stream::unfold;
 use serde::Deserialize;
 use tonic::Status;
@@ -78,11 +78,7 @@ async fn import_image(
         let code = Code::parse(&failure.code).unwrap_or(Code::Internal);
         return Err(ApiError::new(code, format!("{}: {}", host.host, failure.message)).into());
     }
-    Ok(Json(ImageChangeView {
-        name,
-        hosts: imported.hosts.into_iter().map(ImageOnHostView::from).collect(),
-        down: imported.down,
-    }))
+    Ok(Json(ImageChangeView::new(name, imported.hosts, imported.down)))
 }
 
 /// Turns a body into the messages of an import. It reads only when the hosts can take more.
@@ -158,9 +154,5 @@ async fn delete_image(call: Call, At(name): At<String>, _: Input<Nothing>) -> An
         request_id: call.id(),
     };
     let hosts = message(call.api.delete_image(call.with(request))).await?.hosts;
-    Ok(Json(ImageChangeView {
-        name,
-        hosts: hosts.into_iter().map(ImageOnHostView::from).collect(),
-        down: Vec::new(),
-    }))
+    Ok(Json(ImageChangeView::new(name, hosts, Vec::new())))
 }

@@ -5,12 +5,12 @@ use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit, ListMigrationsRequest,
-    MigrateVmRequest, Migration, PostcopyMigrationRequest,
+    MigrateVmRequest, Migration, PostcopyMigrationRequest, WatchMigrationRequest,
 };
 use drover_views::requests::NewMigration;
 use drover_views::{DryRunView, MigrationView};
-use serde::Serialize;
-use utoipa::ToSchema;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -21,11 +21,14 @@ use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
 
 /// Hosts in one answer about all of them: a guest is watched for a second for each, one after the other.
 const FORECASTS_MAX: u64 = 5;
+/// How long a watch waits for a change.
+const WAIT_MS: u32 = 20_000;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_migrations, migrate_vm))
         .routes(routes!(get_migration))
+        .routes(routes!(watch_migration))
         .routes(routes!(cancel_migration))
         .routes(routes!(continue_by_postcopy))
         .routes(routes!(forecast_migration))
@@ -75,6 +78,47 @@ async fn get_migration(call: Call, At(id): At<String>) -> Answer<MigrationView> 
         allow_stale: false,
     };
     answer(call.api.get_migration(call.with(request))).await
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct WatchQuery {
+    /// Value of `seen` from the previous answer. If absent, the request returns immediately.
+    #[serde(default, deserialize_with = "super::request::number")]
+    #[param(value_type = Option<String>)]
+    seen: Option<u64>,
+}
+
+/// A migration, with the value to wait for its next change.
+#[derive(Debug, Serialize, ToSchema)]
+struct WatchedMigration {
+    /// The migration with its progress or receipt.
+    migration: MigrationView,
+    /// Fingerprint of `migration`, to pass as `seen` in the next request. It is valid at every controller.
+    seen: String,
+}
+
+/// Wait until a migration changes
+///
+/// The request returns when the migration differs from `seen` or has ended, and after 20 seconds at the latest.
+#[utoipa::path(get, path = "/migrations/{id}/watch", params(WatchQuery), responses((status = 200, body = WatchedMigration)))]
+async fn watch_migration(
+    call: Call,
+    At(id): At<String>,
+    Params(query): Params<WatchQuery>,
+) -> Answer<WatchedMigration> {
+    let request = WatchMigrationRequest {
+        id,
+        seen: query.seen.unwrap_or_default(),
+        wait_ms: WAIT_MS,
+    };
+    let watched = message(call.api.watch_migration(call.with(request))).await?;
+    Ok(Json(WatchedMigration {
+        migration: watched.migration.unwrap_or_default().into(),
+        // As a string, because JavaScript rounds numbers of 64 bits.
+        seen: watched.seen.to_string(),
+    }))
 }
 
 /// Cancel a migration; the VM stays on the source host

@@ -43,7 +43,6 @@ mod observe;
 mod open_requests;
 mod openapi;
 mod port;
-mod progress;
 mod request;
 mod snapshots;
 mod socket;
@@ -99,14 +98,12 @@ fn routes() -> OpenApiRouter<Rest> {
         ("vms", console::routes()),
         ("vms", connect::routes()),
         ("migrations", migrations::routes()),
-        ("migrations", progress::migration_routes()),
         ("hosts", hosts::routes()),
         ("hosts", bmc::routes()),
         ("volumes", volumes::routes()),
         ("networks", networks::routes()),
         ("images", images::routes()),
         ("snapshots", snapshots::routes()),
-        ("snapshots", progress::snapshot_routes()),
         ("events", events::routes()),
         ("cluster", openapi::routes()),
     ];

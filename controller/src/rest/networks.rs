@@ -1,11 +1,9 @@
 //! Networks.
 
-use std::collections::BTreeSet;
-
 use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{DeleteNetworkRequest, Host, ListHostsRequest, ListNetworksRequest, Network};
+use drover_proto::v1::{DeleteNetworkRequest, ListHostsRequest, ListNetworksRequest, Network};
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
 use drover_views::NetworkView;
@@ -59,21 +57,8 @@ async fn networks(
     let hosts = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale })))
         .await?
         .hosts;
-    let names = networks
-        .iter()
-        .flat_map(|network| [&network.name, &network.trunk]);
-    let known: BTreeSet<String> = names.cloned().chain(["vxlan".to_owned()]).collect();
-    let view = move |network: Network| with_problems(NetworkView::from(network), &hosts, &known);
+    let view = NetworkView::with_problems(&networks, hosts);
     Ok((networks, view))
-}
-
-/// Adds what hosts say is wrong with the network there.
-fn with_problems(mut view: NetworkView, hosts: &[Host], known: &BTreeSet<String>) -> NetworkView {
-    for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
-        view.note(&spec.name, &spec.networking, known);
-        view.note_nat(&spec.name, &spec.nat);
-    }
-    view
 }
 
 /// Create a network

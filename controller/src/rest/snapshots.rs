@@ -3,7 +3,8 @@
 use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, RestoreVmRequest, Snapshot,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetSnapshotRequest, ListSnapshotsRequest, RestoreVmRequest,
+    Snapshot,
 };
 use drover_proto::{ApiError, Code};
 use drover_views::{SnapshotView, VmView};
@@ -20,6 +21,7 @@ use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_snapshots))
+        .routes(routes!(get_snapshot))
         .routes(routes!(create_snapshot))
         .routes(routes!(delete_snapshot))
         .routes(routes!(restore_snapshot))
@@ -44,6 +46,17 @@ async fn list_snapshots(call: Call, Params(query): Params<SnapshotQuery>) -> Ans
     let number = |snapshot: &Snapshot| snapshot.id.trim_start_matches('s').parse().unwrap_or_default();
     let key = |snapshot: &Snapshot| ascending(number(snapshot));
     Ok(Json(query.part().of(snapshots, key, SnapshotView::from)?))
+}
+
+/// Show a snapshot with its progress
+#[utoipa::path(get, path = "/vms/{vm}/snapshots/{snapshot}", responses((status = 200, body = SnapshotView)))]
+async fn get_snapshot(call: Call, At((vm, name)): At<(String, String)>) -> Answer<SnapshotView> {
+    let request = GetSnapshotRequest {
+        vm,
+        name,
+        allow_stale: false,
+    };
+    answer(call.api.get_snapshot(call.with(request))).await
 }
 
 /// A new snapshot.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
 use drover_views::units::bytes;
-use drover_views::{BytesView, ImageChangeView, ImageOnHostView, ImageView, ReasonView};
+use drover_views::{BytesView, ImageChangeView, ImageView, ReasonView};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
@@ -111,7 +111,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
             };
             let client = &session.client;
             let answer = client.ask_with::<rpc::DeleteImage>(request, RetryPolicy::default(), REMOVE_TIMEOUT);
-            let view = change_view(&image, answer.await?.hosts, Vec::new());
+            let view = ImageChangeView::new(image, answer.await?.hosts, Vec::new());
             finish(session, &view, "deleted from")
         }
     }
@@ -134,7 +134,7 @@ async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
     };
     import.bar.finish();
     let (answer, blake3) = outcome?;
-    let view = change_view(&import.name, answer.hosts, answer.down);
+    let view = ImageChangeView::new(import.name.clone(), answer.hosts, answer.down);
     if !view.down.is_empty() {
         let down = view.down.join(", ");
         let text = format!("{down} is down; run the same command again when it is up");
@@ -480,14 +480,6 @@ fn name_of(args: &ImportArgs) -> Result<String> {
     Err(CliError::usage(format!(
         "invalid image name \"{name}\", expected 1 to {NAME_BYTES_MAX} ASCII characters without / and spaces, not beginning with a dot; choose one by --name"
     )))
-}
-
-fn change_view(name: &str, hosts: Vec<v1::ImageOnHost>, down: Vec<String>) -> ImageChangeView {
-    ImageChangeView {
-        name: name.to_owned(),
-        hosts: hosts.into_iter().map(ImageOnHostView::from).collect(),
-        down,
-    }
 }
 
 /// Waits until the hosts that have the image have told the controllers, so that the next command can use it. Returns what

@@ -198,18 +198,6 @@ async fn networks(session: &Session) -> Result<Vec<NetworkView>> {
         .await?
         .networks;
     let hosts = client.hosts(RetryPolicy::default()).await?;
-    let mut views: Vec<NetworkView> = networks.into_iter().map(NetworkView::from).collect();
-    let names = views
-        .iter()
-        .flat_map(|view| [Some(&view.name), view.trunk.as_ref()]);
-    let known = names.flatten().cloned().chain(["vxlan".to_owned()]).collect();
-    for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
-        views
-            .iter_mut()
-            .for_each(|view| view.note(&spec.name, &spec.networking, &known));
-        views
-            .iter_mut()
-            .for_each(|view| view.note_nat(&spec.name, &spec.nat));
-    }
-    Ok(views)
+    let view = NetworkView::with_problems(&networks, hosts);
+    Ok(networks.into_iter().map(view).collect())
 }

@@ -130,7 +130,8 @@ pub async fn follow(session: &Session, id: &str, deadline: Deadline) -> Result<(
     Err(aborted(&ended, false))
 }
 
-fn stopped(id: &str, last: Option<&MigrationView>) -> CliError {
+/// The error of a watch that Ctrl-C has ended.
+pub fn stopped(id: &str, last: Option<&MigrationView>) -> CliError {
     let phase = last.map_or_else(String::new, |view| format!(" ({})", view.phase));
     CliError::interrupted(format!("stopped watching {id}{phase}, the migration continues"))
 }

@@ -15,12 +15,12 @@ use drover_views::requests::NewMigration;
 use drover_views::{Compression, MigrationPhase, MigrationView, ReasonView};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::follow::{MigrationWatcher, aborted, timed_out, watch_lost};
+use self::follow::{MigrationWatcher, aborted, stopped, timed_out, watch_lost};
 use self::progress::Progress;
 use super::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_bandwidth, parse_duration, parse_percent, parse_streams, to_ms};
-use crate::wait::{Deadline, TimeoutArg, WAIT_DEFAULT, Wait, WaitStatus};
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
 
 /// `ctl migrate …`
 #[derive(Debug, Args)]
@@ -107,12 +107,9 @@ pub enum MigrationCommand {
     Cancel {
         /// ID of the migration, e.g. m1
         id: String,
-        /// Do not wait until the migration has ended
-        #[arg(long)]
-        no_wait: bool,
-        /// Stop waiting after this time
-        #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
-        timeout: Duration,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
     },
 }
 
@@ -166,7 +163,7 @@ pub async fn run(session: &Session, command: MigrationCommand) -> Result<()> {
             let migration = session.client.ask::<rpc::PostcopyMigration>(request).await?;
             session.out.done(&MigrationView::from(migration), &sentence)
         }
-        MigrationCommand::Cancel { id, no_wait, timeout } => cancel(session, &id, no_wait, timeout).await,
+        MigrationCommand::Cancel { id, wait } => cancel(session, &id, &wait).await,
     }
 }
 
@@ -277,7 +274,7 @@ pub async fn watch(
             () = deadline.passed() => break Err(timed_out(deadline, &seen.id, Some(&seen))),
             _ = interrupts.recv() => {
                 if cancelled {
-                    break Err(CliError::interrupted(format!("stopped watching {} ({}), the migration continues", seen.id, seen.phase)));
+                    break Err(stopped(&seen.id, Some(&seen)));
                 }
                 cancelled = true;
                 progress.note(&format!("cancelling {} (Ctrl-C again: stop watching)", seen.id));
@@ -312,10 +309,10 @@ async fn get(session: &Session, id: &str) -> Result<MigrationView> {
     Ok(session.client.ask::<rpc::GetMigration>(request).await?.into())
 }
 
-async fn cancel(session: &Session, id: &str, no_wait: bool, timeout: Duration) -> Result<()> {
+async fn cancel(session: &Session, id: &str, args: &WaitArgs) -> Result<()> {
     let mut seen = request_cancel(session, id).await?;
-    if !no_wait && !seen.ended() {
-        let wait = Wait::new(session.out, format!("{id} to end"), Deadline::after(timeout));
+    if !args.no_wait && !seen.ended() {
+        let wait = Wait::new(session.out, format!("{id} to end"), Deadline::after(args.timeout));
         let status = |view: &MigrationView| match view.ended() {
             true => WaitStatus::Done,
             false => WaitStatus::Pending(format!("it is in phase {}", view.phase)),

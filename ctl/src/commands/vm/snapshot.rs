@@ -12,8 +12,7 @@ use drover_views::{SnapshotPhase, SnapshotView, VmView};
 use super::state_and_reason;
 use crate::commands::{Session, parse_name};
 use crate::failure::{CliError, Exit, Result};
-use crate::units::parse_duration;
-use crate::wait::{Deadline, TimeoutArg, WAIT_DEFAULT, Wait, WaitStatus};
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
 
 /// `ctl vm snapshot …`
 #[derive(Debug, Subcommand)]
@@ -73,12 +72,9 @@ pub enum SnapshotCommand {
         vm: String,
         /// Name or ID of the snapshot
         snapshot: String,
-        /// Do not wait until the files are removed
-        #[arg(long)]
-        no_wait: bool,
-        /// Stop waiting after this time
-        #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
-        timeout: Duration,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
     },
 }
 
@@ -126,17 +122,12 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             let sentence = format!("{}, restored from {snapshot}", view.sentence());
             session.out.done(&view, &sentence)
         }
-        SnapshotCommand::Delete {
-            vm,
-            snapshot,
-            no_wait,
-            timeout,
-        } => {
+        SnapshotCommand::Delete { vm, snapshot, wait } => {
             let deleted = delete(session, &vm, &snapshot).await?;
-            if no_wait {
+            if wait.no_wait {
                 return session.out.done(&deleted, &deleted.sentence());
             }
-            gone(session, &deleted, Deadline::after(timeout)).await?;
+            gone(session, &deleted, Deadline::after(wait.timeout)).await?;
             let sentence = format!("{} of {vm} deleted", deleted.name);
             session.out.done(&deleted, &sentence)
         }
