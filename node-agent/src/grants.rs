@@ -35,13 +35,15 @@ impl LeaseTerms {
     /// These renew the lease, but never take it away: the cluster may already rely on it. VMMs check that as well, except
     /// older ones.
     pub fn request(self, epoch: u64, deadline_boottime_ns: u64, highest_revision: u64) -> GrantRequest {
-        let revision =
-            Some(self.revision).filter(|_| !drover_failpoints::seeded_bug("older-lease-terms-win"));
+        let revision = match drover_failpoints::seeded_bug("older-lease-terms-win") {
+            true => highest_revision,
+            false => self.revision,
+        };
         GrantRequest {
             epoch,
             deadline_boottime_ns,
-            without_lease: self.without_lease && revision.is_none_or(|revision| revision >= highest_revision),
-            lease_revision: revision,
+            without_lease: self.without_lease && revision >= highest_revision,
+            lease_revision: Some(revision),
         }
     }
 }

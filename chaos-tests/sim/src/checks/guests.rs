@@ -1,6 +1,6 @@
 //! Rules for what really runs: one runner for each VM, one writer for each volume, and no guest ends without a reason.
 
-use super::Memory;
+use super::{Memory, Wanted};
 use crate::cluster::cluster;
 use crate::kernel::MachineId;
 use crate::timeline::violation;
@@ -84,11 +84,14 @@ impl Memory {
         }
         // If its host were cut off now, it would fail over and run on.
         let wanted = self.wanted.get(&vmm.vm).filter(|run| run.epoch == vmm.epoch);
-        if vmm.without_lease && !self.is_recovering && wanted.is_some_and(|run| !run.without_lease) {
+        // Once the VMM has got the current terms, the agent's report of its lease may arrive at any moment.
+        let needs_lease =
+            |run: &Wanted| !run.without_lease || run.leased_revision == Some(vmm.lease_revision);
+        if vmm.without_lease && !self.is_recovering && wanted.is_some_and(needs_lease) {
             violation(
                 "lease-holds",
                 format!(
-                    "{} runs without a lease, but the cluster relies on one",
+                    "{} runs without a lease, but the cluster may rely on one",
                     place(vmm)
                 ),
             );

@@ -39,6 +39,8 @@ struct Wanted {
     host: String,
     epoch: u64,
     without_lease: bool,
+    /// The revision of its policy, if that asks for a lease.
+    leased_revision: Option<u64>,
 }
 
 /// What the checks remember.

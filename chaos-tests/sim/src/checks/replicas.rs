@@ -141,6 +141,7 @@ fn wanted(vm: &Vm) -> Option<(String, Wanted)> {
         host: host_of(vm).to_owned(),
         epoch: epoch_of(vm),
         without_lease: vm.without_lease,
+        leased_revision: (!vm.left_alone).then_some(vm.lease_revision),
     };
     Some((name.clone(), run))
 }

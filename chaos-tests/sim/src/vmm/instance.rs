@@ -44,6 +44,8 @@ pub struct Core {
     /// `None` if the VM could not be built, or was not received yet.
     pub guest: Option<Guest>,
     has_stale_disk: bool,
+    /// See [`Observed::lease_revision`].
+    lease_revision: u64,
     pub devices: Devices,
     pub snapshots: Snapshots,
     pub migrations: Migrations,
@@ -238,6 +240,7 @@ impl Instance {
             writes: if runs { core.devices.written() } else { Vec::new() },
             has_stale_disk: core.has_stale_disk,
             without_lease: core.permission.without_lease(),
+            lease_revision: core.lease_revision,
         }
     }
 }
@@ -263,6 +266,7 @@ impl Core {
             reason: None,
             guest: None,
             has_stale_disk: false,
+            lease_revision: 0,
             devices: Devices::default(),
             snapshots: Snapshots::default(),
             migrations: Migrations::default(),
@@ -373,6 +377,7 @@ impl Core {
     pub fn grant(&mut self, request: &GrantRequest) -> Result<(), ApiError> {
         let had_lease = !self.permission.without_lease();
         self.permission.grant(request)?;
+        self.lease_revision = self.lease_revision.max(request.lease_revision());
         if had_lease && self.permission.without_lease() {
             note_change();
         }

@@ -108,6 +108,8 @@ pub struct Observed {
     pub has_stale_disk: bool,
     /// Whether it runs on when no grant follows.
     pub without_lease: bool,
+    /// The highest revision of the lease policy in its grants.
+    pub lease_revision: u64,
 }
 
 /// All living VMMs.
