@@ -25,7 +25,7 @@ use crate::{CLUSTER, folder, net, say};
 /// The disk of the emulated host that is the image.
 const DISK: &str = "/dev/vda";
 const MEMORY_MIB: u64 = 512;
-/// The longest that its first boot may take, cloud-init included.
+/// The longest that a boot may take, cloud-init included.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1500);
 /// The longest that its kernel may take to say its first word.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -178,7 +178,7 @@ pub async fn drive() -> Result<()> {
     let vmm = start(&host, 2, &files, &mac).await?;
     // Its kernel finds what that VMM's end has left of its root, as the search for the kernel did before.
     let mut console = Shell::new(&vmm);
-    console.read_past("recovery complete", ANSWER_TIMEOUT).await?;
+    console.read_past("recovery complete", BOOT_TIMEOUT).await?;
     say(&Report::BootedAgain);
     vmm.kill().await
 }
