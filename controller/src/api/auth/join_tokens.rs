@@ -19,6 +19,10 @@ use crate::api::cluster::controllers;
 /// Adds the secret and the address. Machines join at the controller that was asked for the token, or else at the leader.
 pub(crate) fn prepare(api: &Shared, request: &mut CreateJoinTokenRequest) {
     super::secrets::ensure(&mut request.secret);
+    ensure_address(api, request);
+}
+
+fn ensure_address(api: &Shared, request: &mut CreateJoinTokenRequest) {
     if let Some(addr) = api.api_addr.get().filter(|_| request.address.is_empty()) {
         request.address = addr.to_string();
     }
@@ -67,7 +71,7 @@ pub(crate) async fn create(
 ) -> Result<CreatedJoinToken, ApiError> {
     check_secret("secret", &request.secret)?;
     let ca = call.api.issuer()?;
-    call.api.ensure_join_address(&mut request);
+    ensure_address(&call.api, &mut request);
     let addr = request.address.parse().map_err(|_| {
         let message = "machines join at a controller's api_listen: set it in the controllers' configuration";
         ApiError::new(Code::InvalidArgument, message).field("address")

@@ -226,12 +226,14 @@ impl Shared {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
             let request = Request::from_parts(metadata, Extensions::default(), message);
-            let path = PathAndQuery::from_static(path);
             let ours = |metadata: &MetadataMap| {
                 let checked = self.consensus.formation().check_metadata(metadata);
                 checked.map_err(|fault| lost(&fault.message))
             };
-            match grpc.unary(request, path, Encoded).await {
+            match grpc
+                .unary(request, PathAndQuery::from_static(path), Encoded)
+                .await
+            {
                 Ok(answer) => ours(answer.metadata()).map(|()| answer.into_inner()),
                 Err(status) if is_transport_error(&status) => Err(lost(status.message())),
                 Err(status) => ours(status.metadata()).and(Err(refusal_by(leader, path, &status))),
