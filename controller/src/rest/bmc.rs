@@ -48,6 +48,8 @@ async fn set_host_bmc(call: Call, At(name): At<String>, Input(bmc): Input<NewBmc
         user: bmc.user,
         password: bmc.password,
         certificate: bmc.certificate.unwrap_or_default(),
+        set_labels: Vec::new(),
+        remove_labels: Vec::new(),
     };
     answer(call.api.set_host_bmc(call.with(request))).await
 }

@@ -97,6 +97,9 @@ pub const NAT_DEFAULTS: u32 = 2;
 /// its restore needs.
 pub const IDENTITIES: u32 = 2;
 
+/// The labels of a host change in one command with its BMC.
+const LABELS_WITH_BMC: u32 = 2;
+
 /// The level that a controller needs to apply the command: the one in state.proto, unless it uses a later field.
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
@@ -107,6 +110,9 @@ pub fn level_of(kind: &Kind) -> u32 {
             CLUSTER_CPUS
         }
         Kind::RegisterHost(spec) if !spec.cpu_extensions.is_empty() => CLUSTER_CPUS,
+        Kind::SetHostBmc(set) if !set.set_labels.is_empty() || !set.remove_labels.is_empty() => {
+            LABELS_WITH_BMC
+        }
         Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
         Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,

@@ -118,12 +118,12 @@ async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewher
     assert!(report(&mut host1, "host1", "left-alone", 1, VmState::Running).await);
 
     let right = v1::SetHostBmcRequest {
-        request_id: String::new(),
         name: "host1".into(),
         url: bmc.url.clone(),
         user: "root".into(),
         password: "calvin".into(),
         certificate: bmc.shown.cert_pem.clone(),
+        ..Default::default()
     };
     let wrong_password = v1::SetHostBmcRequest {
         password: "hobbes".into(),

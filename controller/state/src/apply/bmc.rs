@@ -18,6 +18,7 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx, bounded};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
+use crate::labels::changed_labels;
 use crate::levels::SWITCH_ONS;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::State;
@@ -97,6 +98,11 @@ impl Tx<'_> {
         }
         let host = self.known_host("name", name)?;
         check_not_switching_off(host)?;
+        let labels = changed_labels(
+            &host.labels,
+            ("set_labels", &asked.set_labels),
+            ("remove_labels", &asked.remove_labels),
+        )?;
         host.changed_ms = now_ms;
         let is_down = host.state() == HostState::Down;
         let message = if asked.url.is_empty() {
@@ -122,6 +128,7 @@ impl Tx<'_> {
             )
         };
         self.host_event("host.bmc", name, message);
+        self.store_host_labels(name, labels);
         if is_down {
             self.schedule_switch_off(name);
         }

@@ -226,5 +226,10 @@ fn clear_memory_target(spec: &mut VmSpec) {
 /// `kernel`, and `spec.cloud_init.hostname` becomes `cloud_init.hostname`.
 pub fn with_field_of_request(fault: ApiError) -> ApiError {
     let field = fault.field.trim_start_matches("spec.").to_owned();
-    fault.field(field)
+    let message = fault.message.replacen(&fault.field, &field, 1);
+    ApiError {
+        field,
+        message,
+        ..fault
+    }
 }

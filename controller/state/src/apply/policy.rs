@@ -14,20 +14,26 @@ use crate::limits::REMOVED_HOSTS_MAX;
 
 impl Tx<'_> {
     pub(super) fn set_host_labels(&mut self, asked: &SetHostLabelsRequest) -> Applied {
-        let (now_ms, caller, name) = (self.now_ms, self.caller, &asked.name);
+        let name = &asked.name;
         let host = self.known_host("name", name)?;
         let labels = changed_labels(&host.labels, ("set", &asked.set), ("remove", &asked.remove))?;
-        if host.labels != labels {
-            host.labels = labels;
-            host.changed_ms = now_ms;
-            let labels = host.labels.join(", ");
-            self.host_event(
-                "host.labels",
-                name,
-                format!("{caller} set the labels of {name}: {labels}"),
-            );
-        }
+        self.store_host_labels(name, labels);
         Ok(self.host_response(name))
+    }
+
+    pub(super) fn store_host_labels(&mut self, name: &str, labels: Vec<String>) {
+        let Some(host) = self
+            .state
+            .hosts
+            .get_mut(name)
+            .filter(|host| host.labels != labels)
+        else {
+            return;
+        };
+        let message = format!("{} set the labels of {name}: {}", self.caller, labels.join(", "));
+        host.labels = labels;
+        host.changed_ms = self.now_ms;
+        self.host_event("host.labels", name, message);
     }
 
     pub(super) fn set_policy(&mut self, asked: &SetPolicyRequest) -> Applied {

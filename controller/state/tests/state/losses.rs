@@ -288,3 +288,22 @@ fn an_agent_that_gets_its_data_folder_back_keeps_its_vms_without_a_lease() {
     }
     assert_eq!(c.granted("host1"), ["alone@1"]);
 }
+
+#[test]
+fn a_bmc_and_labels_are_set_together_or_not_at_all() {
+    let mut c = running(2);
+    let set = |label: &str| {
+        Kind::SetHostBmc(SetHostBmcRequest {
+            name: "host1".into(),
+            url: "http://bmc1".into(),
+            set_labels: vec![label.into()],
+            ..SetHostBmcRequest::default()
+        })
+    };
+    assert_eq!(c.refused(set("no label")), Code::InvalidArgument);
+    assert_eq!(c.state.host("host1").unwrap().bmc, None);
+    c.ok(set("rack=a"));
+    let host = c.state.host("host1").unwrap();
+    assert!(host.bmc.is_some());
+    assert_eq!(host.labels, ["rack=a"]);
+}

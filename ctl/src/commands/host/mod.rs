@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use drover_proto::rpc;
 use drover_proto::v1::{self, HostState, SetHostBmcRequest, Vm, VmState};
+use drover_proto::{Code, rpc};
 use drover_views::HostView;
 
 use super::{Global, Session};
-use crate::client::RetryPolicy;
+use crate::client::{Client, RetryPolicy};
 use crate::failure::{CliError, Exit, Result};
 use crate::setup;
 use crate::units::parse_duration;
@@ -183,33 +183,59 @@ async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
 
 /// `ctl host set`
 async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
-    let (client, name) = (&session.client, &args.host);
+    let name = &args.host;
+    let sets_bmc = args.bmc.is_some() || args.no_bmc;
+    let host = match sets_bmc {
+        true => set_bmc(&session.client, args).await?,
+        false => set_labels(&session.client, args).await?,
+    };
+    let host = HostView::from(host);
     let mut done = Vec::new();
-    let mut changed = None;
-    if args.bmc.is_some() || args.no_bmc {
-        let answer = client.ask_with::<rpc::SetHostBmc>(bmc_of(args)?, RetryPolicy::default(), BMC_TIMEOUT);
-        let host = HostView::from(answer.await?);
+    if sets_bmc {
         done.push(match &host.bmc {
             None => format!("{name} has no BMC and is not powered off when it is lost"),
             Some(url) => format!("{name} is powered off by {url} when it is lost"),
         });
-        changed = Some(host);
     }
     if !args.labels.is_empty() || !args.remove.is_empty() {
-        let request = v1::SetHostLabelsRequest {
-            request_id: String::new(),
-            name: name.clone(),
-            set: args.labels.clone(),
-            remove: args.remove.clone(),
-        };
-        let host = HostView::from(client.ask::<rpc::SetHostLabels>(request).await?);
         done.push(match host.labels.as_slice() {
             [] => format!("{name} has no labels"),
             labels => format!("labels of {name}: {}", labels.join(", ")),
         });
-        changed = Some(host);
     }
-    changed.map_or(Ok(()), |host| session.out.done(&host, &done.join("; ")))
+    session.out.done(&host, &done.join("; "))
+}
+
+/// Sets BMC and labels by one request. Until all controllers are upgraded, the labels take a second one.
+async fn set_bmc(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {
+    let send = |request| client.ask_with::<rpc::SetHostBmc>(request, RetryPolicy::default(), BMC_TIMEOUT);
+    let mut request = bmc_of(args)?;
+    let host = match send(request.clone()).await {
+        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
+            (request.set_labels, request.remove_labels) = Default::default();
+            send(request).await?
+        }
+        answer => answer?,
+    };
+    let has_key = |key: &String| {
+        host.labels
+            .iter()
+            .any(|label| label.split('=').next() == Some(key))
+    };
+    if args.labels.iter().all(|label| host.labels.contains(label)) && !args.remove.iter().any(has_key) {
+        return Ok(host);
+    }
+    set_labels(client, args).await
+}
+
+async fn set_labels(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {
+    let request = v1::SetHostLabelsRequest {
+        request_id: String::new(),
+        name: args.host.clone(),
+        set: args.labels.clone(),
+        remove: args.remove.clone(),
+    };
+    client.ask::<rpc::SetHostLabels>(request).await
 }
 
 fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
@@ -240,6 +266,8 @@ fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
         user: login.0.to_owned(),
         password: login.1.to_owned(),
         certificate: read(&args.bmc_certificate)?,
+        set_labels: args.labels.clone(),
+        remove_labels: args.remove.clone(),
     })
 }
 
