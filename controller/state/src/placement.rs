@@ -16,7 +16,7 @@ use drover_proto::{ApiError, Code};
 use crate::affinity::{Rules, broken_rules};
 use crate::cpu::check_cpu;
 use crate::fields::{quoted, truncate};
-use crate::hosts::host_name;
+use crate::hosts::{host_name, is_drained};
 use crate::images::check_images;
 use crate::limits::{HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX};
 pub use crate::purpose::Purpose;
@@ -91,6 +91,20 @@ pub fn check_current_host(
     };
     let rules = Rules::new(state, spec, purpose);
     evaluate_host(state, spec, purpose, &rules, host, usage).map(|_| ())
+}
+
+/// Whether a VM that runs on `host` could boot again now: there, unless the host is drained, or on another one.
+pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result<(), ApiError> {
+    let rules = Rules::new(state, spec, Purpose::Start);
+    // The VM's own run makes room for the next one.
+    let fits = |host| evaluate_host(state, spec, Purpose::Start, &rules, host, Usage::default()).is_ok();
+    if state
+        .host(host)
+        .is_some_and(|host| !is_drained(host) && fits(host))
+    {
+        return Ok(());
+    }
+    select_host(state, spec, Purpose::Start).map(drop)
 }
 
 /// Whether any host could run the VM if all were up and empty. Otherwise the VM can never start in this cluster. `more`

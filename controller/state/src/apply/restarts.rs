@@ -14,7 +14,8 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
-use crate::state::{host_of, spec_of};
+use crate::placement::check_next_run;
+use crate::state::{host_of, occupies, spec_of};
 use crate::vm_checks::{check_no_restore, check_not_deleting};
 
 impl Tx<'_> {
@@ -34,6 +35,18 @@ impl Tx<'_> {
             // Starts a failed VM. The others are already waiting for their next run.
             _ => return self.start_vm(&StartVm { name: name.clone() }),
         }
+        check_next_run(self.state, spec_of(vm), host_of(vm)).map_err(|fault| {
+            let message = format!(
+                "{name} keeps running, because it could not start again: {}",
+                fault.message
+            );
+            ApiError::new(fault.code, message).field("name")
+        })?;
+        // A second request does not lift the time limit of the first.
+        let force_after_ms = match asked.force_after_ms {
+            0 if vm.restarting => vm.force_after_ms,
+            given => given,
+        };
         let kind = if asked.force { "forced restart" } else { "restart" };
         let message = format!("{} requested a {kind} of {name}", self.caller);
         self.vm_event("vm.restarting", name, message);
@@ -41,7 +54,7 @@ impl Tx<'_> {
         if asked.force {
             self.force_restart(name);
         } else {
-            self.press_power_button(name, asked.force_after_ms);
+            self.press_power_button(name, force_after_ms);
         }
         Ok(self.vm_response(name, true))
     }
@@ -59,7 +72,12 @@ pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
     check_no_restore("name", vm)?;
     let name = &spec_of(vm).name;
     let (code, message) = if !vm.desired_running {
-        let message = format!("{name} is stopped or shutting down; start it with `ctl vm start {name}`");
+        let message = match occupies(vm) {
+            true => format!(
+                "{name} is shutting down; `ctl vm stop {name}` ends it now, `ctl vm start {name}` starts it"
+            ),
+            false => format!("{name} is stopped; start it with `ctl vm start {name}`"),
+        };
         (Code::VmState, message)
     } else if vm.state() == VmState::Unknown {
         let message = format!(

@@ -5,7 +5,8 @@ use crate::recovery::{formed, pieces};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest, EndRecoveryRequest, FailOverVm, ForceOffVm,
-    HostSpec, MigrationPhase, NoteDrain, ReportVmRequest, ShutdownVm, SnapshotUpdate, VmState,
+    HostSpec, MigrationPhase, NoteDrain, ReportVmRequest, ShutdownVm, SnapshotUpdate, UpdateVmRequest,
+    VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, desired, host_of};
@@ -297,4 +298,30 @@ fn a_restored_backup_restarts_nothing() {
     assert_eq!(c.refused(graceful()), Code::Recovering);
     c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
     assert_eq!(c.refused(graceful()), Code::Held);
+}
+
+#[test]
+fn a_vm_that_could_not_start_again_keeps_running() {
+    let mut c = running();
+    c.ok(Kind::UpdateVm(UpdateVmRequest {
+        vm: "vm1".into(),
+        host: Some("host1".into()),
+        ..UpdateVmRequest::default()
+    }));
+    c.ok(Kind::CordonHost(CordonHostRequest {
+        name: "host1".into(),
+        ..CordonHostRequest::default()
+    }));
+    for restart in [graceful(), forced()] {
+        assert_eq!(c.refused(restart), Code::NoHostFits);
+    }
+    assert_eq!(status(&c), (VmState::Running, "host2", 1, false));
+}
+
+#[test]
+fn a_second_restart_keeps_the_time_limit_of_the_first() {
+    let mut c = running();
+    c.ok(restart_vm("vm1", false, 2_000));
+    c.ok(graceful());
+    assert_eq!(c.state.vm("vm1").unwrap().force_after_ms, 2_000);
 }
