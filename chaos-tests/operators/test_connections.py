@@ -126,3 +126,14 @@ def test_an_expired_certificate_is_refused(cluster: Cluster, tmp_path: Path) -> 
     assert refusal(valid_for(1)) is None
     expiring = valid_for(0)
     until("the refusal", lambda: "CERTIFICATE_EXPIRED" in str(refusal(expiring)))
+
+
+def test_curl_reads_the_refusal_of_an_upload_over_http2(cluster: Cluster, tmp_path: Path) -> None:
+    if not shutil.which("curl"):
+        skip("curl", "curl is not installed")
+    image = tmp_path / "image"
+    image.write_bytes(bytes(4 << 20))
+    upload = ["curl", "--http2", "--cacert", cluster.certificate, "-sS", "-X", "POST", "-T", str(image)]
+    # The reset of the stream overtook the answer in most attempts, not in all.
+    for _ in range(10):
+        assert run(*upload, "-w", "%{http_code}", f"{cluster.url}/api/v1/images/refused").endswith("401")

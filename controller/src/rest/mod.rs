@@ -17,7 +17,7 @@
 //! | `auth` | who calls |
 //! | `sso` | single sign-on of browsers |
 //! | `request`, `list`, `error` | what handlers take and answer |
-//! | `file_body`, `socket` | uploads; WebSockets |
+//! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
 //! | `openapi` | the description of all routes |
 //! | `web` | the files of the web console |
 //! | others | the routes of a subject |
@@ -47,6 +47,7 @@ mod request;
 mod snapshots;
 mod socket;
 mod sso;
+mod unread_body;
 mod vms;
 mod volumes;
 mod web;

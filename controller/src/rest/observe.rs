@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::Rest;
 use super::error::RestError;
 use super::file_body::is_upload;
+use super::unread_body::discard_when_dropped;
 use crate::request_id;
 
 /// How long an answer may take to begin; streams go on after that.
@@ -41,6 +42,11 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     let matched = request.extensions().get::<MatchedPath>().cloned();
     let route = matched.as_ref().map_or("other", MatchedPath::as_str);
     let limit = time_limit(&request);
+    let request = if is_data {
+        discard_when_dropped(request)
+    } else {
+        request
+    };
     let mut response = request_id::scope(&id, async {
         let response = match (check_length(request.uri()), limit) {
             (Ok(()), Some(limit)) => timeout(limit, next.run(request)).await,
