@@ -218,6 +218,9 @@ fn a_vm_gets_a_balloon_by_default_and_its_memory_is_set() {
         (Some(0), "vm1: memory 256 MiB, balloon target 128 MiB\n"),
         "{ended:?}"
     );
+    assert_eq!(fake.run("vm set vm1 --memory-size 64").code, Some(0));
+    let shrunk = fake.state().updates.pop().unwrap();
+    assert_eq!((shrunk.memory_mib, shrunk.memory_target_mib), (64, None));
     fake.state()
         .vms
         .get_mut("vm1")

@@ -117,8 +117,8 @@ cloud-init require a stopped VM.";
 
 /// The options of `ctl vm set`, of which at least one is required.
 #[rustfmt::skip]
-const SETTINGS: [&str; 27] = [
-    "memory", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
+const SETTINGS: [&str; 28] = [
+    "memory", "memory_size", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
     "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels",
     "user_data", "hostname", "ssh_keys", "network_config", "no_cloud_init",
     "no_user_data", "no_hostname", "no_ssh_keys", "no_network_config",
@@ -131,10 +131,13 @@ const SETTINGS: [&str; 27] = [
 pub struct SetArgs {
     /// Name of the VM
     pub vm: String,
-    /// Memory in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB. For a running VM, sets
-    /// the memory that the guest may use (requires a balloon)
+    /// Memory in MiB or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), rounded up to whole MiB. Sets the memory that the
+    /// guest may use, by its balloon; resizes a stopped VM that has no balloon or less memory
     #[arg(long, value_parser = parse_mib, value_name = "SIZE")]
     pub memory: Option<u64>,
+    /// Memory size of the VM, which its host reserves; the VM must be stopped
+    #[arg(long, value_parser = parse_mib, value_name = "SIZE")]
+    pub memory_size: Option<u64>,
     /// Number of vCPUs, 1 to 32; the VM must be stopped
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     pub vcpus: Option<u32>,
@@ -295,6 +298,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     let SetArgs {
         vm: name,
         memory,
+        memory_size,
         vcpus,
         cpu_profile,
         wait,
@@ -315,11 +319,11 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         clear_cloud,
     } = args;
     let vm = session.client.vm(&name).await?;
-    let memory_target_mib = memory.filter(|mib| uses_balloon(&vm, *mib));
+    let memory_target_mib = memory.filter(|mib| memory_size.is_some() || uses_balloon(&vm, *mib));
     let before = vm.spec.unwrap_or_default();
     let change = VmChange {
         vcpus,
-        memory_mib: memory.filter(|_| memory_target_mib.is_none()),
+        memory_mib: memory_size.or(memory.filter(|_| memory_target_mib.is_none())),
         cpu_profile,
         kernel: image.or(no_image.then(String::new)),
         initrd: initrd.or((no_image || no_initrd).then(String::new)),
@@ -344,7 +348,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     ];
     let answer = update(&session.client, change.request(name.clone())?).await;
     let mut vm = answer.map_err(|mut error| {
-        let grows = memory_target_mib.is_some_and(|mib| mib > before.memory_mib);
+        let grows = memory_size.is_none() && memory_target_mib.is_some_and(|mib| mib > before.memory_mib);
         if grows && matches!(error.exit, Exit::Usage | Exit::Refused) {
             error.message += "; to give the VM more memory, stop it first";
         }
