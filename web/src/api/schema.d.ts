@@ -11,7 +11,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List who changed what, the newest first */
+        /** List the audit log, newest first */
         get: operations["list_audit"];
         put?: never;
         post?: never;
@@ -38,6 +38,86 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/cluster/authority": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Give the cluster's CA, or its successor, to the controllers
+         * @description The controllers then renew the certificates of all hosts and controllers.
+         */
+        post: operations["set_authority"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/backup": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Download a backup of the controllers' state
+         * @description The file is the same as that of `ctl cluster backup`. It contains secrets, but no volumes or snapshots.
+         */
+        get: operations["get_backup"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/balance-plan": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show the migrations that would best balance the load of the hosts
+         * @description No VM is migrated. The answer has only one page, which is empty if the hosts are balanced.
+         */
+        get: operations["plan_balance"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/end-recovery": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * End the recovery after a restore
+         * @description Hosts that have not reported their VMs count as lost, and VMs can start again.
+         */
+        post: operations["end_recovery"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/cluster/policy": {
         parameters: {
             query?: never;
@@ -45,15 +125,36 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Show how the cluster places VMs */
+        /** Show the placement policy */
         get: operations["get_policy"];
         put?: never;
         post?: never;
         delete?: never;
         options?: never;
         head?: never;
-        /** Change how the cluster places VMs */
+        /** Change the placement policy */
         patch: operations["change_policy"];
+        trace?: never;
+    };
+    "/api/v1/cluster/restore": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Restore a backup in a new cluster with the same ID
+         * @description The backup's users and tokens replace the current ones, including the token of this request. No VM starts or stops
+         *     until `awaited_hosts` is null.
+         */
+        post: operations["restore_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/cluster/step-down": {
@@ -73,6 +174,47 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/controllers": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Add a controller, or replace one
+         * @description The controller joins when it starts with an empty `data_dir`. Until then its role is `awaited`.
+         */
+        post: operations["add_controller"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/controllers/{controller}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the controller */
+                controller: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /** Remove a controller from the cluster */
+        delete: operations["remove_controller"];
+        options?: never;
+        head?: never;
+        /** Change the address of a controller */
+        patch: operations["move_controller"];
+        trace?: never;
+    };
     "/api/v1/events": {
         parameters: {
             query?: never;
@@ -82,9 +224,9 @@ export interface paths {
         };
         /**
          * List events, or follow them
-         * @description With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its number as `id`. After an
-         *     interruption it goes on behind `Last-Event-ID`; if that event is no longer kept, the answer is 410 `gone`: read the
-         *     objects anew then.
+         * @description With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its sequence number as
+         *     `id`. After an interruption the stream resumes after `Last-Event-ID`. If events since then are no longer stored, the
+         *     answer is 410 `gone`; read the objects again in that case.
          */
         get: operations["list_events"];
         put?: never;
@@ -126,7 +268,7 @@ export interface paths {
         get: operations["get_host"];
         put?: never;
         post?: never;
-        /** Remove a host without VMs for good */
+        /** Remove a host that has no VMs from the cluster permanently */
         delete: operations["remove_host"];
         options?: never;
         head?: never;
@@ -146,9 +288,33 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Stop draining a host; VMs that have moved stay where they are */
+        /** Abort a drain; migrated VMs stay on their new hosts */
         post: operations["abort_drain"];
         delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/hosts/{host}/bmc": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Set the BMC that powers a host off when it is lost
+         * @description The request is refused if the BMC does not respond.
+         */
+        post: operations["set_host_bmc"];
+        /** Remove the BMC of a host */
+        delete: operations["remove_host_bmc"];
         options?: never;
         head?: never;
         patch?: never;
@@ -165,8 +331,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Check a host for what is wrong or slow
-         * @description Takes a few seconds if other hosts cannot reach it.
+         * Check a host for configuration and performance problems
+         * @description The check takes a few seconds if other hosts cannot reach the host.
          */
         get: operations["check_host"];
         put?: never;
@@ -191,7 +357,7 @@ export interface paths {
         put?: never;
         /**
          * Confirm that a lost host is off, so that its VMs may start elsewhere
-         * @description If it is not off, they run twice and destroy their disks.
+         * @description If the host is not off, its VMs run twice and corrupt their disks.
          */
         post: operations["confirm_host_off"];
         delete?: never;
@@ -212,7 +378,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Place no more VMs on a host */
+        /** Cordon a host: place no new VMs on it */
         post: operations["cordon_host"];
         delete?: never;
         options?: never;
@@ -234,7 +400,7 @@ export interface paths {
         put?: never;
         /**
          * Migrate all VMs away from a host
-         * @description The answer comes at once. The host is safe to reboot when its `drain.phase` is `empty`.
+         * @description The request returns immediately. The host is safe to reboot when its `drain.phase` is `empty`.
          */
         post: operations["drain_host"];
         delete?: never;
@@ -253,7 +419,7 @@ export interface paths {
             };
             cookie?: never;
         };
-        /** Show what a drain would do */
+        /** Show the migrations that a drain would perform */
         get: operations["plan_drain"];
         put?: never;
         post?: never;
@@ -295,7 +461,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Place VMs on a host again, and migrate back those that a drain moved away */
+        /** Uncordon a drained host, and migrate its VMs back */
         post: operations["restore_host"];
         delete?: never;
         options?: never;
@@ -315,7 +481,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Place VMs on a host again */
+        /** Uncordon a host: allow new VMs on it again */
         post: operations["uncordon_host"];
         delete?: never;
         options?: never;
@@ -352,7 +518,13 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        post?: never;
+        /**
+         * Upload an image to all hosts that are up
+         * @description The body is the file. An interrupted upload leaves nothing on the hosts. The request is refused if it fails on every
+         *     host; otherwise check `hosts` and `down` in the answer, and repeat the request for the hosts that lack the image.
+         *     `Idempotency-Key` is ignored, because a repetition changes nothing on hosts that have the file.
+         */
+        post: operations["import_image"];
         /** Delete an image from all hosts */
         delete: operations["delete_image"];
         options?: never;
@@ -371,7 +543,7 @@ export interface paths {
         put?: never;
         /**
          * Create a token with which a new machine joins the cluster
-         * @description Only this answer has its `text`, which is typed after `ctl join` on the machine.
+         * @description The secret `text` is returned only once. Pass it to `ctl join` on the new machine.
          */
         post: operations["create_join_token"];
         delete?: never;
@@ -387,12 +559,12 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List the migrations, the newest first */
+        /** List the migrations, newest first */
         get: operations["list_migrations"];
         put?: never;
         /**
          * Migrate a running VM to another host
-         * @description The answer comes at once; `GET /migrations/{id}` says how far it is.
+         * @description The request returns immediately; `GET /migrations/{id}` shows the progress.
          */
         post: operations["migrate_vm"];
         delete?: never;
@@ -406,12 +578,12 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
-        /** Show a migration, its progress or its receipt */
+        /** Show a migration with its progress or receipt */
         get: operations["get_migration"];
         put?: never;
         post?: never;
@@ -426,14 +598,14 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         get?: never;
         put?: never;
-        /** Cancel a migration; the VM stays where it is */
+        /** Cancel a migration; the VM stays on the source host */
         post: operations["cancel_migration"];
         delete?: never;
         options?: never;
@@ -446,15 +618,38 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         get?: never;
         put?: never;
-        /** Let a migration with `allow_postcopy` continue by post-copy now */
+        /** Switch a migration that was started with `allow_postcopy` to post-copy now */
         post: operations["continue_by_postcopy"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/migrations/{id}/watch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Wait until a migration changes
+         * @description The request returns when the migration differs from `seen` or has ended, and after 20 seconds at the latest.
+         */
+        get: operations["watch_migration"];
+        put?: never;
+        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -497,7 +692,7 @@ export interface paths {
         delete: operations["delete_network"];
         options?: never;
         head?: never;
-        /** Change which addresses VMs get in a network */
+        /** Change the address assignment of a network */
         patch: operations["change_network"];
         trace?: never;
     };
@@ -508,7 +703,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** This description */
+        /** Get this OpenAPI document */
         get: operations["get_description"];
         put?: never;
         post?: never;
@@ -525,15 +720,15 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Show who you are and what you may do */
+        /** Show the identity and the roles of the caller */
         get: operations["get_session"];
         put?: never;
         /**
          * Log in as a browser
-         * @description The answer sets the session's cookie. Programs use a token instead.
+         * @description The answer sets the session cookie. Programs use a token instead.
          */
         post: operations["log_in"];
-        /** Log out; the token is not taken any more */
+        /** Log out, and revoke the session or token of the request */
         delete: operations["log_out"];
         options?: never;
         head?: never;
@@ -547,7 +742,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List the snapshots, the oldest first */
+        /** List the snapshots, oldest first */
         get: operations["list_snapshots"];
         put?: never;
         post?: never;
@@ -562,7 +757,7 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
@@ -582,7 +777,7 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
@@ -604,12 +799,12 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List tokens and sessions, the newest first */
+        /** List tokens and sessions, newest first */
         get: operations["list_tokens"];
         put?: never;
         /**
          * Create a token for a program
-         * @description Only this answer has its `text`, which the program sends in the header `Authorization: Bearer TEXT`.
+         * @description The secret `text` is returned only once. The program sends it in the header `Authorization: Bearer TEXT`.
          */
         post: operations["create_token"];
         delete?: never;
@@ -623,7 +818,7 @@ export interface paths {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
@@ -670,11 +865,11 @@ export interface paths {
         get: operations["get_user"];
         put?: never;
         post?: never;
-        /** Delete a user with its tokens */
+        /** Delete a user and the user's tokens */
         delete: operations["delete_user"];
         options?: never;
         head?: never;
-        /** Change a user's roles or password, or disable it */
+        /** Change a user's roles or password, or disable the user */
         patch: operations["change_user"];
         trace?: never;
     };
@@ -688,7 +883,7 @@ export interface paths {
         /** List the VMs */
         get: operations["list_vms"];
         put?: never;
-        /** Create a VM, and start it with `start` */
+        /** Create a VM, and optionally start it */
         post: operations["create_vm"];
         delete?: never;
         options?: never;
@@ -710,14 +905,17 @@ export interface paths {
         get: operations["get_vm"];
         put?: never;
         post?: never;
-        /** Stop and delete a VM */
+        /**
+         * Stop and delete a VM
+         * @description Its volumes and snapshots remain; `left_behind` lists them.
+         */
         delete: operations["delete_vm"];
         options?: never;
         head?: never;
         /**
          * Change a VM
-         * @description The three parts of the change are made one after the other: first size, host, rules and labels, then `restart` and
-         *     `priority`, then `memory_target_mib`. If one is refused, those before it stay. `If-Match` is for the first.
+         * @description All changes are applied, or none. Until all controllers are upgraded, CPU profile, kernel, initrd, command line and
+         *     cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards the first.
          */
         patch: operations["change_vm"];
         trace?: never;
@@ -734,9 +932,9 @@ export interface paths {
         };
         /**
          * Open the serial console of a VM
-         * @description A WebSocket. Binary frames are output and input. Text frames `{"offset": N}` say which byte of the output comes next: first
-         *     of all, after a gap, and after a restart of the VM. To go on after an interruption, connect with the `offset` that you
-         *     have reached.
+         * @description The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N}` gives the
+         *     offset of the next output byte; it is sent at the beginning, after a gap, and after a restart of the VM. To resume
+         *     after an interruption, connect with the `offset` that you have reached.
          */
         get: operations["open_console"];
         put?: never;
@@ -800,8 +998,9 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Estimate how a migration would go, without migrating
-         * @description The guest is watched for a second. Without `to` the answer has a forecast for each other host, at most five in a page.
+         * Check whether a VM can migrate, and estimate duration and blackout
+         * @description The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the answer has a dry run
+         *     for each other host, at most five in a page.
          */
         get: operations["forecast_migration"];
         put?: never;
@@ -839,7 +1038,7 @@ export interface paths {
             path: {
                 /** @description Name of the VM */
                 vm: string;
-                /** @description MAC of the NIC, or the name of its network if the VM has one NIC in it */
+                /** @description MAC address of the NIC, or the name of its network if the VM has only one NIC in that network */
                 nic: string;
             };
             cookie?: never;
@@ -874,6 +1073,57 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/ports/{port}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description Number of the vsock port in the guest */
+                port: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Connect to a vsock port of a running guest
+         * @description The connection becomes a WebSocket. Binary frames of at most 64 KiB carry the data. The text frame
+         *     `{"finished": true}` means that its sender sends no more data, but still receives. The server closes the WebSocket
+         *     with code 1000 when the connection has ended normally, and with a reason otherwise, for example when the VM migrates.
+         */
+        get: operations["connect_port"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/restart": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Shut the guest down and start the VM again
+         * @description The restart is complete when the VM is `running` in a later epoch than in the answer, and `restarting` is false. It
+         *     was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
+         */
+        post: operations["restart_vm"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/shutdown": {
         parameters: {
             query?: never;
@@ -886,7 +1136,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Shut the guest down by its power button */
+        /** Shut the guest down by pressing its power button */
         post: operations["shutdown_vm"];
         delete?: never;
         options?: never;
@@ -908,9 +1158,31 @@ export interface paths {
         put?: never;
         /**
          * Take a snapshot of a running VM's memory and disks
-         * @description The answer comes at once; the snapshot can be used when its phase is `ready`.
+         * @description The request returns immediately; the snapshot can be restored when its phase is `ready`.
          */
         post: operations["create_snapshot"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/snapshots/{snapshot}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description Name or ID of the snapshot */
+                snapshot: string;
+            };
+            cookie?: never;
+        };
+        /** Show a snapshot with its progress */
+        get: operations["get_snapshot"];
+        put?: never;
+        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -949,7 +1221,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Stop a VM at once, without a shutdown of its guest */
+        /** Stop a VM immediately, without shutting the guest down */
         post: operations["stop_vm"];
         delete?: never;
         options?: never;
@@ -969,7 +1241,7 @@ export interface paths {
         put?: never;
         /**
          * Create a volume
-         * @description One with the content of an image is `filling` until a host has copied it.
+         * @description A volume created from an image has the state `filling` until a host has copied the image.
          */
         post: operations["create_volume"];
         delete?: never;
@@ -1004,184 +1276,246 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
-        /** @description A change that somebody asked for, and what came of it. */
+        /** @description A record of the audit log: a requested change and its result. */
         AuditView: {
-            /** @description `StartVm`, `CreateVolume`, … */
+            /** @description Name of the change, such as `StartVm` or `CreateVolume`. */
             action: string;
-            /** @description `user/admin`. */
+            /** @description Identity of the caller, such as `user/admin`. */
             caller: string;
             error: components["schemas"]["ReasonView"] | null;
-            /** @description The address that the request came from; null: not known. */
+            /** @description Address that the request came from; null if unknown. */
             from: string | null;
-            /** @description The request's id. */
+            /** @description ID of the request. It is the `Idempotency-Key`, if the request had one. */
             request_id: string;
             /**
              * Format: int64
-             * @description Rises by one, cluster-wide.
+             * @description Sequence number; increases by one with each record in the cluster.
              */
             seq: number;
-            /** @description `vm/web`, `host/host1`; null: the cluster. */
+            /** @description Object of the change, such as `vm/web` or `host/host1`; null for the cluster as a whole. */
             subject: string | null;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the request, in Unix milliseconds.
              */
             time_ms: number;
-            /** @description The id of the token that it was made with; null: it was made with a certificate. */
+            /** @description ID of the token used for the request; null if no token was used. */
             token: string | null;
         };
-        /** @description The time the guest stood still, in parts, in microseconds. */
+        /** @description A migration that balancing would perform. */
+        BalanceMoveView: {
+            /** @description Name of the VM's current host. */
+            from: string;
+            /** @description Human-readable reason for the migration. */
+            reason: string;
+            /** @description Name of the target host. */
+            to: string;
+            /** @description Name of the VM. */
+            vm: string;
+        };
+        /**
+         * @description Source of the bandwidth that a forecast assumes.
+         *
+         *     - `receipts`: Measured in recent migrations between the two hosts.
+         *     - `default`: A default value, because no such migration was measured.
+         * @enum {string}
+         */
+        BandwidthSource: "receipts" | "default";
+        /** @description The blackout of a migration, during which the guest did not run, and its parts. */
         BlackoutView: {
             /**
              * Format: int64
-             * @description From Ready until the grant arrived.
+             * @description Time from when the target was ready until it received its grant, in microseconds.
              */
             commit: number;
             /**
              * Format: int64
-             * @description Of the pause: what the guest had written last to its disks.
+             * @description Part of `pause` spent flushing the guest's last disk writes, in microseconds.
              */
             flush: number;
             /**
              * Format: int64
-             * @description The last dirty pages.
+             * @description Time to send the last dirty pages, in microseconds.
              */
             last_pages: number;
             /**
              * Format: int64
-             * @description Stopping the vCPUs.
+             * @description Time to stop the vCPUs, including `flush`, in microseconds.
              */
             pause: number;
             /**
              * Format: int64
-             * @description From the grant until the vCPUs ran.
+             * @description Time from the grant until the vCPUs ran, in microseconds.
              */
             resume: number;
             /**
              * Format: int64
-             * @description Saving, sending, restoring and checking the state.
+             * @description Time to save, send, restore and verify the device state, in microseconds.
              */
             state: number;
             /**
              * Format: int64
-             * @description All of it.
+             * @description The whole blackout, in microseconds.
              */
             total: number;
         };
-        /** @description How far something is. */
+        /** @description The progress of copying data. */
         BytesView: {
             /**
              * Format: int64
-             * @description Dealt with by now.
+             * @description Data processed so far, in bytes.
              */
             bytes_done: number;
             /**
              * Format: int64
-             * @description In all.
+             * @description Data to process in total, in bytes.
              */
             bytes_total: number;
         };
-        /** @description What a guest's cloud-init is told, but what may be secret. */
+        /**
+         * @description Result of a host check.
+         *
+         *     - `ok`: The check passed.
+         *     - `warning`: VMs run, but slowly, with less protection, or without a feature.
+         *     - `failed`: A configured feature does not work.
+         * @enum {string}
+         */
+        CheckResult: "ok" | "warning" | "failed";
+        /**
+         * @description Changes to the cloud-init configuration of a VM. Absent fields stay unchanged. A change of any field except
+         *     `hostname` makes cloud-init set the guest up again.
+         */
+        CloudInitChange: {
+            /** @description Host name of the guest; null selects the name of the VM. */
+            hostname?: string | null;
+            /** @description Network configuration for cloud-init, at most 8 KiB; null selects the generated one. */
+            network_config?: string | null;
+            /** @description Public SSH keys, as lines of `authorized_keys`, that replace all current ones; null removes them. */
+            ssh_keys?: string[] | null;
+            /**
+             * @description User data for cloud-init, at most 16 KiB; null removes it. It may contain secrets, so REST answers never include
+             *     it.
+             */
+            user_data?: string | null;
+        };
+        /** @description The cloud-init configuration of a VM, without the user data, which may contain secrets. */
         CloudView: {
-            /** @description The guest's name; null: the VM's. */
+            /** @description Host name of the guest; null if it is the name of the VM. */
             hostname: string | null;
-            /** @description Whether it has a network-config of its own. */
+            /** @description Whether a custom network configuration replaces the generated one. */
             own_network_config: boolean;
-            /** @description Public keys that may log in. */
+            /** @description Public SSH keys that may log in to the guest. */
             ssh_keys: string[];
             /**
              * Format: int32
-             * @description The size of its user data, which `--user-data` prints.
+             * @description Size of the user data, in bytes.
              */
             user_data_bytes: number;
         };
-        /** @description The controllers and the cluster's settings. */
+        /** @description The cluster with its controllers, settings and placement policy. */
         ClusterView: {
-            /** @description The controller that answered. */
+            /** @description Name of the controller that answered. */
             answered_by: string;
             /**
              * Format: int64
-             * @description The log index that the answer includes.
+             * @description Index of the last Raft log entry that the answering controller has applied.
              */
             applied: number;
-            /** @description While it recovers from a restore: the hosts that have not said yet what runs there; else null. */
+            /**
+             * @description Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
+             *     cluster is not recovering.
+             */
             awaited_hosts: string[] | null;
             /**
              * Format: int64
-             * @description When the authority's certificate ends, and all others with it, Unix seconds; null: not known.
+             * @description Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
              */
             ca_until_s: number | null;
-            /** @description The cluster's id. */
+            /** @description ID of the cluster. */
             id: string;
-            /** @description The controller that leads. */
+            /** @description Name of the leading controller; null if no leader is known. */
             leader: string | null;
-            /** @description The controllers. */
+            /** @description Controllers of the cluster. */
             members: components["schemas"]["MemberView"][];
             no_spare: components["schemas"]["ReasonView"] | null;
-            /** @description What it keeps to in placing VMs. */
+            /** @description Placement policy. */
             policy: components["schemas"]["PolicyView"];
-            /** @description Whether the controllers renew the certificates of hosts and their own. */
+            /** @description Whether the controllers renew their own certificates and those of the hosts. */
             renews_certificates: boolean;
-            /** @description What the cluster was formed with. */
+            /** @description Settings with which the cluster was formed. */
             settings: components["schemas"]["SettingsView"];
-            /** @description Whether that was looked at. */
+            /** @description Whether `no_spare` was computed. */
             spare_known: boolean;
             /**
              * Format: int64
-             * @description The Raft term.
+             * @description Current Raft term.
              */
             term: number;
         };
         /**
-         * @description How pages are made smaller on their way.
+         * @description Compression of the pages that a migration sends.
+         *
+         *     - `auto`: Chosen from measurements of the network, the CPUs and the pages.
+         *     - `off`: No compression.
+         *     - `lz4`: LZ4.
+         *     - `zstd`: Zstandard.
          * @enum {string}
          */
-        Compress: "auto" | "off" | "lz4" | "zstd";
-        /** @description Why a host is to get no VMs. */
+        Compression: "auto" | "off" | "lz4" | "zstd";
+        /** @description Changes to a controller. */
+        ControllerChange: {
+            /** @description New address of the controller, as `ip:port`. */
+            addr: string;
+        };
+        /** @description The options of a cordon. */
         Cordon: {
+            /** @description Reason for the cordon, shown with the host. */
             reason?: string | null;
         };
-        /** @description Why a host gets no VMs. */
+        /** @description A cordon: no new VMs are placed on the host. */
         CordonView: {
-            /** @description As it was given. */
+            /** @description Reason given for the cordon; null if none was given. */
             reason: string | null;
-            /** @description Who wants it. */
+            /** @description Identity that requested the cordon, such as `user/admin`. */
             requested_by: string;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the host was cordoned, in Unix milliseconds.
              */
             since_ms: number;
         };
-        /** @description A new join token with its secret, which only this answer has. */
+        /** @description A new join token with its secret. The secret cannot be retrieved again. */
         CreatedJoinTokenView: {
-            /** @description What to type after `ctl join`: secret. */
+            /** @description The secret argument for `ctl join`. */
             text: string;
-            /** @description The token. */
+            /** @description Properties of the join token. */
             token: components["schemas"]["JoinTokenView"];
         };
-        /** @description A new token with its secret, which only this answer has. */
+        /** @description A new token with its secret. The secret cannot be retrieved again. */
         CreatedTokenView: {
-            /** @description What the program shows: secret. */
+            /** @description The secret text to send in the header `Authorization: Bearer TEXT`. */
             text: string;
-            /** @description The token. */
+            /** @description Properties of the token. */
             token: components["schemas"]["TokenView"];
         };
         /** @description A disk of a VM. */
         DiskView: {
-            /** @description Why the guest does not have it, or waits for it. */
+            /**
+             * @description Reason why the disk could not be attached or resized, or why the guest waits for it; null if there is no
+             *     problem.
+             */
             error: string | null;
-            /** @description Whether the guest cannot write to it. */
+            /** @description Whether the disk is read-only for the guest. */
             read_only: boolean;
-            /** @description What the guest is told as its serial number; null: the beginning of the volume's name. */
+            /** @description Serial number that the guest sees; null if it is the beginning of the volume's name. */
             serial: string | null;
-            /** @description The old name of `error`, for scripts that read it. */
+            /** @description Old name of `error`, with the same value. */
             trouble: string | null;
-            /** @description The volume's name. */
+            /** @description Name of the volume. */
             volume: string;
         };
         /**
-         * @description How to drain a host.
+         * @description The options of a drain.
          * @example {
          *       "on_stuck": "wait",
          *       "reason": "new disks"
@@ -1190,454 +1524,497 @@ export interface components {
         Drain: {
             /**
              * Format: int64
-             * @description How long it may take, at most a week; absent: half an hour.
+             * @description Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes.
              */
             deadline_ms?: number | null;
-            on_stuck?: components["schemas"]["Stuck"] | null;
+            on_stuck?: components["schemas"]["OnStuck"] | null;
+            /** @description Reason for the drain, shown as the reason of the host's cordon. */
             reason?: string | null;
         };
-        /** @description What a drain would do. */
+        /**
+         * @description Phase of a drain.
+         *
+         *     - `moving`: VMs are being migrated away from the host.
+         *     - `empty`: The host has no VMs and is safe to reboot.
+         *     - `failed`: The drain failed; migrated VMs stay on their new hosts.
+         *     - `aborted`: A user aborted the drain; migrated VMs stay on their new hosts.
+         *     - `returning`: The host accepts VMs again, and its VMs are being migrated back.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        DrainPhase: "moving" | "empty" | "failed" | "aborted" | "returning" | "unspecified";
+        /** @description The migrations that a drain would perform now. */
         DrainPlanView: {
             /**
              * Format: int64
-             * @description Of all moves; null: no VM can move.
+             * @description Estimated duration of the whole drain, in milliseconds; null if no VM would be migrated.
              */
             expected_ms: number | null;
-            /** @description The host. */
+            /** @description Name of the host to drain. */
             host: string;
-            /** @description Its VMs, in the order in which they would leave it. */
+            /** @description VMs of the host, in the order in which they would be migrated. */
             moves: components["schemas"]["PlannedMoveView"][];
             no_spare: components["schemas"]["ReasonView"] | null;
-            /** @description Whether the times are assumed, because no migration has been measured yet. */
+            /** @description Whether the estimates use default values, because no migration has been measured yet. */
             times_assumed: boolean;
         };
-        /** @description How far a host's drain is, or the return of its VMs. */
+        /** @description The progress of a drain, or of the return of the VMs after it. */
         DrainView: {
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the drain fails unless it has finished, in Unix milliseconds.
              */
             deadline_ms: number;
-            /** @description `fail`, `wait` or `stop`. */
-            on_stuck: string;
-            /** @description `moving`, `empty`, `failed`, `aborted` or `returning`. */
-            phase: string;
+            /** @description Action for a VM that cannot be migrated. */
+            on_stuck: components["schemas"]["OnStuck"];
+            /** @description Current phase of the drain. */
+            phase: components["schemas"]["DrainPhase"];
             reason: components["schemas"]["ReasonView"] | null;
-            /** @description Who wants it. */
+            /** @description Identity that requested the drain, such as `user/admin`. */
             requested_by: string;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the drain or the return of the VMs began, in Unix milliseconds.
              */
             started_ms: number;
-            /** @description VMs that have moved, were shut down, or cannot be moved. */
+            /** @description VMs that were migrated, were shut down, or cannot be migrated, sorted by name. */
             vms: components["schemas"]["DrainedVmView"][];
         };
-        /** @description One VM of a drain. */
+        /** @description The result of a drain for one VM. */
         DrainedVmView: {
             reason: components["schemas"]["ReasonView"] | null;
-            /** @description Whether its guest was shut down for the drain. */
+            /** @description Whether the guest was shut down for the drain. */
             stopped: boolean;
-            /** @description Where it has moved. */
+            /** @description Name of the host to which the VM was migrated; null if it was not migrated. */
             to: string | null;
-            /** @description Its name. */
+            /** @description Name of the VM. */
             vm: string;
         };
-        /** @description A dry run. */
+        /** @description The result of a migration's dry run: the preflight checks and the forecast. */
         DryRunView: {
-            /** @description Whether nothing speaks against it and it would converge. */
+            /** @description Whether the migration would be accepted and is predicted to converge. */
             feasible: boolean;
-            /** @description All that was looked at. */
+            /** @description Results of the preflight checks. */
             findings: components["schemas"]["FindingView"][];
             forecast: components["schemas"]["ForecastView"] | null;
-            /** @description The host it would leave. */
+            /** @description Name of the source host; null if the VM has no host. */
             from: string | null;
             /**
              * Format: int32
-             * @description For how long after the move the guest has no network; null: it keeps it.
+             * @description Time after the migration during which the guest has no network, because a bridge on the target uses a spanning
+             *     tree, in seconds; null if there is no delay.
              */
             network_delay_s: number | null;
-            /** @description What was asked, the cluster's defaults filled in. */
+            /** @description Options of the migration, with the cluster's defaults filled in. */
             options: components["schemas"]["OptionsView"];
             refusal: components["schemas"]["ReasonView"] | null;
-            /** @description The request's field at fault, for a refusal. */
+            /** @description Field of the request that causes `refusal`; null if there is no refusal, or it names no field. */
             refusal_field: string | null;
-            /** @description The host it would go to; null: none fits. */
+            /** @description Name of the target host; null if no host is suitable. */
             to: string | null;
             unknown: components["schemas"]["ReasonView"] | null;
-            /** @description The VM that would move. */
+            /** @description Name of the VM. */
             vm: string;
-            /** @description The old name of `feasible`, for scripts that read it. */
+            /** @description Old name of `feasible`, with the same value. */
             works: boolean;
         };
-        /** @description How pages with content travelled. */
+        /** @description Compression statistics of the pages that were sent with content. */
         EncodingView: {
             /**
              * Format: int64
-             * @description All of them as the guest has them.
+             * @description Size of all pages with content before encoding, in bytes.
              */
             content_bytes: number;
             /**
              * Format: int64
-             * @description Pages as what had changed in them.
+             * @description Number of pages sent as the difference from an earlier copy.
              */
             delta_pages: number;
             /**
              * Format: int64
-             * @description Pages compressed with LZ4.
+             * @description Number of pages compressed with LZ4.
              */
             lz4_pages: number;
             /**
              * Format: int64
-             * @description The frames that carried them.
+             * @description Size of the frames that carried these pages, in bytes.
              */
             sent_bytes: number;
             /**
              * Format: int64
-             * @description Pages compressed with Zstandard.
+             * @description Number of pages compressed with Zstandard.
              */
             zstd_pages: number;
         };
-        /** @description Something that happened. */
+        /** @description An event in the cluster. */
         EventView: {
-            /** @description `vm.running`, `migration.planned`, … */
+            /** @description Kind of the event, such as `vm.running` or `migration.planned`. New kinds may be added. */
             kind: string;
-            /** @description For people. */
+            /** @description Human-readable description of the event. */
             message: string;
             /**
              * Format: int64
-             * @description Rises by one, cluster-wide.
+             * @description Sequence number; increases by one with each event in the cluster.
              */
             seq: number;
-            /** @description `vm/vm1`, `host/host1`, `migration/m1`. */
+            /** @description Object of the event, such as `vm/vm1`, `host/host1` or `migration/m1`. */
             subject: string;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the event, in Unix milliseconds.
              */
             time_ms: number;
+            /** @description UUID of the VM that is the subject; null if the subject is not a VM, or the VM had none. */
+            vm_uuid: string | null;
         };
-        /** @description Where a VM could be. */
+        /** @description The suitability of each host for a VM. */
         ExplanationView: {
-            /** @description Which of its placement rules its host does not meet. */
+            /** @description Descriptions of the placement rules that the current host violates. */
             broken_rules: string[];
-            /** @description Where it is; null: nowhere. */
+            /** @description Name of the VM's current host; null if it has none. */
             host: string | null;
-            /** @description All hosts, by name. */
+            /** @description Evaluation of each host, sorted by host name. */
             hosts: components["schemas"]["HostFitView"][];
-            /** @description Its name. */
+            /** @description Name of the VM. */
             vm: string;
         };
-        /** @description One thing that was looked at. */
+        /** @description The result of one preflight check. */
         FindingView: {
-            /** @description Its name: `options`, `migration`, `state`, `target`, …. */
+            /** @description Name of the check, such as `options`, `state`, `target` or `memory`. */
             check: string;
-            /** @description The stable code of what speaks against it. */
+            /** @description Stable error code; null if the check passed. */
             code: string | null;
-            /** @description What was found. */
+            /** @description Human-readable result of the check. */
             message: string;
-            /** @description Whether it speaks for the migration. */
+            /** @description Whether the check passed. */
             passed: boolean;
         };
-        /** @description How a migration would go, or was thought to go. */
+        /** @description The predicted course of a migration. */
         ForecastView: {
             /**
              * Format: int64
-             * @description What the link is thought to carry.
+             * @description Bandwidth assumed between the hosts, in bytes per second.
              */
             bandwidth_bytes_per_s: number;
-            /** @description Why: `receipts` of the last migrations between the two hosts, or `default`. */
-            bandwidth_source: string;
+            /** @description Source of the assumed bandwidth. */
+            bandwidth_source: components["schemas"]["BandwidthSource"];
             /**
              * Format: int64
-             * @description How long the guest would stand still; of one that is given up, if it were paused then.
+             * @description Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
+             *     after the last round.
              */
             blackout_us: number;
             /**
              * Format: int64
-             * @description On the wire.
+             * @description Predicted amount of data sent, in bytes.
              */
             bytes: number;
-            /** @description Whether it would end within what is allowed. */
+            /** @description Whether the migration is predicted to finish within its limits. */
             converges: boolean;
             /**
              * Format: int64
-             * @description Distinct pages that the guest writes a second.
+             * @description Rate at which the guest wrote distinct pages in the shortest window, in bytes per second.
              */
             dirty_bytes_per_s: number;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the forecast was made, in Unix milliseconds.
              */
             made_ms: number;
             /**
              * Format: int32
-             * @description The blackout that is allowed.
+             * @description Limit of the blackout used for the forecast, in milliseconds.
              */
             max_downtime_ms: number;
             /**
              * Format: int64
-             * @description The guest's memory.
+             * @description Memory size of the VM, in bytes.
              */
             memory_bytes: number;
-            /** @description What would do where it does not converge, each by itself; null: nothing. */
+            /** @description Changes that would make the migration converge. */
             needed: components["schemas"]["NeededView"];
             /**
              * Format: int64
-             * @description What of it was ever written.
+             * @description Guest memory that is backed by pages on the source, in bytes. The rest is sent as runs of zeros.
              */
             populated_bytes: number;
             /**
              * Format: int64
-             * @description It converges only by post-copy: so long the guest would run at the target before all its pages are there.
+             * @description Predicted duration of post-copy, in milliseconds; null if post-copy would not be used.
              */
             post_copy_ms: number | null;
             reason: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int32
-             * @description Rounds over the dirty pages.
+             * @description Predicted number of rounds, including the last pass during the blackout.
              */
             rounds: number;
             /**
              * Format: int32
-             * @description The most that each vCPU would be held back, percent of its time.
+             * @description Predicted maximum throttle, in percent of each vCPU's time.
              */
             throttle_percent: number;
             /**
              * Format: int64
-             * @description Until the guest runs at the target, or until it is given up.
+             * @description Predicted time until the guest runs on the target or the migration is aborted, in milliseconds.
              */
             total_ms: number;
-            /** @description What it wrote within each length of time. */
+            /** @description Measurements of the guest's writes, shortest window first. */
             windows: components["schemas"]["WindowView"][];
             /**
              * Format: int64
-             * @description Distinct pages that it wrote while it was watched.
+             * @description Size of the distinct pages that the guest wrote during the whole measurement, in bytes.
              */
             working_set_bytes: number;
         };
-        /** @description One forecast, or one for each host. */
+        /** @description A single dry run if the request names a target host; otherwise a page with one for each other host. */
         Forecasts: components["schemas"]["DryRunView"] | components["schemas"]["Page_DryRunView"];
-        /** @description What to change of a host. */
+        /** @description Changes to a host. */
         HostChange: {
-            /** @description Labels to set; null removes one. */
+            /** @description Labels to set or remove. Other labels stay unchanged. */
             labels: components["schemas"]["LabelChange"];
         };
-        /** @description One check. */
+        /** @description The result of one check of a host. */
         HostCheckView: {
-            /** @description What was checked, such as `huge-pages`; a name may occur several times. */
+            /** @description Name of the check, such as `huge-pages`. A name may occur several times. */
             check: string;
-            /** @description What was found. */
+            /** @description Human-readable finding. */
             message: string;
-            /** @description How to fix it; null if nothing is wrong, or if the message says so. */
+            /** @description Instructions to fix the problem; null if there is no problem, or `message` contains them. */
             remedy: string | null;
-            /**
-             * @description `ok`; `warning`: VMs run, but slowly, with less protection or without a feature; `failed`: something that is
-             *     configured does not work.
-             */
-            result: string;
+            /** @description Result of the check. */
+            result: components["schemas"]["CheckResult"];
         };
-        /** @description The checks of one host. */
+        /** @description The results of the checks of one host. */
         HostChecksView: {
-            /** @description Failed checks first, then warnings. */
+            /** @description Results of the checks: failures first, then warnings, then passed checks. */
             checks: components["schemas"]["HostCheckView"][];
-            /** @description The host's name. */
+            /** @description Name of the host. */
             host: string;
         };
-        /** @description One host for one VM. */
+        /** @description The suitability of one host for a VM. */
         HostFitView: {
-            /** @description Whether the VM would go there now. */
+            /** @description Whether placement would choose this host now. */
             best: boolean;
-            /** @description Its name. */
+            /** @description Name of the host. */
             host: string;
             /**
              * Format: int32
-             * @description Memory that is free there with the VM, in thousandths.
+             * @description Memory left on the host with the VM placed there, in thousandths of its capacity; 0 if the host is not suitable,
+             *     or the caller's roles are limited to some VMs.
              */
             memory_free_permille: number;
             obstacle: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int32
-             * @description Preferences that it does not meet.
+             * @description Number of preferred rules that the host does not meet; 0 if the host is not suitable.
              */
             unmet_preferences: number;
             /**
              * Format: int32
-             * @description vCPUs likewise.
+             * @description Number of vCPUs left on the host with the VM placed there; 0 if the host is not suitable, or the caller's roles
+             *     are limited to some VMs.
              */
             vcpus_free: number;
         };
-        /** @description An image as one host has it. */
+        /** @description An image file on a host. */
         HostImageView: {
-            /** @description Its BLAKE3 digest; empty until the host has computed it. */
+            /** @description BLAKE3 digest of the file, in hexadecimal; empty until the host has computed it. */
             blake3: string;
             /**
              * Format: int64
-             * @description Its length.
+             * @description Size of the file, in bytes.
              */
             bytes: number;
             /**
              * Format: int64
-             * @description The size of the disk that it is the content of.
+             * @description Size of the disk that the image contains, in bytes; null if it is not a disk image.
              */
             disk_bytes: number | null;
-            /** @description `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or another format, e.g. `vmdk`. */
+            /**
+             * @description Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
+             *     unsupported one such as `vmdk`.
+             */
             kind: string;
-            /** @description Its name. */
+            /** @description Name of the image. */
             name: string;
-            /** @description Why it cannot be used. */
+            /** @description Reason why the image cannot be used; null if it can. */
             problem: string | null;
-            /** @description The command that makes a usable image of it. */
+            /** @description Command that converts the image into a usable one; null if none is needed or known. */
             remedy: string | null;
         };
+        /** @description The VMs to migrate back to a drained host. */
+        HostRestore: {
+            /**
+             * @description Migrate no VM back.
+             * @default false
+             */
+            none?: boolean;
+            /**
+             * @description Names of the VMs to migrate back. Default: all VMs that the drain migrated away.
+             * @default []
+             */
+            only?: string[];
+        };
+        /**
+         * @description State of a host.
+         *
+         *     - `up`: The host renews its lease.
+         *     - `down`: The lease of the host has expired.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        HostState: "up" | "down" | "unspecified";
         /** @description A host. */
         HostView: {
-            /** @description `ip:port` of its agent. */
+            /** @description Address of the host's agent, as `ip:port`. */
             agent_addr: string;
-            /** @description What switches it off when it is lost; null: nothing does. */
+            /** @description URL of the BMC that powers the host off when it is lost; null if none is configured. */
             bmc: string | null;
             bmc_problem: components["schemas"]["ReasonView"] | null;
-            /** @description Of its kernel. */
+            /** @description Boot ID of the host's kernel; changes with each reboot. */
             boot_id: string;
             /**
              * Format: int64
-             * @description When its agent's certificate ends, Unix seconds; null: not known.
+             * @description Time at which the agent's certificate expires, in Unix seconds; null if unknown.
              */
             certificate_until_s: number | null;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the last change of the host's state or configuration, in Unix milliseconds.
              */
             changed_ms: number;
             cordon: components["schemas"]["CordonView"] | null;
-            /** @description The same for the instructions that only guests of the CPU profile `cluster` see. */
+            /**
+             * @description Instruction set extensions of the host that guests see only with the CPU profile `cluster`, and only if all
+             *     hosts have them.
+             */
             cpu_extensions: string[];
-            /** @description The CPU's features. */
+            /** @description Names of the CPU features of the host. */
             cpu_features: string[];
             /**
              * Format: int32
-             * @description CPUs of the host.
+             * @description Number of CPUs of the host.
              */
             cpus: number;
             /**
              * Format: int32
-             * @description Version of the save-state it writes.
+             * @description Newest device model that the host supports. The host cannot run a VM with a higher one.
              */
             device_model: number;
             drain: components["schemas"]["DrainView"] | null;
-            /** @description `ok`, or why its VMs have no volumes on exports of NBD servers; null: its agent knows none. */
+            /** @description `ok`, or the reason why VMs on the host cannot use volumes on NBD exports; null if not reported. */
             exports: string | null;
-            /** @description The images it has. */
+            /** @description Images on the host, sorted by name. */
             images: components["schemas"]["HostImageView"][];
-            /** @description What KVM offers. */
+            /** @description Names of the KVM capabilities of the host. */
             kvm_caps: string[];
-            /** @description `rack=a`, by key. */
+            /** @description Labels of the host, such as `rack=a`, sorted by key. */
             labels: string[];
             /**
              * Format: int64
-             * @description What guests may use.
+             * @description Memory that the host offers to guests, in MiB.
              */
             memory_mib: number;
-            /** @description Migrations to it come to this address. */
+            /** @description IP address at which the host receives migrations. */
             migration_ip: string;
-            /** @description Its name. */
+            /** @description Name of the host. */
             name: string;
-            /** @description `ok`, or why it cannot be the gateway host of networks with NAT; null: it offers no tunnels. */
+            /**
+             * @description `ok`, or the reason why the host cannot be the gateway host of networks with NAT; null if the host offers no
+             *     tunnels.
+             */
             nat: string | null;
-            /** @description `ok`, or why it offers less than it is configured to; null: nothing is configured. */
+            /** @description `ok`, or the reason why the host does not offer all configured networks; null if none are configured. */
             networking: string | null;
-            /** @description Networks of kind `bridge` that it offers. */
+            /** @description Names of the networks of kind `bridge` that the host offers. */
             networks: string[];
-            /** @description What it has of the CPU features that guests see only if all hosts have them. */
+            /** @description CPU features of the host that guests see only if all hosts have them. */
             optional_cpu_features: string[];
-            /** @description Space and problems of the pools that it is configured with; empty: not known. */
+            /** @description Space and problems of the pools configured on the host; empty if unknown to the answering controller. */
             pool_status: components["schemas"]["PoolView"][];
-            /** @description Storage for volumes that it reaches. */
+            /** @description Names of the pools that the host offers. */
             pools: string[];
             /**
              * Format: int64
-             * @description Since when it gets no VMs, because it was lost too often; null: it does. Unix milliseconds.
+             * @description Time at which the host was quarantined for being lost too often, in Unix milliseconds; null if it is not
+             *     quarantined.
              */
             quarantined_ms: number | null;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the host registered, in Unix milliseconds.
              */
             registered_ms: number;
-            /** @description `ok`, or what its VMMs' sandbox lacks; null: it did not say. */
+            /** @description `ok`, or the protections that the VMM sandbox lacks on the host; null if not reported. */
             sandbox: string | null;
-            /** @description `up` or `down`. */
-            state: string;
+            /** @description Current state of the host. */
+            state: components["schemas"]["HostState"];
             /**
              * Format: int64
-             * @description What the VMs placed on it use.
+             * @description Memory of the VMs on the host, including reservations for migrations, in MiB.
              */
             used_memory_mib: number;
             /**
              * Format: int32
-             * @description Virtual CPUs of the VMs placed on it.
+             * @description Number of vCPUs of the VMs on the host, including reservations for migrations.
              */
             used_vcpus: number;
-            /** @description Of its agent. */
+            /** @description Version of the host's agent. */
             version: string;
             vmm: components["schemas"]["VmmView"] | null;
             /**
              * Format: int32
-             * @description VMs placed on it.
+             * @description Number of VMs placed on the host.
              */
             vms: number;
-            /** @description Its address in tunnels; null: it offers no network of kind `vxlan`. */
+            /** @description IP address of the host's VXLAN tunnels; null if the host offers no networks of kind `vxlan`. */
             vxlan: string | null;
         };
-        /** @description An import or a deletion. */
+        /** @description The result of importing or deleting an image. */
         ImageChangeView: {
-            /** @description Hosts that are down and were left out. */
+            /** @description Names of the hosts that an import skipped because they are down. */
             down: string[];
-            /** @description The hosts that took part, by name. */
+            /** @description Result on each host that took part, sorted by host name. */
             hosts: components["schemas"]["ImageOnHostView"][];
-            /** @description The image's name. */
+            /** @description Name of the image. */
             name: string;
         };
-        /** @description The result on one host. */
+        /** @description The result of an image import or deletion on one host. */
         ImageOnHostView: {
-            /** @description The host. */
+            /** @description Name of the host. */
             host: string;
             reason: components["schemas"]["ReasonView"] | null;
-            /** @description Whether it had the same file before. */
+            /** @description Whether the host already had the same file. */
             unchanged: boolean;
         };
-        /** @description An image and the hosts that have it. */
+        /** @description An image and the hosts that have it. Different files with the same name are listed separately. */
         ImageView: components["schemas"]["HostImageView"] & {
-            /** @description Names of hosts. */
+            /** @description Names of the hosts that have the file. */
             hosts: string[];
         };
         /** @description A token with which new machines join the cluster, without its secret. */
         JoinTokenView: {
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
             /**
              * Format: int64
-             * @description It is not taken from then on, Unix milliseconds.
+             * @description Time at which the join token expires, in Unix milliseconds.
              */
             expires_ms: number;
-            /** @description Its id, which is not secret. */
+            /** @description ID of the join token. It is not secret. */
             id: string;
             /**
              * Format: int32
-             * @description How many machines may still join with it.
+             * @description Number of machines that can still join with the token.
              */
             uses_left: number;
         };
         /**
-         * @description How a network connects its VMs.
-         * @enum {string}
-         */
-        Kind: "bridge" | "vxlan";
-        /**
-         * @description Labels to set by key; null removes one.
+         * @description Changes to labels, by key: a string sets the value of the label, null removes the label.
          * @example {
          *       "old": null,
          *       "rack": "a"
@@ -1646,234 +2023,312 @@ export interface components {
         LabelChange: {
             [key: string]: string | null;
         };
+        /** @description The objects that remain after a VM is deleted. */
+        LeftBehindView: {
+            /** @description IDs of the VM's snapshots, oldest first. */
+            snapshots: string[];
+            /** @description Names of the VM's volumes, sorted. */
+            volumes: string[];
+        };
         /**
-         * @description A user and its password.
+         * @description The credentials of a user.
          * @example {
          *       "password": "correct horse battery",
          *       "user": "ada"
          *     }
          */
         LogIn: {
+            /** @description Password of the user. */
             password: string;
+            /** @description Name of the user. */
             user: string;
         };
+        /**
+         * @description Role of a controller in the cluster.
+         *
+         *     - `leader`: The controller is the leader.
+         *     - `follower`: The controller votes, and replicates the log.
+         *     - `unreachable`: The leader has no contact with the controller.
+         *     - `joining`: The controller copies the log and does not vote yet.
+         *     - `awaited`: The controller was added, but has not connected yet.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        MemberRole: "leader" | "follower" | "unreachable" | "joining" | "awaited" | "unspecified";
         /** @description A controller. */
         MemberView: {
-            /** @description `ip:port`. */
+            /** @description Address of the controller, as `ip:port`. */
             addr: string;
             /**
              * Format: int64
-             * @description When its certificate ends, Unix seconds; null: not known.
+             * @description Time at which the controller's certificate expires, in Unix seconds; null if unknown.
              */
             certificate_until_s: number | null;
             /**
              * Format: int64
-             * @description Its number.
+             * @description Raft ID of the controller; 0 while its role is `awaited`.
              */
             id: number;
             /**
              * Format: int64
-             * @description Replicated up to this log index, as the leader knows it.
+             * @description Index of the last Raft log entry known to be replicated to the controller; 0 if unknown.
              */
             matched: number;
-            /** @description Its name. */
+            /** @description Name of the controller. */
             name: string;
-            /** @description `leader`, `follower`, `unreachable`, `joining` or `awaited`. */
-            role: string;
+            /** @description Current role of the controller. */
+            role: components["schemas"]["MemberRole"];
         };
-        /** @description Memory of a VM that runs with a balloon. */
+        /** @description The balloon status of a running VM. */
         MemoryView: {
             /**
              * Format: int64
-             * @description What it has, it says.
+             * @description Memory reported by the guest, in MiB. Meaningful only if `driver` is true.
              */
             actual_mib: number;
-            /** @description Whether it has a driver that does as it is asked. */
+            /** @description Whether the guest has a balloon driver. */
             driver: boolean;
             /**
              * Format: int64
-             * @description What its guest was asked to have, MiB.
+             * @description Memory that the guest was asked to keep, in MiB.
              */
             target_mib: number;
         };
-        /** @description A migration. */
+        /**
+         * @description Phase of a migration.
+         *
+         *     - `planned`: The migration was accepted and waits to begin.
+         *     - `preparing`: The target host starts a VMM.
+         *     - `pre-copy`: Memory is copied while the guest runs on the source.
+         *     - `switchover`: The guest is paused; the last pages and the device state are copied.
+         *     - `ready`: The target has verified the VM and waits for the hand-over.
+         *     - `committed`: The VM belongs to the target; the migration can no longer be cancelled.
+         *     - `post-copy`: The guest runs on the target, which fetches the missing pages from the source.
+         *     - `done`: The migration ended after the hand-over.
+         *     - `aborted`: The migration ended without a hand-over.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        MigrationPhase: "planned" | "preparing" | "pre-copy" | "switchover" | "ready" | "committed" | "post-copy" | "done" | "aborted" | "unspecified";
+        /** @description A live migration, or a VMM upgrade. */
         MigrationView: {
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the last stored change of the migration, in Unix milliseconds. Progress does not count.
              */
             changed_ms: number;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the migration was requested, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description For an aborted one: the phase it was in. */
-            ended_in: string | null;
+            ended_in: components["schemas"]["MigrationPhase"] | null;
             /**
              * Format: int64
-             * @description The epoch that the target gets.
+             * @description Run epoch that the VM gets on the target.
              */
             epoch: number;
             forecast: components["schemas"]["ForecastView"] | null;
-            /** @description The host it leaves. */
+            /** @description Name of the source host. */
             from: string;
-            /** @description `m1`, `m2`, … */
+            /** @description ID of the migration, such as `m1`. */
             id: string;
-            /** @description What was asked of it. */
+            /** @description Options of the migration. */
             options: components["schemas"]["OptionsView"];
-            /** @description `planned`, `preparing`, `pre-copy`, `switchover`, `ready`, `committed`, `post-copy`, `done` or `aborted`. */
-            phase: string;
+            /** @description Current phase of the migration. */
+            phase: components["schemas"]["MigrationPhase"];
             progress: components["schemas"]["ProgressView"] | null;
             reason: components["schemas"]["ReasonView"] | null;
             receipt: components["schemas"]["ReceiptView"] | null;
-            /** @description Who asked for it. */
+            /** @description Identity that requested the migration, such as `user/admin`; null if unknown. */
             requested_by: string | null;
-            /** @description The host it goes to. */
+            /** @description Name of the target host. It equals `from` for a VMM upgrade. */
             to: string;
-            /** @description The VM that moves. */
+            /** @description Name of the VM. */
             vm: string;
+            /** @description UUID of the VM; null if the VM had none. */
+            vm_uuid: string | null;
         };
-        /** @description What would make a migration converge. */
+        /** @description Changes that would each be enough to make a migration converge. All are null if it converges already. */
         NeededView: {
             /**
              * Format: int64
-             * @description So fast a link.
+             * @description Sufficient bandwidth, in bytes per second; null if no possible bandwidth is enough.
              */
             bandwidth_bytes_per_s: number | null;
             /**
              * Format: int32
-             * @description So long a blackout.
+             * @description Sufficient limit of the blackout, in milliseconds; null if no allowed limit is enough.
              */
             max_downtime_ms: number | null;
             /**
              * Format: int32
-             * @description Such a throttle.
+             * @description Sufficient throttle, in percent of each vCPU's time; null if no allowed throttle is enough.
              */
             throttle_percent: number | null;
         };
-        /** @description What to change of the addresses that VMs get; the rest stays. */
+        /** @description Changes to the address assignment of a network. Absent fields stay unchanged, and VMs keep their addresses. */
         NetworkChange: {
-            /** @description Name servers for VMs that are created later. */
+            /** @description IP addresses of the DNS servers for VMs that are created later. Replaces the current list. */
             dns?: string[] | null;
-            /** @description Addresses and ranges that no VM gets. */
+            /** @description Addresses and address ranges that are never assigned to a VM. Replaces the current list. */
             excluded?: string[] | null;
-            /** @description The part of the subnet for VMs; null: all of it. */
+            /** @description Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`; null selects the whole subnet. */
             range?: string | null;
         };
-        /** @description A network. */
+        /**
+         * @description Kind of a network.
+         *
+         *     - `bridge`: A bridge on each host that offers the network.
+         *     - `vxlan`: VXLAN tunnels between the hosts.
+         * @enum {string}
+         */
+        NetworkKind: "bridge" | "vxlan";
+        /** @description A network: an Ethernet segment to which the NICs of VMs are attached. */
         NetworkView: {
             /** @description Whether VMs may answer DHCP requests. */
             allow_dhcp_server: boolean;
             /** @description Whether VMs may send with any source address. */
             allow_spoofing: boolean;
-            /** @description Whether VMs may send VLAN tags. */
+            /** @description Whether VMs may send frames with VLAN tags. */
             allow_vlan_tags: boolean;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description Name servers that VMs are told of. */
+            /** @description IP addresses of the DNS servers for VMs. */
             dns: string[];
-            /** @description Addresses and ranges that no VM gets. */
+            /** @description Addresses and address ranges that are never assigned to a VM. */
             excluded: string[];
-            /** @description The address in it that no VM gets. */
+            /** @description IPv4 address of the gateway, which is never assigned to a VM; null if the network has no subnet. */
             gateway: string | null;
-            /** @description That host; null: none that is up can be it. */
+            /** @description Name of the host that performs NAT; null if the network has no NAT, or no suitable host is up. */
             gateway_host: string | null;
-            /** @description The hosts that offer it. */
+            /** @description Names of the hosts that offer the network. */
             hosts: string[];
-            /** @description `bridge` or `vxlan`. */
-            kind: string;
+            /** @description Kind of the network. */
+            kind: components["schemas"]["NetworkKind"];
             /**
              * Format: int32
-             * @description Bytes of a packet.
+             * @description Maximum transmission unit, in bytes.
              */
             mtu: number;
-            /** @description Its name. */
+            /** @description Name of the network. */
             name: string;
-            /** @description Whether its VMs reach the outside by one of the hosts, and get their addresses by DHCP. */
+            /** @description Whether VMs reach external networks through NAT on the gateway host, and get their addresses by DHCP. */
             nat: boolean;
             /**
              * Format: int32
-             * @description VXLAN: the UDP port of its tunnels.
+             * @description UDP port of the VXLAN tunnels; null for the kind `bridge`.
              */
             port: number | null;
-            /** @description What hosts say is wrong with it there, and what mends it. */
+            /** @description Problems that hosts report for the network, with remedies. Empty in the answer to a change. */
             problems: string[];
-            /** @description What VMs' addresses are chosen from; null: all of the subnet. */
+            /** @description Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`; null for the whole subnet. */
             range: string | null;
-            /** @description What VMs' addresses are taken from. */
+            /** @description IPv4 subnet from which VMs get addresses, such as `10.1.0.0/24`; null if the cluster assigns no addresses. */
             subnet: string | null;
-            /** @description The hosts' network that it is a VLAN of. */
+            /** @description Name of the host network that carries this VLAN; null if the network is not a VLAN. */
             trunk: string | null;
             /**
              * Format: int32
-             * @description Its number there.
+             * @description VLAN ID; null if the network is not a VLAN.
              */
             vlan: number | null;
-            /** @description The VMs that have a NIC in it. */
+            /** @description Names of the VMs that have a NIC in the network. */
             vms: string[];
             /**
              * Format: int32
-             * @description VXLAN: its number.
+             * @description VXLAN network identifier; null for the kind `bridge`.
              */
             vni: number | null;
         };
-        /** @description What the guest's cloud-init is told. */
+        /** @description The certificate authority (CA) of the cluster, as `ctl ca` stores it. */
+        NewAuthority: {
+            /** @description Certificate of the CA, followed by those of its predecessors, in PEM: the file `ca.pem`. */
+            certificate: string;
+            /** @description Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA. */
+            chain?: string | null;
+            /** @description Private key of the CA, in PEM: the file `ca.key`. Only backups include it. */
+            key: string;
+        };
+        /** @description The address and the credentials of a Redfish BMC. */
+        NewBmc: {
+            /** @description Certificate of the BMC or of its CA, in PEM. Required for `https`. */
+            certificate?: string | null;
+            /** @description Password of that user. Answers never include it. */
+            password: string;
+            /** @description URL of the BMC, `https://ADDRESS`, optionally with the path of one of its systems. */
+            url: string;
+            /** @description Name of a user of the BMC. */
+            user: string;
+        };
+        /** @description The cloud-init configuration of a new VM. */
         NewCloudInit: {
             /**
-             * @description Absent: the VM's name.
+             * @description Host name of the guest. Default: the name of the VM.
              * @default
              */
             hostname?: string;
             /**
-             * @description Absent: the NICs with their addresses.
+             * @description Network configuration for cloud-init, at most 8 KiB. Default: generated from the NICs and their addresses.
              * @default
              */
             network_config?: string;
             /**
-             * @description Public keys that may log in, as lines of `authorized_keys`.
+             * @description Public SSH keys that may log in to the guest, as lines of `authorized_keys`.
              * @default []
              */
             ssh_keys?: string[];
             /**
-             * @description As cloud-init reads it, at most 16 KiB. It may hold secrets, and no answer has it.
+             * @description User data for cloud-init, at most 16 KiB. It may contain secrets, so REST answers never include it.
              * @default
              */
             user_data?: string;
         };
+        /** @description A new controller. */
+        NewController: {
+            /** @description Address at which the other controllers reach the new one, as `ip:port`. */
+            addr: string;
+            /** @description Name in the controller's certificate. */
+            name: string;
+            /** @description Name of the controller to remove once the new one votes; may equal `name`. Default: none. */
+            replaces?: string | null;
+        };
         /**
-         * @description A disk for a VM.
+         * @description A disk to attach to a VM.
          * @example {
          *       "volume": "data"
          *     }
          */
         NewDisk: {
-            /** @description The guest cannot write to it. */
+            /** @description Make the disk read-only for the guest. */
             read_only?: boolean;
-            /** @description What the guest is told as its serial number; absent: the beginning of the volume's name. */
+            /**
+             * @description Serial number that the guest sees, at most 20 printable ASCII characters without spaces. Default: the beginning
+             *     of the volume's name.
+             */
             serial?: string | null;
-            /** @description The volume's name. */
+            /** @description Name of the volume. */
             volume: string;
         };
         /** @description A new token with which machines join the cluster. */
         NewJoinToken: {
             /**
-             * @description The machines become controllers too, not only hosts.
+             * @description Let the machines join as controllers too, not only as hosts.
              * @default false
              */
             controller?: boolean;
             /**
              * Format: int32
-             * @description How many machines can join with it, at most 1000; absent: one.
+             * @description Number of machines that can join with the token, at most 1000. Default: 1.
              * @default null
              */
             uses?: number | null;
             /**
              * Format: int64
-             * @description How long it is valid, at most a week; absent: an hour.
+             * @description Lifetime of the join token, in milliseconds; at most a week. Default: one hour.
              * @default null
              */
             valid_ms?: number | null;
@@ -1887,60 +2342,65 @@ export interface components {
          */
         NewMigration: {
             /**
-             * @description If it does not converge, let the VM run at the target before all its pages are there. If a host or the network
-             *     fails then, the VM fails.
+             * @description If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
+             *     if either host or the network fails during post-copy.
              * @default false
              */
             allow_postcopy?: boolean;
             /**
              * Format: int64
-             * @description Use no more of the network than this.
+             * @description Bandwidth limit, in MiB per second. Default: no limit.
              * @default null
              */
             bandwidth_mib_s?: number | null;
-            /** @default auto */
-            compression?: components["schemas"]["Compress"];
+            /**
+             * @description Compression of the pages.
+             * @default auto
+             */
+            compression?: components["schemas"]["Compression"];
             /**
              * Format: int64
-             * @description Abort if it takes longer.
+             * @description Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds.
+             *     Default: no limit.
              * @default null
              */
             deadline_ms?: number | null;
             /**
              * Format: int32
-             * @description The longest blackout; absent: the cluster's setting.
+             * @description Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
              * @default null
              */
             max_downtime_ms?: number | null;
             /**
              * Format: int32
-             * @description Throttle the vCPUs by at most this percentage if the migration does not converge.
+             * @description Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
+             *     throttle.
              * @default null
              */
             max_throttle_percent?: number | null;
             /**
-             * @description Send pages unencrypted, if the cluster allows it.
+             * @description Send pages unencrypted. Requires the cluster's setting `allow_plaintext`.
              * @default false
              */
             plaintext?: boolean;
             /**
              * Format: int32
-             * @description TCP streams; absent: as many as suit.
+             * @description Number of TCP streams for pages, at most 16. Default: chosen by the source.
              * @default null
              */
             streams?: number | null;
             /**
-             * @description The host to move it to; absent: chosen by placement.
+             * @description Name of the target host. Default: chosen by placement.
              * @default null
              */
             to?: string | null;
             /**
-             * @description Move it to no other host, but to the VMM that is installed on its own.
+             * @description Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
              * @default false
              */
             upgrade?: boolean;
             /**
-             * @description The VM to move.
+             * @description Name of the VM to migrate.
              * @default
              */
             vm: string;
@@ -1954,114 +2414,134 @@ export interface components {
          */
         NewNetwork: {
             /**
-             * @description VMs may answer DHCP requests.
+             * @description Allow VMs to answer DHCP requests.
              * @default false
              */
             allow_dhcp_server?: boolean;
             /**
-             * @description VMs may send with any source address.
+             * @description Allow VMs to send with any source address.
              * @default false
              */
             allow_spoofing?: boolean;
             /**
-             * @description VMs may send VLAN tags.
+             * @description Allow VMs to send frames with VLAN tags.
              * @default false
              */
             allow_vlan_tags?: boolean;
             /**
-             * @description Name servers for VMs.
+             * @description IP addresses of the DNS servers for VMs.
              * @default []
              */
             dns?: string[];
             /**
-             * @description Addresses and ranges that no VM gets.
+             * @description Addresses and address ranges that are never assigned to a VM.
              * @default []
              */
             excluded?: string[];
             /**
-             * @description An address in the subnet that no VM gets; absent: the first one.
+             * @description IPv4 address of the gateway, which is never assigned to a VM. Default: the first host address of the subnet.
              * @default null
              */
             gateway?: string | null;
             /** @default null */
-            kind?: components["schemas"]["Kind"] | null;
+            kind?: components["schemas"]["NetworkKind"] | null;
             /**
              * Format: int32
-             * @description Bytes of a packet.
+             * @description Maximum transmission unit, in bytes; 576 to 9000. Default: 1500; for the kind `vxlan`, what the
+             *     tunnels of the hosts carry, typically 1450.
              * @default null
              */
             mtu?: number | null;
             /**
-             * @description Lower-case letters, digits and `-`.
+             * @description Name of the network: 1 to 63 lower-case letters, digits and inner hyphens.
              * @default
              */
             name: string;
             /**
-             * @description VMs reach the outside by one of the hosts, and get their addresses by DHCP.
+             * @description Let VMs reach external networks through NAT on one of the hosts, and get their addresses by DHCP.
              * @default false
              */
             nat?: boolean;
             /**
              * Format: int32
-             * @description VXLAN: the UDP port of its tunnels; absent: 4789.
+             * @description UDP port of the VXLAN tunnels. Default: 4789.
              * @default null
              */
             port?: number | null;
             /**
-             * @description The part of the subnet that VMs get addresses from, `10.1.0.100-10.1.0.199`.
+             * @description Part of the subnet from which VMs get addresses, such as `10.1.0.100-10.1.0.199`. Default: the whole subnet.
              * @default null
              */
             range?: string | null;
             /**
-             * @description What VMs' addresses are taken from, `10.1.0.0/24`.
+             * @description IPv4 subnet from which VMs get addresses, such as `10.1.0.0/24`. Default: a free subnet with `nat`, otherwise
+             *     none.
              * @default null
              */
             subnet?: string | null;
             /**
-             * @description The hosts' network that it is a VLAN of.
+             * @description Name of the host network that carries this network as a VLAN. Requires `vlan`.
              * @default null
              */
             trunk?: string | null;
             /**
              * Format: int32
-             * @description The number of the VLAN.
+             * @description VLAN ID, 1 to 4094. Requires `trunk`.
              * @default null
              */
             vlan?: number | null;
             /**
              * Format: int32
-             * @description VXLAN: its number; absent with `nat`: chosen.
+             * @description VXLAN network identifier, 1 to 16777215. Required for the kind `vxlan`, except with `nat`, where the cluster can
+             *     choose one.
              * @default null
              */
             vni?: number | null;
         };
         /**
-         * @description A NIC for a VM.
+         * @description A NIC to attach to a VM.
          * @example {
          *       "network": "lan"
          *     }
          */
         NewNic: {
-            /** @description Absent: chosen. */
+            /** @description IPv4 address within the network's subnet. Default: assigned by the cluster, if the network has a subnet. */
             ip?: string | null;
-            /** @description Absent: chosen. */
+            /** @description MAC address. Default: assigned by the cluster. */
             mac?: string | null;
-            /** @description The network's name. */
+            /** @description Name of the network. */
             network: string;
         };
-        /** @description What somebody may do. */
+        /**
+         * @description A placement rule for a VM.
+         * @example {
+         *       "kind": "apart",
+         *       "name": "db",
+         *       "preferred": true
+         *     }
+         */
+        NewPlacementRule: {
+            /** @description Kind of the rule. */
+            kind: components["schemas"]["PlacementRuleKind"];
+            /** @description Name of the group; for the kind `on`, a host label such as `rack=a`. */
+            name: string;
+            /** @description Make the rule only a preference, which ranks the suitable hosts and excludes none. */
+            preferred?: boolean;
+        };
+        /** @description A role binding to grant: a role for the whole cluster, or for the VMs with a label. */
         NewRole: {
+            /** @description The role to grant. */
             role: components["schemas"]["Role"];
-            /** @description Only for VMs with this label, `team=web`; absent: for everything. */
+            /** @description Label of the VMs to which the role is limited, such as `team=web`. Default: the whole cluster. */
             vms?: string | null;
         };
         /** @description A new snapshot. */
         NewSnapshot: {
-            /** @description Absent: its id. */
+            /** @description Name of the snapshot. Default: its ID. */
             name?: string | null;
         };
         /**
-         * @description A new token.
+         * @description A new API token.
          * @example {
          *       "description": "backup script",
          *       "roles": [
@@ -2072,15 +2552,18 @@ export interface components {
          *     }
          */
         NewToken: {
-            /** @description What it is for. */
+            /** @description Purpose of the token, at most 128 bytes. */
             description?: string | null;
-            /** @description It may do only what both these and its user's roles allow; empty: all that its user may. */
+            /**
+             * @description Role bindings that restrict the token: it may do only what both these and the user's roles allow. Default: all
+             *     roles of the user.
+             */
             roles?: components["schemas"]["NewRole"][];
-            /** @description Whose it is; absent: yours. */
+            /** @description Name of the user who owns the token. Default: the caller. */
             user?: string | null;
             /**
              * Format: int64
-             * @description How long it is valid, at most two years; absent: 90 days.
+             * @description Lifetime of the token, in milliseconds; at most two years. Default: 90 days.
              */
             valid_ms?: number | null;
         };
@@ -2097,10 +2580,11 @@ export interface components {
          *     }
          */
         NewUser: {
-            /** @description Lower-case letters, digits and `-`. */
+            /** @description Name of the user: 1 to 63 lower-case letters, digits and inner hyphens. */
             name: string;
-            /** @description 12 to 256 characters; absent: only tokens are taken. */
+            /** @description Password of 12 to 256 characters. If absent, the user cannot log in with a password. */
             password?: string | null;
+            /** @description Role bindings of the user, at most 16. */
             roles: components["schemas"]["NewRole"][];
         };
         /**
@@ -2124,904 +2608,524 @@ export interface components {
          *     }
          */
         NewVm: {
-            /** @description Its guest can be asked to give memory up; absent: if all hosts support it. */
+            /** @description Add a memory balloon, through which the guest can be asked to release memory. Default: true. */
             balloon?: boolean | null;
             cloud_init?: components["schemas"]["NewCloudInit"] | null;
-            /** @description The kernel's command line, or an addition to that of the disk. */
+            /**
+             * @description Kernel command line, at most 2048 bytes. If the VM boots from its disk, this is appended to the command line
+             *     configured there.
+             */
             cmdline?: string | null;
-            /** @description `cluster` (the default: what all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. */
+            /**
+             * @description CPU profile: `cluster` (the features that all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
+             *     Default: `cluster`, or `baseline` until all controllers support `cluster`.
+             */
             cpu_profile?: string | null;
+            /** @description Disks of the VM, at most 24. */
             disks?: components["schemas"]["NewDisk"][];
-            /** @description The only host it starts on. */
+            /** @description Name of the only host on which the VM starts. Default: chosen by placement. */
             host?: string | null;
-            /** @description An image. */
+            /** @description Name of the initrd image. Requires `kernel`. */
             initrd?: string | null;
-            /** @description An image; absent: the VM boots from the first of its disks. */
+            /** @description Name of the kernel image. If absent, the VM boots from its first disk. */
             kernel?: string | null;
-            /** @description `team=web`; roles can be limited to VMs with a label. */
+            /** @description Labels such as `team=web`, at most 16. Roles can be limited to the VMs with a label. */
             labels?: string[];
             /**
              * Format: int64
-             * @description At least 16.
+             * @description Memory size, in MiB; 16 to 1048576. Default: 256.
              */
             memory_mib?: number;
-            /** @description Lower-case letters, digits and `-`. */
+            /** @description Name of the VM: 1 to 63 lower-case letters, digits and inner hyphens. */
             name: string;
+            /** @description NICs of the VM, at most 4. */
             nics?: components["schemas"]["NewNic"][];
-            /** @description No seed disk for cloud-init, for a disk whose system is configured already. */
+            /**
+             * @description Create no seed disk for cloud-init, for a guest that is already configured. Cannot be combined with
+             *     `cloud_init`.
+             */
             no_cloud_init?: boolean;
+            /** @description Placement rules, at most 16. Cannot be combined with `rules`. */
+            placement_rules?: components["schemas"]["NewPlacementRule"][] | null;
             priority?: components["schemas"]["Priority"] | null;
-            restart?: components["schemas"]["Restart"] | null;
-            /** @description Where it may be: `together web`, `apart db (preferred)`, `on rack=a`. */
-            rules?: string[];
-            /** @description Start it. */
+            restart?: components["schemas"]["RestartPolicy"] | null;
+            /**
+             * @description Placement rules as text, such as `together web`, `apart db (preferred)` or `on rack=a`. Cannot be combined with
+             *     `placement_rules`.
+             */
+            rules?: string[] | null;
+            /** @description Start the VM after creating it. */
             start?: boolean;
             /**
              * Format: int32
-             * @description 1 to 32.
+             * @description Number of vCPUs, 1 to 32. Default: 1.
              */
             vcpus?: number;
-            /** @description Its console has a virtio device beside the serial port. */
+            /** @description Add a virtio console in addition to the serial port. */
             virtio_console?: boolean;
-            /** @description Its guest's vsock ports can be connected to. */
+            /** @description Add a vsock device, through which users can connect to ports of the guest. */
             vsock?: boolean;
         };
         /**
-         * @description A new volume. It has no content, that of an image, or is on an export of an NBD server.
+         * @description A new volume: empty, copied from an image, or on an NBD export.
          * @example {
          *       "name": "data",
          *       "size_bytes": 10737418240
          *     }
          */
         NewVolume: {
-            /** @description Instead of a pool: `nbd://HOST:PORT/NAME`. */
+            /**
+             * @description URI of an NBD export that stores the volume, as `nbd://HOST:PORT/NAME`. Cannot be combined with `pool` or
+             *     `image`.
+             */
             export?: string | null;
-            /** @description The image whose content it gets. */
+            /** @description Name of the image to copy into the volume. */
             image?: string | null;
-            /** @description Lower-case letters, digits and `-`. */
+            /** @description Name of the volume: 1 to 63 lower-case letters, digits and inner hyphens. */
             name: string;
-            /** @description The storage for it; absent: `default`. */
+            /** @description Name of the pool that stores the volume. Default: `default`. */
             pool?: string | null;
             /**
              * Format: int64
-             * @description A multiple of 1 MiB; absent: as large as the image.
+             * @description Size of the volume, in bytes; a multiple of 1 MiB, at most 64 TiB. Required for an empty volume. With `image`,
+             *     the default is the size of the image's disk.
              */
             size_bytes?: number | null;
         };
         /** @description A NIC of a VM. */
         NicView: {
-            /** @description The address that the VM has in the network; null: the network has no subnet. */
+            /** @description IPv4 address assigned to the NIC; null if the network has no subnet. */
             ip: string | null;
-            /** @description Its MAC. */
+            /** @description MAC address; null only if none has been assigned. */
             mac: string | null;
-            /** @description The network's name. */
+            /** @description Name of the network. */
             network: string;
-            /** @description Addresses that its guest was seen to use. */
+            /** @description IP addresses that the guest was observed to use; empty if the VM is neither running nor paused. */
             seen: string[];
-            /** @description Whether it leads nowhere: a clone's guest remembers it, and is asked to give it up. */
+            /**
+             * @description Whether the NIC is disconnected. A clone keeps the NICs of its original in this state until the guest releases
+             *     them.
+             */
             unplugged: boolean;
         };
-        /** @description What was asked of a migration. */
+        /**
+         * @description Action of a drain for a VM that cannot be migrated.
+         *
+         *     - `fail`: Migrate the other VMs, then fail the drain.
+         *     - `wait`: Retry until the deadline.
+         *     - `stop`: Shut the guest down and start the VM on another host.
+         * @enum {string}
+         */
+        OnStuck: "fail" | "wait" | "stop";
+        /** @description The options of a migration. */
         OptionsView: {
-            /** @description Whether the VM may run at the target before all its pages are there. */
+            /** @description Whether the VM may run on the target before all of its pages have arrived. */
             allow_postcopy: boolean;
             /**
              * Format: int64
-             * @description Cap of the network used.
+             * @description Bandwidth limit, in MiB per second; null if there is no limit.
              */
             bandwidth_mib_s: number | null;
-            /** @description How pages are made smaller: "auto", "off", "lz4" or "zstd". */
-            compression: string;
+            /** @description Compression of the pages. */
+            compression: components["schemas"]["Compression"];
             /**
              * Format: int64
-             * @description Abort when it has not ended by then.
+             * @description Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds;
+             *     null if there is no limit.
              */
             deadline_ms: number | null;
             /**
              * Format: int32
-             * @description The longest the guest may stand still; null: the cluster's default.
+             * @description Limit of the blackout, in milliseconds; null if the cluster's default applies.
              */
             max_downtime_ms: number | null;
             /**
              * Format: int32
-             * @description The most that each vCPU may be held back; null: not at all.
+             * @description Maximum throttle, in percent of each vCPU's time; null if the vCPUs are not throttled.
              */
             max_throttle_percent: number | null;
-            /** @description Whether pages may go unencrypted. */
+            /** @description Whether pages are sent unencrypted. */
             plaintext: boolean;
             /**
              * Format: int32
-             * @description TCP streams; null: as many as suit.
+             * @description Number of TCP streams for pages; null if the source chooses it.
              */
             streams: number | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_AuditView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description `StartVm`, `CreateVolume`, … */
-                action: string;
-                /** @description `user/admin`. */
-                caller: string;
-                error: components["schemas"]["ReasonView"] | null;
-                /** @description The address that the request came from; null: not known. */
-                from: string | null;
-                /** @description The request's id. */
-                request_id: string;
-                /**
-                 * Format: int64
-                 * @description Rises by one, cluster-wide.
-                 */
-                seq: number;
-                /** @description `vm/web`, `host/host1`; null: the cluster. */
-                subject: string | null;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                time_ms: number;
-                /** @description The id of the token that it was made with; null: it was made with a certificate. */
-                token: string | null;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["AuditView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
+        Page_BalanceMoveView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["BalanceMoveView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
         Page_DryRunView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description Whether nothing speaks against it and it would converge. */
-                feasible: boolean;
-                /** @description All that was looked at. */
-                findings: components["schemas"]["FindingView"][];
-                forecast: components["schemas"]["ForecastView"] | null;
-                /** @description The host it would leave. */
-                from: string | null;
-                /**
-                 * Format: int32
-                 * @description For how long after the move the guest has no network; null: it keeps it.
-                 */
-                network_delay_s: number | null;
-                /** @description What was asked, the cluster's defaults filled in. */
-                options: components["schemas"]["OptionsView"];
-                refusal: components["schemas"]["ReasonView"] | null;
-                /** @description The request's field at fault, for a refusal. */
-                refusal_field: string | null;
-                /** @description The host it would go to; null: none fits. */
-                to: string | null;
-                unknown: components["schemas"]["ReasonView"] | null;
-                /** @description The VM that would move. */
-                vm: string;
-                /** @description The old name of `feasible`, for scripts that read it. */
-                works: boolean;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["DryRunView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_EventView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description `vm.running`, `migration.planned`, … */
-                kind: string;
-                /** @description For people. */
-                message: string;
-                /**
-                 * Format: int64
-                 * @description Rises by one, cluster-wide.
-                 */
-                seq: number;
-                /** @description `vm/vm1`, `host/host1`, `migration/m1`. */
-                subject: string;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                time_ms: number;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["EventView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_HostView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description `ip:port` of its agent. */
-                agent_addr: string;
-                /** @description What switches it off when it is lost; null: nothing does. */
-                bmc: string | null;
-                bmc_problem: components["schemas"]["ReasonView"] | null;
-                /** @description Of its kernel. */
-                boot_id: string;
-                /**
-                 * Format: int64
-                 * @description When its agent's certificate ends, Unix seconds; null: not known.
-                 */
-                certificate_until_s: number | null;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                changed_ms: number;
-                cordon: components["schemas"]["CordonView"] | null;
-                /** @description The same for the instructions that only guests of the CPU profile `cluster` see. */
-                cpu_extensions: string[];
-                /** @description The CPU's features. */
-                cpu_features: string[];
-                /**
-                 * Format: int32
-                 * @description CPUs of the host.
-                 */
-                cpus: number;
-                /**
-                 * Format: int32
-                 * @description Version of the save-state it writes.
-                 */
-                device_model: number;
-                drain: components["schemas"]["DrainView"] | null;
-                /** @description `ok`, or why its VMs have no volumes on exports of NBD servers; null: its agent knows none. */
-                exports: string | null;
-                /** @description The images it has. */
-                images: components["schemas"]["HostImageView"][];
-                /** @description What KVM offers. */
-                kvm_caps: string[];
-                /** @description `rack=a`, by key. */
-                labels: string[];
-                /**
-                 * Format: int64
-                 * @description What guests may use.
-                 */
-                memory_mib: number;
-                /** @description Migrations to it come to this address. */
-                migration_ip: string;
-                /** @description Its name. */
-                name: string;
-                /** @description `ok`, or why it cannot be the gateway host of networks with NAT; null: it offers no tunnels. */
-                nat: string | null;
-                /** @description `ok`, or why it offers less than it is configured to; null: nothing is configured. */
-                networking: string | null;
-                /** @description Networks of kind `bridge` that it offers. */
-                networks: string[];
-                /** @description What it has of the CPU features that guests see only if all hosts have them. */
-                optional_cpu_features: string[];
-                /** @description Space and problems of the pools that it is configured with; empty: not known. */
-                pool_status: components["schemas"]["PoolView"][];
-                /** @description Storage for volumes that it reaches. */
-                pools: string[];
-                /**
-                 * Format: int64
-                 * @description Since when it gets no VMs, because it was lost too often; null: it does. Unix milliseconds.
-                 */
-                quarantined_ms: number | null;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                registered_ms: number;
-                /** @description `ok`, or what its VMMs' sandbox lacks; null: it did not say. */
-                sandbox: string | null;
-                /** @description `up` or `down`. */
-                state: string;
-                /**
-                 * Format: int64
-                 * @description What the VMs placed on it use.
-                 */
-                used_memory_mib: number;
-                /**
-                 * Format: int32
-                 * @description Virtual CPUs of the VMs placed on it.
-                 */
-                used_vcpus: number;
-                /** @description Of its agent. */
-                version: string;
-                vmm: components["schemas"]["VmmView"] | null;
-                /**
-                 * Format: int32
-                 * @description VMs placed on it.
-                 */
-                vms: number;
-                /** @description Its address in tunnels; null: it offers no network of kind `vxlan`. */
-                vxlan: string | null;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["HostView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_ImageView: {
-            /** @description In the list's order. */
-            items: (components["schemas"]["HostImageView"] & {
-                /** @description Names of hosts. */
-                hosts: string[];
-            })[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["ImageView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_MigrationView: {
-            /** @description In the list's order. */
-            items: {
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                changed_ms: number;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description For an aborted one: the phase it was in. */
-                ended_in: string | null;
-                /**
-                 * Format: int64
-                 * @description The epoch that the target gets.
-                 */
-                epoch: number;
-                forecast: components["schemas"]["ForecastView"] | null;
-                /** @description The host it leaves. */
-                from: string;
-                /** @description `m1`, `m2`, … */
-                id: string;
-                /** @description What was asked of it. */
-                options: components["schemas"]["OptionsView"];
-                /** @description `planned`, `preparing`, `pre-copy`, `switchover`, `ready`, `committed`, `post-copy`, `done` or `aborted`. */
-                phase: string;
-                progress: components["schemas"]["ProgressView"] | null;
-                reason: components["schemas"]["ReasonView"] | null;
-                receipt: components["schemas"]["ReceiptView"] | null;
-                /** @description Who asked for it. */
-                requested_by: string | null;
-                /** @description The host it goes to. */
-                to: string;
-                /** @description The VM that moves. */
-                vm: string;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["MigrationView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_NetworkView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description Whether VMs may answer DHCP requests. */
-                allow_dhcp_server: boolean;
-                /** @description Whether VMs may send with any source address. */
-                allow_spoofing: boolean;
-                /** @description Whether VMs may send VLAN tags. */
-                allow_vlan_tags: boolean;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description Name servers that VMs are told of. */
-                dns: string[];
-                /** @description Addresses and ranges that no VM gets. */
-                excluded: string[];
-                /** @description The address in it that no VM gets. */
-                gateway: string | null;
-                /** @description That host; null: none that is up can be it. */
-                gateway_host: string | null;
-                /** @description The hosts that offer it. */
-                hosts: string[];
-                /** @description `bridge` or `vxlan`. */
-                kind: string;
-                /**
-                 * Format: int32
-                 * @description Bytes of a packet.
-                 */
-                mtu: number;
-                /** @description Its name. */
-                name: string;
-                /** @description Whether its VMs reach the outside by one of the hosts, and get their addresses by DHCP. */
-                nat: boolean;
-                /**
-                 * Format: int32
-                 * @description VXLAN: the UDP port of its tunnels.
-                 */
-                port: number | null;
-                /** @description What hosts say is wrong with it there, and what mends it. */
-                problems: string[];
-                /** @description What VMs' addresses are chosen from; null: all of the subnet. */
-                range: string | null;
-                /** @description What VMs' addresses are taken from. */
-                subnet: string | null;
-                /** @description The hosts' network that it is a VLAN of. */
-                trunk: string | null;
-                /**
-                 * Format: int32
-                 * @description Its number there.
-                 */
-                vlan: number | null;
-                /** @description The VMs that have a NIC in it. */
-                vms: string[];
-                /**
-                 * Format: int32
-                 * @description VXLAN: its number.
-                 */
-                vni: number | null;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["NetworkView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_SnapshotView: {
-            /** @description In the list's order. */
-            items: {
-                /**
-                 * Format: int64
-                 * @description What its files take.
-                 */
-                bytes_stored: number;
-                /**
-                 * Format: int64
-                 * @description Memory, and the disks that the VM may write to.
-                 */
-                bytes_total: number;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                changed_ms: number;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /**
-                 * Format: int64
-                 * @description The VM's run epoch then.
-                 */
-                epoch: number;
-                /** @description The host that took it. */
-                host: string;
-                /** @description Its id: never given twice. */
-                id: string;
-                /**
-                 * Format: int64
-                 * @description The VM's memory then, MiB.
-                 */
-                memory_mib: number;
-                /** @description Its name; its id where none was given. */
-                name: string;
-                /**
-                 * Format: int64
-                 * @description How long the guest stood still for it, microseconds.
-                 */
-                paused_us: number;
-                /** @description `creating`, `ready`, `failed` or `deleting`. */
-                phase: string;
-                /** @description The storage that it is on. */
-                pool: string;
-                progress: components["schemas"]["BytesView"] | null;
-                reason: components["schemas"]["ReasonView"] | null;
-                /** @description Who asked for it. */
-                requested_by: string;
-                /** @description The VM that it is of, which may be gone by now. */
-                vm: string;
-                /** @description The VM's volumes then. */
-                volumes: components["schemas"]["SnapshotVolumeView"][];
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["SnapshotView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_TokenView: {
-            /** @description In the list's order. */
-            items: {
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description What it is for. */
-                description: string | null;
-                /**
-                 * Format: int64
-                 * @description It is not taken from then on, Unix milliseconds.
-                 */
-                expires_ms: number;
-                /** @description Its id, which is not secret. */
-                id: string;
-                /** @description It may do only what both these and its user's roles allow; empty: all that its user may. */
-                roles: components["schemas"]["RoleView"][];
-                /** @description Whether it is that of a browser. */
-                session: boolean;
-                /** @description Whose it is. */
-                user: string;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["TokenView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_UserView: {
-            /** @description In the list's order. */
-            items: {
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description Whether neither its password nor its tokens are taken. */
-                disabled: boolean;
-                /** @description Whether it can log in with a password. */
-                has_password: boolean;
-                /** @description Its name. */
-                name: string;
-                /** @description What it may do. */
-                roles: components["schemas"]["RoleView"][];
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["UserView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_VmView: {
-            /** @description In the list's order. */
-            items: {
-                /** @description Which of its placement rules its host does not meet. */
-                broken_rules: string[];
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                changed_ms: number;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description Whether it is being deleted. */
-                deleting: boolean;
-                /** @description The newest migration, under way or ended. */
-                last_migration: string | null;
-                memory: components["schemas"]["MemoryView"] | null;
-                /** @description The migration under way. */
-                migration: string | null;
-                /** @description Its name. */
-                name: string;
-                /**
-                 * Format: int64
-                 * @description When it is tried again, if it has failed and is.
-                 */
-                next_start_ms: number | null;
-                /** @description The CPU features that its guest sees beyond its profile: all hosts had them when it started. */
-                optional_cpu_features: string[];
-                /** @description Where it runs or ran last. */
-                placement: components["schemas"]["PlacementView"];
-                reason: components["schemas"]["ReasonView"] | null;
-                /**
-                 * Format: int32
-                 * @description Automatic restarts since the last start.
-                 */
-                restarts: number;
-                /** @description The id of the snapshot as which its next run is to begin. */
-                restoring: string | null;
-                /** @description The id of the snapshot that is being taken of it. */
-                snapshot: string | null;
-                /** @description What was asked for. */
-                spec: components["schemas"]["SpecView"];
-                /** @description Why it was started there, where neither a person nor its policy had it started. */
-                started_because: string | null;
-                /**
-                 * Format: int64
-                 * @description When it was started last; null: never.
-                 */
-                started_ms: number | null;
-                /** @description `stopped`, `pending`, `starting`, `running`, `paused`, `stopping`, `failed` or `unknown`. */
-                state: string;
-                /** @description Whether another VMM is installed on its host, for `ctl vm upgrade`; null: not known, or not looked at. */
-                upgrade_due: boolean | null;
-                vmm: components["schemas"]["VmmView"] | null;
-                /** @description Whether it ought to run. */
-                wanted_running: boolean;
-                /** @description Whether it runs on whatever becomes of the controllers and its host: then it starts elsewhere only when somebody says that its host is off. */
-                without_lease: boolean;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["VmView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description A part of a list. */
+        /** @description One page of a list. */
         Page_VolumeView: {
-            /** @description In the list's order. */
-            items: {
-                /**
-                 * Format: int64
-                 * @description The number in its file's name: of an image's content, or a restore's.
-                 */
-                content: number | null;
-                /**
-                 * Format: int64
-                 * @description Unix milliseconds.
-                 */
-                created_ms: number;
-                /** @description The export of an NBD server that it is on, instead. */
-                export: string | null;
-                /** @description The image that it was made of. */
-                image: string | null;
-                /** @description Its name. */
-                name: string;
-                /** @description Why no host imports the image now. */
-                pending_reason: string | null;
-                /** @description The storage that it is on. */
-                pool: string;
-                /**
-                 * Format: int64
-                 * @description Free space of the pool, in lists; null: not known.
-                 */
-                pool_free_bytes: number | null;
-                /**
-                 * Format: int64
-                 * @description Size of the pool, in lists; null: not known.
-                 */
-                pool_size_bytes: number | null;
-                progress: components["schemas"]["BytesView"] | null;
-                /** @description It can only be read. */
-                read_only: boolean;
-                reason: components["schemas"]["ReasonView"] | null;
-                /**
-                 * Format: int64
-                 * @description What a guest sees as the disk's size.
-                 */
-                size_bytes: number;
-                /** @description `ready`; `filling` from its image; `failed`, which it stays. */
-                state: string;
-                /** @description Whether a VM with it has run: its file is there. */
-                used: boolean;
-                /** @description The VMs that have it. */
-                vms: string[];
-                /** @description The old name of `pending_reason`, for scripts that read it. */
-                waits: string | null;
-            }[];
-            /** @description The `page_token` of the next page; null: there is none. */
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["VolumeView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
-        /** @description Where a VM runs or ran last. */
+        /**
+         * @description Kind of a placement rule.
+         *
+         *     - `together`: Affinity: the VM runs on the same host as the other VMs of the group.
+         *     - `apart`: Anti-affinity: the VM shares no host with another VM of the group.
+         *     - `on`: The VM runs only on hosts with the label.
+         * @enum {string}
+         */
+        PlacementRuleKind: "together" | "apart" | "on";
+        /** @description A placement rule of a VM. */
+        PlacementRuleView: {
+            /** @description Kind of the rule. */
+            kind: components["schemas"]["PlacementRuleKind"];
+            /** @description Name of the group; for the kind `on`, a host label such as `rack=a`. */
+            name: string;
+            /** @description Whether the rule is only a preference, which ranks the suitable hosts and excludes none. */
+            preferred: boolean;
+        };
+        /** @description The host and run epoch of a VM's current or last run. */
         PlacementView: {
             /**
              * Format: int64
-             * @description The run epoch: rises by one with each start and hand-over; 0 before the first.
+             * @description Run epoch, which increases with each start and hand-over; 0 if no VM of this name was ever started.
              */
             epoch: number;
-            /** @description The host. */
+            /** @description Name of the host; null if the VM was never placed. */
             host: string | null;
         };
-        /** @description One VM of a plan. */
+        /** @description The planned migration of one VM in a drain. */
         PlannedMoveView: {
             /**
              * Format: int64
-             * @description How long its guest would stand still.
+             * @description Estimated blackout, in microseconds; null if the VM cannot be migrated.
              */
             expected_blackout_us: number | null;
             /**
              * Format: int64
-             * @description How long that would take.
+             * @description Estimated duration of the migration, in milliseconds; null if the VM cannot be migrated.
              */
             expected_ms: number | null;
             obstacle: components["schemas"]["ReasonView"] | null;
-            /** @description Where it would go. */
+            /** @description Name of the target host; null if the VM cannot be migrated. */
             to: string | null;
-            /** @description Its name. */
+            /** @description Name of the VM. */
             vm: string;
         };
         /**
-         * @description What to change of the policy; the rest stays.
+         * @description Changes to the placement policy. Absent fields stay unchanged.
          * @example {
          *       "enforce": true,
          *       "failures_to_tolerate": 1
          *     }
          */
         PolicyChange: {
-            /** @description Balance the hosts' load automatically. */
+            /** @description Balance the load of the hosts automatically. */
             balance?: boolean | null;
-            /** @description Refuse starts and drains that would violate this. */
+            /** @description Refuse starts, resizes and drains that would violate `failures_to_tolerate`. */
             enforce?: boolean | null;
             /**
              * Format: int32
-             * @description Host failures after which all VMs must be able to restart, at most 16.
+             * @description Number of host failures after which all VMs should be able to restart, at most 16.
              */
             failures_to_tolerate?: number | null;
         };
-        /** @description What the cluster keeps to in placing VMs. */
+        /** @description The placement policy of the cluster. */
         PolicyView: {
-            /** @description Whether it evens the hosts' load out by itself. */
+            /** @description Whether the cluster balances the load of the hosts automatically. */
             balance: boolean;
-            /** @description Whether it refuses what would keep it from that. */
+            /** @description Whether the cluster refuses starts, resizes and drains that would violate `failures_to_tolerate`. */
             enforce: boolean;
             /**
              * Format: int32
-             * @description Hosts that it is to be able to lose.
+             * @description Number of host failures after which all VMs should be able to restart.
              */
             failures_to_tolerate: number;
         };
-        /** @description A pool as one host reports it. */
+        /** @description The status of a pool as reported by one host. */
         PoolView: {
             /**
              * Format: int64
-             * @description What the host may still write to it.
+             * @description Space that the host can still write to, in bytes.
              */
             free_bytes: number;
-            /** @description Its name. */
+            /** @description Name of the pool. */
             name: string;
-            /** @description Why the host does not offer it, and what to do. */
+            /** @description Reason why the host does not offer the pool, with a remedy; null if the host offers it. */
             problem: string | null;
             /**
              * Format: int64
-             * @description Size of its file system.
+             * @description Size of the pool's file system, in bytes.
              */
             size_bytes: number;
         };
-        /** @description The phase in which the guest ran at the target while its pages came. */
+        /** @description Statistics of post-copy, in which the guest ran on the target while pages were still arriving. */
         PostCopyView: {
             /**
              * Format: int64
-             * @description From then until it had them.
+             * @description Time from the resume until the last page arrived, in microseconds.
              */
             duration_us: number;
             /**
              * Format: int64
-             * @description And at most.
+             * @description Longest wait for a page, in microseconds.
              */
             fault_longest_us: number;
             /**
              * Format: int64
-             * @description How long, on average.
+             * @description Mean wait for a page, in microseconds.
              */
             fault_mean_us: number;
             /**
              * Format: int64
-             * @description Pages that the guest had to wait for.
+             * @description Number of pages for which the guest had to wait.
              */
             faults: number;
             /**
              * Format: int64
-             * @description That the target lacked when the guest began to run there.
+             * @description Number of pages that the target lacked when the guest resumed.
              */
             pages: number;
         };
         /**
-         * @description Which of several VMs that wait for capacity is placed first.
+         * @description Order in which VMs that wait for capacity are placed.
+         *
+         *     - `low`: After all other VMs.
+         *     - `normal`: The default.
+         *     - `high`: Before all other VMs.
          * @enum {string}
          */
         Priority: "low" | "normal" | "high";
-        /** @description How far a migration is. */
+        /** @description The progress of a running migration. */
         ProgressView: {
             /**
              * Format: int64
-             * @description How fast the link carries.
+             * @description Measured bandwidth, in bytes per second; 0 until it is measured.
              */
             bandwidth_bytes_per_s: number;
-            /** @description What each of them does, in pre-copy. */
+            /** @description Progress of each TCP stream; empty outside pre-copy. */
             by_stream: components["schemas"]["StreamView"][];
             /**
              * Format: int64
-             * @description Known to be dirty or unsent.
+             * @description Memory that is known to be dirty or not sent yet, in bytes.
              */
             bytes_remaining: number;
             /**
              * Format: int64
-             * @description On the wire so far.
+             * @description Data sent so far, in bytes.
              */
             bytes_sent: number;
             /**
              * Format: int64
-             * @description The guest's memory.
+             * @description Memory size of the VM, in bytes.
              */
             bytes_total: number;
             /**
              * Format: int64
-             * @description How fast the guest writes.
+             * @description Rate at which the guest dirties memory, in bytes per second; 0 until it is measured.
              */
             dirty_bytes_per_s: number;
             /**
              * Format: int64
-             * @description Expected until the end.
+             * @description Estimated remaining time, in milliseconds; null if unknown.
              */
             eta_ms: number | null;
             /**
              * Format: int32
-             * @description The round over the dirty pages.
+             * @description Number of the current round over the dirty pages.
              */
             round: number;
             /**
              * Format: int32
-             * @description TCP streams in use.
+             * @description Number of TCP streams in use.
              */
             streams: number;
             /**
              * Format: int32
-             * @description How much each vCPU is held back now, percent of its time.
+             * @description Current throttle, in percent of each vCPU's time.
              */
             throttle_percent: number;
         };
-        /** @description Why something is as it is. */
+        /** @description The reason for a state, a failure or a refusal. */
         ReasonView: {
-            /** @description A stable code. */
+            /** @description Stable error code, such as `vmm_died`. */
             code: string;
-            /** @description For people. */
+            /** @description Human-readable explanation. Its wording may change. */
             message: string;
         };
-        /** @description How a migration went. */
+        /** @description The measurements of a finished migration. */
         ReceiptView: {
-            /** @description The time the guest stood still, in parts. */
+            /** @description The blackout and its parts, in microseconds. */
             blackout_us: components["schemas"]["BlackoutView"];
             /**
              * Format: int64
-             * @description On the wire, headers included.
+             * @description Data sent from the source to the target, including headers, in bytes.
              */
             bytes: number;
             encoding: components["schemas"]["EncodingView"] | null;
             /**
              * Format: int64
-             * @description Pages sent with content.
+             * @description Number of pages sent with content.
              */
             pages: number;
-            /** @description Whether they were unencrypted. */
+            /** @description Whether the pages were sent unencrypted. */
             plaintext: boolean;
             post_copy: components["schemas"]["PostCopyView"] | null;
-            /** @description Why post-copy, which was allowed, could not have been done; null: it could, or was not allowed. */
+            /** @description Reason why post-copy was allowed but not available; null if it was available or not allowed. */
             post_copy_unavailable: string | null;
             /**
              * Format: int32
-             * @description Rounds over the dirty pages.
+             * @description Number of rounds over the dirty pages.
              */
             rounds: number;
             /**
              * Format: int32
-             * @description TCP streams that carried pages.
+             * @description Number of TCP streams that carried pages.
              */
             streams: number;
             /**
              * Format: int32
-             * @description The most that each vCPU was held back, percent of its time.
+             * @description Highest throttle applied, in percent of each vCPU's time.
              */
             throttle_percent: number;
             /**
              * Format: int64
-             * @description From the source's connect to the target's resume.
+             * @description Time from the source's connection to the target until the guest resumed, in milliseconds.
              */
             total_ms: number;
-            /** @description How dirty pages were found. */
+            /** @description Method of dirty page tracking: `bitmap`, or `none` for a VMM upgrade. */
             tracker: string;
             /**
              * Format: int64
-             * @description Pages sent as runs of zeros.
+             * @description Number of pages sent as runs of zeros.
              */
             zero_pages: number;
         };
-        /** @description Why a request was refused. */
+        /** @description The body of an error response. */
         Refusal: {
+            /** @description Details of the error. */
             error: components["schemas"]["RefusalReason"];
         };
-        /** @description Why a request was refused. */
+        /** @description The reason why a request was refused. */
         RefusalReason: {
             /**
-             * @description A stable code.
+             * @description Stable error code.
              * @example invalid_argument
              */
             code: string;
             /**
-             * @description The field at fault.
+             * @description Name of the field, parameter or header that caused the error; absent if there is none.
              * @example vcpus
              */
             field?: string;
             /**
-             * @description For people: what is wrong, and what would be right.
+             * @description Human-readable description of the problem and its remedy. Its wording may change.
              * @example vcpus must be between 1 and 32, got 40
              */
             message: string;
             /**
-             * @description The id under which the logs of the controllers have the request, as in the header `X-Request-Id`.
+             * @description ID of the request in the logs of the controllers, as in the header `X-Request-Id`.
              * @example c1-18c7a1f0e2b3d4f5-42-5f3c9a0b7d21e864
              */
             request_id: string;
         };
+        /** @description The options of a restart. */
+        Restart: {
+            /** @description End the current run immediately, without shutting the guest down. Cannot be combined with `force_after_ms`. */
+            force?: boolean;
+            /**
+             * Format: int64
+             * @description Time after which the run is ended if the guest has not shut down, in milliseconds. Default: no limit.
+             */
+            force_after_ms?: number | null;
+        };
         /**
-         * @description What the cluster does after a failure of the VM or its host.
+         * @description Action of the cluster when a VM fails or its host is lost.
+         *
+         *     - `never`: Do not restart the VM.
+         *     - `on-failure`: Restart the VM on any suitable host.
          * @enum {string}
          */
-        Restart: "never" | "on-failure";
+        RestartPolicy: "never" | "on-failure";
         /**
-         * @description How to restore a snapshot.
+         * @description The options of restoring a snapshot.
          * @example {
          *       "clone": "web-test",
          *       "new_addresses": true
@@ -3029,266 +3133,276 @@ export interface components {
          */
         Restoration: {
             /**
-             * @description The name of a new VM; absent: the VM itself, which must be stopped.
+             * @description Name of a new VM to create from the snapshot. If absent, the original VM is restored; it must be stopped.
              * @default null
              */
             clone?: string | null;
             /**
-             * @description Of a clone: NICs with addresses of their own.
+             * @description Give the clone NICs with new MAC and IP addresses, and ask its guest to release the old NICs.
              * @default false
              */
             new_addresses?: boolean;
         };
-        /** @description Which VMs come back. */
-        Return: {
-            /**
-             * @description No VM.
-             * @default false
-             */
-            none?: boolean;
-            /**
-             * @description Only these VMs; empty: all that had moved.
-             * @default []
-             */
-            only?: string[];
-        };
         /**
-         * @description Each may do all that those before it may.
+         * @description A set of allowed actions. Each role includes the roles before it.
+         *
+         *     - `viewer`: Reads everything except secrets.
+         *     - `vm-user`: Starts, stops and uses VMs: consoles, ports, snapshots.
+         *     - `operator`: Creates, changes, migrates and deletes VMs, volumes and networks; drains hosts.
+         *     - `admin`: Does everything, and manages users, certificates, controllers and backups.
          * @enum {string}
          */
         Role: "viewer" | "vm-user" | "operator" | "admin";
-        /** @description What somebody may do. */
+        /** @description A role binding: a role for the whole cluster, or for the VMs with a label. */
         RoleView: {
-            /** @description `viewer`, `vm-user`, `operator` or `admin`: each may do all that those before it may. */
-            role: string;
-            /** @description The label of the VMs that it is for, `team=web`; null: it is for everything. */
+            /** @description The role that is granted. */
+            role: components["schemas"]["Role"];
+            /** @description Label of the VMs to which the role is limited, such as `team=web`; null if it applies to the whole cluster. */
             vms: string | null;
         };
-        /** @description The cluster's settings. */
+        /** @description The settings of the cluster. */
         SettingsView: {
-            /** @description Whether migrations may ask for unencrypted pages. */
+            /** @description Whether migrations may send pages unencrypted. */
             allow_plaintext: boolean;
             /**
              * Format: int64
-             * @description The controllers wait this much longer.
+             * @description Time that the leader waits after a lease has expired before it declares the host down, in milliseconds.
              */
             drift_margin_ms: number;
             /**
              * Format: int64
-             * @description How often a host renews.
+             * @description Interval between the heartbeats of a host, in milliseconds.
              */
             heartbeat_ms: number;
             /**
              * Format: int64
-             * @description A host's right to run.
+             * @description Time for which a host may run its VMs without a new heartbeat, in milliseconds.
              */
             lease_ms: number;
             /**
              * Format: int32
-             * @description The default intent of a migration.
+             * @description Default limit of a migration's blackout, in milliseconds.
              */
             max_downtime_ms: number;
             /**
              * Format: int64
-             * @description A migration's target must listen by then.
+             * @description Time within which the target VMM of a migration must listen, in milliseconds.
              */
             prepare_timeout_ms: number;
             /**
              * Format: int64
-             * @description A migration without any progress for so long is aborted.
+             * @description Time without progress after which a migration is aborted, in milliseconds.
              */
             stall_timeout_ms: number;
             /**
              * Format: int64
-             * @description From the source's pause to the commit.
+             * @description Time allowed from the pause of a migration's source to the hand-over, in milliseconds.
              */
             switchover_timeout_ms: number;
         };
-        /** @description How to shut a VM down. */
+        /** @description The options of a shutdown. */
         Shutdown: {
             /**
              * Format: int64
-             * @description Stop the VM if its guest takes longer; absent: it takes its time.
+             * @description Time after which the VM is stopped if the guest has not shut down, in milliseconds. Default: no limit.
              */
             force_after_ms?: number | null;
         };
-        /** @description A snapshot of a VM. */
+        /**
+         * @description Phase of a snapshot.
+         *
+         *     - `creating`: The snapshot is being written.
+         *     - `ready`: The snapshot can be restored.
+         *     - `failed`: The snapshot could not be taken.
+         *     - `deleting`: The snapshot is listed until a host has removed its files.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        SnapshotPhase: "creating" | "ready" | "failed" | "deleting" | "unspecified";
+        /** @description A snapshot: the memory, devices and disks of a VM at one instant. */
         SnapshotView: {
             /**
              * Format: int64
-             * @description What its files take.
+             * @description Space that the snapshot's files occupy, in bytes; 0 until the snapshot is ready.
              */
             bytes_stored: number;
             /**
              * Format: int64
-             * @description Memory, and the disks that the VM may write to.
+             * @description Size of the VM's memory and writable disks, in bytes.
              */
             bytes_total: number;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the last change of phase, in Unix milliseconds.
              */
             changed_ms: number;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time at which the snapshot was requested, in Unix milliseconds.
              */
             created_ms: number;
             /**
              * Format: int64
-             * @description The VM's run epoch then.
+             * @description Run epoch of the VM at the time of the snapshot.
              */
             epoch: number;
-            /** @description The host that took it. */
+            /** @description Name of the host that took the snapshot. */
             host: string;
-            /** @description Its id: never given twice. */
+            /** @description ID of the snapshot, such as `s1`. IDs are never reused. */
             id: string;
             /**
              * Format: int64
-             * @description The VM's memory then, MiB.
+             * @description Memory size of the VM at the time of the snapshot, in MiB.
              */
             memory_mib: number;
-            /** @description Its name; its id where none was given. */
+            /** @description Name of the snapshot. It equals the ID if no name was given. */
             name: string;
             /**
              * Format: int64
-             * @description How long the guest stood still for it, microseconds.
+             * @description Time for which the guest was paused, in microseconds; 0 until the snapshot is ready.
              */
             paused_us: number;
-            /** @description `creating`, `ready`, `failed` or `deleting`. */
-            phase: string;
-            /** @description The storage that it is on. */
+            /** @description Current phase of the snapshot. */
+            phase: components["schemas"]["SnapshotPhase"];
+            /** @description Name of the pool that stores the snapshot. */
             pool: string;
             progress: components["schemas"]["BytesView"] | null;
             reason: components["schemas"]["ReasonView"] | null;
-            /** @description Who asked for it. */
+            /** @description Identity that requested the snapshot, such as `user/admin`. */
             requested_by: string;
-            /** @description The VM that it is of, which may be gone by now. */
+            /** @description Name of the VM of which the snapshot was taken. */
             vm: string;
-            /** @description The VM's volumes then. */
+            /** @description Whether that VM was deleted. The snapshot can then be restored only as a new VM. */
+            vm_deleted: boolean;
+            /** @description UUID of that VM; null if the VM had none. */
+            vm_uuid: string | null;
+            /** @description Volumes of the VM at the time of the snapshot. */
             volumes: components["schemas"]["SnapshotVolumeView"][];
         };
-        /** @description A volume as it was. */
+        /** @description A volume of a VM at the time of a snapshot. */
         SnapshotVolumeView: {
-            /** @description The old name of `included`, for scripts that read it. */
+            /** @description Old name of `included`, with the same value. */
             held: boolean;
-            /** @description Whether its content is in the snapshot: not of those that the VM only reads. */
+            /** @description Whether the snapshot contains the volume's data. Read-only disks are not included. */
             included: boolean;
             /**
              * Format: int64
-             * @description Its size.
+             * @description Size of the volume, in bytes.
              */
             size_bytes: number;
-            /** @description Its name. */
+            /** @description Name of the volume. */
             volume: string;
         };
-        /** @description What was asked for. */
+        /** @description The configuration of a VM. */
         SpecView: {
-            /** @description Whether its guest can be asked to give memory up. */
+            /** @description Whether the VM has a memory balloon, through which the guest can be asked to release memory. */
             balloon: boolean;
             cloud_init: components["schemas"]["CloudView"] | null;
-            /** @description The kernel's command line. */
+            /** @description Kernel command line. If the VM boots from its disk, this is appended to the command line configured there. */
             cmdline: string;
-            /** @description The CPU features that the guest sees. */
+            /**
+             * @description CPU profile, which selects the CPU features that the guest sees: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3`
+             *     or `host`.
+             */
             cpu_profile: string;
-            /** @description Its disks, in the order of their slots. */
+            /** @description Disks of the VM, in the order of their slots. */
             disks: components["schemas"]["DiskView"][];
-            /** @description The only host it starts on. */
+            /** @description Name of the only host on which the VM starts; null if placement chooses the host. */
             host: string | null;
-            /** @description An image's name. */
+            /** @description Name of the initrd image; null if there is none, or the VM boots from its disk. */
             initrd: string | null;
-            /** @description An image's name; null: it boots from the first of its disks. */
+            /** @description Name of the kernel image; null if the VM boots from its first disk. */
             kernel: string | null;
-            /** @description `team=web`, by key: roles may be bound to them. */
+            /** @description Labels of the VM, such as `team=web`, sorted by key. Roles can be limited to the VMs with a label. */
             labels: string[];
             /**
              * Format: int64
-             * @description Memory in MiB.
+             * @description Memory size, in MiB.
              */
             memory_mib: number;
             /**
              * Format: int64
-             * @description Of `memory_mib`, what its guest is to have, MiB.
+             * @description Memory that the guest should keep, in MiB. It equals `memory_mib` unless a lower balloon target is set.
              */
             memory_target_mib: number;
-            /** @description Its NICs, in the order of their slots. */
+            /** @description NICs of the VM, in the order of their slots. */
             nics: components["schemas"]["NicView"][];
-            /** @description `low`, `normal` or `high`. */
-            priority: string;
-            /** @description `never` or `on-failure`. */
-            restart: string;
-            /** @description Whether its guest has a source of random numbers. */
+            /** @description Placement rules of the VM. */
+            placement_rules: components["schemas"]["PlacementRuleView"][];
+            /** @description Priority for placement when capacity is short. */
+            priority: components["schemas"]["Priority"];
+            /** @description Restart policy. */
+            restart: components["schemas"]["RestartPolicy"];
+            /** @description Whether the VM has a random number device. */
             rng: boolean;
-            /** @description Where it may be: `together web`, `apart db (preferred)`, `on rack=a`. */
+            /** @description The rules of `placement_rules` as text, such as `together web`, `apart db (preferred)` or `on rack=a`. */
             rules: string[];
             /**
              * Format: int32
-             * @description Virtual CPUs.
+             * @description Number of vCPUs.
              */
             vcpus: number;
-            /** @description Whether its console has a virtio device beside the serial port. */
+            /** @description Whether the VM has a virtio console in addition to the serial port. */
             virtio_console: boolean;
-            /** @description Whether its guest's vsock ports can be connected to. */
+            /** @description Whether the VM has a vsock device, through which users can connect to ports of the guest. */
             vsock: boolean;
         };
-        /** @description One TCP stream of a migration under way. */
+        /** @description The progress of one TCP stream of a migration. */
         StreamView: {
             /**
              * Format: int64
-             * @description On the wire so far.
+             * @description Data sent on the stream so far, in bytes.
              */
             bytes: number;
             /**
              * Format: int64
-             * @description Of late.
+             * @description Recent throughput of the stream, in bytes per second.
              */
             bytes_per_s: number;
             /**
              * Format: int32
-             * @description From 0 on.
+             * @description Number of the stream, starting at 0.
              */
             number: number;
             /**
              * Format: int64
-             * @description Pages taken on and not written yet.
+             * @description Number of pages that wait to be written to the stream.
              */
             pages_queued: number;
             /**
              * Format: int64
-             * @description So long nothing went out although there was something to write; null: it is not stalled.
+             * @description Time for which the stream has had data but sent nothing, in milliseconds; null if that is less than a second.
              */
             stalled_ms: number | null;
         };
-        /**
-         * @description What becomes of a VM that cannot be migrated.
-         * @enum {string}
-         */
-        Stuck: "fail" | "wait" | "stop";
-        /** @description A token, without its secret: what a program shows, or a browser that has logged in. */
+        /** @description An API token or a browser session, without its secret. */
         TokenView: {
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description What it is for. */
+            /** @description Purpose of the token; null if none was given. */
             description: string | null;
             /**
              * Format: int64
-             * @description It is not taken from then on, Unix milliseconds.
+             * @description Time at which the token expires, in Unix milliseconds.
              */
             expires_ms: number;
-            /** @description Its id, which is not secret. */
+            /** @description ID of the token. It is not secret. */
             id: string;
-            /** @description It may do only what both these and its user's roles allow; empty: all that its user may. */
+            /**
+             * @description Role bindings that restrict the token: it may do only what both these and the user's roles allow. Empty if the
+             *     token has all roles of its user.
+             */
             roles: components["schemas"]["RoleView"][];
-            /** @description Whether it is that of a browser. */
+            /** @description Whether the token is a browser session. */
             session: boolean;
-            /** @description Whose it is. */
+            /** @description Name of the user who owns the token. */
             user: string;
         };
         /**
-         * @description What to change of a user; the rest stays.
+         * @description Changes to a user. Absent fields stay unchanged.
          * @example {
          *       "roles": [
          *         {
@@ -3302,31 +3416,31 @@ export interface components {
          *     }
          */
         UserChange: {
-            /** @description Neither its password nor its tokens are taken. */
+            /** @description Whether the user is disabled. The password and the tokens of a disabled user are rejected. */
             disabled?: boolean | null;
-            /** @description Ends all sessions; null: no password is taken any more. */
+            /** @description New password of 12 to 256 characters; null removes the password. Either ends all sessions of the user. */
             password?: string | null;
-            /** @description All roles that it is to have. */
+            /** @description Role bindings that replace all current ones. */
             roles?: components["schemas"]["NewRole"][] | null;
         };
         /** @description A user. */
         UserView: {
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description Whether neither its password nor its tokens are taken. */
+            /** @description Whether the user is disabled. The password and the tokens of a disabled user are rejected. */
             disabled: boolean;
-            /** @description Whether it can log in with a password. */
+            /** @description Whether the user has a password to log in with. */
             has_password: boolean;
-            /** @description Its name. */
+            /** @description Name of the user. */
             name: string;
-            /** @description What it may do. */
+            /** @description Role bindings of the user. */
             roles: components["schemas"]["RoleView"][];
         };
         /**
-         * @description What to change of a VM; the rest stays.
+         * @description Changes to a VM. Absent fields stay unchanged.
          * @example {
          *       "labels": {
          *         "old": null,
@@ -3336,184 +3450,242 @@ export interface components {
          *     }
          */
         VmChange: {
-            /** @description Of a stopped VM. */
+            cloud_init?: components["schemas"]["CloudInitChange"] | null;
+            /** @description Kernel command line, at most 2048 bytes; null removes it. Can be changed only while the VM is stopped. */
+            cmdline?: string | null;
+            /**
+             * @description CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
+             *     stopped.
+             */
             cpu_profile?: string | null;
-            /** @description The only host it starts on, from its next start on; null: any. */
+            /** @description Name of the only host on which the VM starts, effective from the next start; null lets placement choose. */
             host?: string | null;
-            /** @description Labels to set; null removes one. */
+            /** @description Name of the initrd image; null removes it. Requires a kernel. Can be changed only while the VM is stopped. */
+            initrd?: string | null;
+            /** @description Name of the kernel image; null boots the VM from its first disk. Can be changed only while the VM is stopped. */
+            kernel?: string | null;
+            /** @description Labels to set or remove. Other labels stay unchanged. */
             labels?: components["schemas"]["LabelChange"];
             /**
              * Format: int64
-             * @description Of a stopped VM.
+             * @description Memory size, in MiB. Can be changed only while the VM is stopped, and resets the balloon target.
              */
             memory_mib?: number | null;
             /**
              * Format: int64
-             * @description What the guest may use of its memory; it needs a balloon.
+             * @description Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
              */
             memory_target_mib?: number | null;
+            /** @description Placement rules that replace all current rules. Cannot be combined with `rules`. */
+            placement_rules?: components["schemas"]["NewPlacementRule"][] | null;
             priority?: components["schemas"]["Priority"] | null;
-            restart?: components["schemas"]["Restart"] | null;
-            /** @description All placement rules that it is to have. */
+            restart?: components["schemas"]["RestartPolicy"] | null;
+            /**
+             * @description Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
+             *     `placement_rules`.
+             */
             rules?: string[] | null;
             /**
              * Format: int32
-             * @description Of a stopped VM.
+             * @description Number of vCPUs, 1 to 32. Can be changed only while the VM is stopped.
              */
             vcpus?: number | null;
         };
-        /** @description A VM. */
+        /**
+         * @description State of a VM.
+         *
+         *     - `stopped`: The VM does not run.
+         *     - `pending`: The VM should run and waits for a suitable host.
+         *     - `starting`: The VM is placed, and its host has not reported it running yet.
+         *     - `running`: The guest runs.
+         *     - `paused`: The vCPUs are stopped, for example because the lease of the host has expired.
+         *     - `stopping`: The VM should stop, and its host has not reported it stopped yet.
+         *     - `failed`: The VM could not start, or ended unexpectedly.
+         *     - `unknown`: The host of the VM is down.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        VmState: "stopped" | "pending" | "starting" | "running" | "paused" | "stopping" | "failed" | "unknown" | "unspecified";
+        /** @description A virtual machine. */
         VmView: {
-            /** @description Which of its placement rules its host does not meet. */
+            /** @description Descriptions of the placement rules that the VM's host violates. Computed only when a single VM is shown. */
             broken_rules: string[];
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of the last change of the VM's state or configuration, in Unix milliseconds.
              */
             changed_ms: number;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description Whether it is being deleted. */
+            /** @description Whether the VM is being deleted. */
             deleting: boolean;
-            /** @description The newest migration, under way or ended. */
+            /** @description ID of the latest migration, in progress or ended; null if there was none. */
             last_migration: string | null;
+            left_behind: components["schemas"]["LeftBehindView"] | null;
             memory: components["schemas"]["MemoryView"] | null;
-            /** @description The migration under way. */
+            /** @description ID of the migration in progress; null if there is none. */
             migration: string | null;
-            /** @description Its name. */
+            /** @description Name of the VM. */
             name: string;
             /**
              * Format: int64
-             * @description When it is tried again, if it has failed and is.
+             * @description Time of the next automatic restart of a failed VM, in Unix milliseconds; null if none is scheduled.
              */
             next_start_ms: number | null;
-            /** @description The CPU features that its guest sees beyond its profile: all hosts had them when it started. */
+            /** @description CPU features that the guest sees in addition to its CPU profile, because all hosts had them when it booted. */
             optional_cpu_features: string[];
-            /** @description Where it runs or ran last. */
+            /** @description Host and run epoch of the current or last run. */
             placement: components["schemas"]["PlacementView"];
             reason: components["schemas"]["ReasonView"] | null;
+            /** @description Whether a restart that a user requested waits for the current run to end. */
+            restarting: boolean;
             /**
              * Format: int32
-             * @description Automatic restarts since the last start.
+             * @description Number of automatic restarts in a row. A start by a user resets it, as does a failure after ten minutes of
+             *     running.
              */
             restarts: number;
-            /** @description The id of the snapshot as which its next run is to begin. */
+            /** @description ID of the snapshot from which the next run starts; null if no restore is pending. */
             restoring: string | null;
-            /** @description The id of the snapshot that is being taken of it. */
+            /** @description ID of the snapshot that is being taken; null if there is none. */
             snapshot: string | null;
-            /** @description What was asked for. */
+            /** @description Configuration of the VM. */
             spec: components["schemas"]["SpecView"];
-            /** @description Why it was started there, where neither a person nor its policy had it started. */
+            /** @description Reason why a failover started the VM on its current host; null after other starts, and after a migration. */
             started_because: string | null;
             /**
              * Format: int64
-             * @description When it was started last; null: never.
+             * @description Time of the last start, in Unix milliseconds; null if the VM was never started.
              */
             started_ms: number | null;
-            /** @description `stopped`, `pending`, `starting`, `running`, `paused`, `stopping`, `failed` or `unknown`. */
-            state: string;
-            /** @description Whether another VMM is installed on its host, for `ctl vm upgrade`; null: not known, or not looked at. */
+            /** @description Current state of the VM. */
+            state: components["schemas"]["VmState"];
+            /**
+             * @description Whether the VMM installed on the host differs from the running one; null if either is unknown. Computed only
+             *     when a single VM is shown.
+             */
             upgrade_due: boolean | null;
+            /** @description UUID of the VM, which unlike its name is never reused; null until all controllers support UUIDs. */
+            uuid: string | null;
             vmm: components["schemas"]["VmmView"] | null;
-            /** @description Whether it ought to run. */
+            /** @description Whether the VM should run: true after a start, false after a stop. */
             wanted_running: boolean;
-            /** @description Whether it runs on whatever becomes of the controllers and its host: then it starts elsewhere only when somebody says that its host is off. */
+            /**
+             * @description Whether the VM runs without a lease. It then keeps running when its host loses the controllers, and cannot start
+             *     elsewhere until the host has answered or is confirmed to be off.
+             */
             without_lease: boolean;
         };
-        /** @description Which VMM it is. */
+        /** @description The version of a VMM. */
         VmmView: {
-            /** @description The linker's build id; null: it has none. */
+            /** @description Build ID of the executable, in hexadecimal; null if it has none. */
             build: string | null;
-            /** @description Its version. */
+            /** @description Version number, such as `0.1.0`. */
             version: string;
         };
-        /** @description What to change of a volume. */
+        /** @description Changes to a volume. */
         VolumeChange: {
             /**
              * Format: int64
-             * @description More than it has, a multiple of 1 MiB.
+             * @description New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink.
              */
             size_bytes: number;
         };
-        /** @description A volume. */
+        /**
+         * @description State of a volume.
+         *
+         *     - `ready`: VMs can use the volume.
+         *     - `filling`: A host has yet to finish copying the image into the volume.
+         *     - `failed`: The import failed and is not retried.
+         * @enum {string}
+         */
+        VolumeState: "ready" | "filling" | "failed";
+        /** @description A volume: disk data that outlives the VMs that use it. */
         VolumeView: {
             /**
              * Format: int64
-             * @description The number in its file's name: of an image's content, or a restore's.
+             * @description Number in the name of the volume's file, `data-N.raw`; a restore changes it. Null if the file is `data.raw`.
              */
             content: number | null;
             /**
              * Format: int64
-             * @description Unix milliseconds.
+             * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
-            /** @description The export of an NBD server that it is on, instead. */
+            /** @description URI of the NBD export that stores the volume; null for a volume in a pool. */
             export: string | null;
-            /** @description The image that it was made of. */
+            /** @description Name of the image from which the volume was created; null if there was none. */
             image: string | null;
-            /** @description Its name. */
+            /** @description Name of the volume. */
             name: string;
-            /** @description Why no host imports the image now. */
+            /** @description Reason why no host is importing the image at the moment; null if no import is waiting. */
             pending_reason: string | null;
-            /** @description The storage that it is on. */
+            /** @description Name of the pool that stores the volume; empty for a volume on an NBD export. */
             pool: string;
             /**
              * Format: int64
-             * @description Free space of the pool, in lists; null: not known.
+             * @description Free space of the pool, in bytes; null outside lists, and if unknown.
              */
             pool_free_bytes: number | null;
             /**
              * Format: int64
-             * @description Size of the pool, in lists; null: not known.
+             * @description Size of the pool, in bytes; null outside lists, and if unknown.
              */
             pool_size_bytes: number | null;
             progress: components["schemas"]["BytesView"] | null;
-            /** @description It can only be read. */
+            /** @description Whether the volume is on a read-only NBD export. */
             read_only: boolean;
             reason: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
-             * @description What a guest sees as the disk's size.
+             * @description Size of the disk that a guest sees, in bytes.
              */
             size_bytes: number;
-            /** @description `ready`; `filling` from its image; `failed`, which it stays. */
-            state: string;
-            /** @description Whether a VM with it has run: its file is there. */
+            /** @description Current state of the volume. */
+            state: components["schemas"]["VolumeState"];
+            /** @description Whether a VM has run with the volume, so that its file exists. */
             used: boolean;
-            /** @description The VMs that have it. */
+            /** @description Names of the VMs that have the volume as a disk. */
             vms: string[];
-            /** @description The old name of `pending_reason`, for scripts that read it. */
+            /** @description Old name of `pending_reason`, with the same value. */
             waits: string | null;
         };
-        /** @description Who makes a request, and what it may do. */
+        /** @description A migration, with the value to wait for its next change. */
+        WatchedMigration: {
+            /** @description The migration with its progress or receipt. */
+            migration: components["schemas"]["MigrationView"];
+            /** @description Fingerprint of `migration`, to pass as `seen` in the next request. It is valid at every controller. */
+            seen: string;
+        };
+        /** @description The identity and the roles of the caller. */
         WhoAmIView: {
-            /** @description `user/admin`. */
+            /** @description Identity of the caller, such as `user/admin`. */
             caller: string;
-            /** @description What it may do. */
+            /** @description Role bindings of the caller, as restricted by its token. */
             roles: components["schemas"]["RoleView"][];
             token: components["schemas"]["TokenView"] | null;
-            /** @description The user's name; null: it is no user, but a host, a controller or a monitor. */
+            /** @description Name of the user; null if the caller is a host, a controller or a monitor. */
             user: string | null;
         };
-        /** @description Distinct pages written within a length of time. */
+        /** @description The guest's writes within one measurement window. */
         WindowView: {
             /**
              * Format: int64
-             * @description The pages.
+             * @description Size of the distinct pages written within the window, in bytes.
              */
             bytes: number;
             /**
              * Format: int64
-             * @description The length.
+             * @description Length of the window, in microseconds.
              */
             us: number;
         };
     };
     responses: {
-        /** @description Refused: the status is that of the code, the message says what is wrong */
+        /** @description The request was refused. The error code determines the HTTP status. */
         Refusal: {
             headers: {
                 [name: string]: unknown;
@@ -3524,9 +3696,9 @@ export interface components {
         };
     };
     parameters: {
-        /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+        /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
         IdempotencyKey: string;
-        /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+        /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
         IfMatch: string;
     };
     requestBodies: never;
@@ -3538,17 +3710,17 @@ export interface operations {
     list_audit: {
         parameters: {
             query?: {
-                /** @description Only records after this number, the oldest first. */
+                /** @description List only records with a higher sequence number, oldest first. */
                 after?: number;
-                /** @description Only records before this number, the newest first. */
+                /** @description List only records with a lower sequence number, newest first. Ignored if `after` is given. */
                 before?: number;
-                /** @description Only changes by this caller, `user/ada`. */
+                /** @description List only changes by this caller, such as `user/ada`. */
                 caller?: string;
-                /** @description Only changes of this object, `vm/web`. */
+                /** @description List only changes of this object, such as `vm/web`. */
                 subject?: string;
-                /** @description Records of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of records in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
             };
             header?: never;
@@ -3557,7 +3729,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3572,7 +3744,7 @@ export interface operations {
     get_cluster: {
         parameters: {
             query?: {
-                /** @description Also check whether the VMs could restart after the loss of hosts, which takes longer: `no_spare`. */
+                /** @description Also compute `no_spare`: whether all VMs could restart after host failures. This takes longer. */
                 spare?: boolean;
             };
             header?: never;
@@ -3581,7 +3753,108 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_authority: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewAuthority"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_backup: {
+        parameters: {
+            query?: {
+                /** @description Return the state of this controller, which may be outdated. This works without a leader. */
+                stale?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/octet-stream": string;
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    plan_balance: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_BalanceMoveView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    end_recovery: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3602,9 +3875,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -3619,9 +3893,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -3633,7 +3907,37 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    restore_cluster: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/octet-stream": string;
+            };
+        };
+        responses: {
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3649,9 +3953,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -3659,7 +3963,99 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    add_controller: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewController"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    remove_controller: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the controller */
+                controller: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    move_controller: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the controller */
+                controller: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ControllerChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3674,15 +4070,18 @@ export interface operations {
     list_events: {
         parameters: {
             query?: {
-                /** @description Only events after this number, the oldest first; absent: the newest, or of a stream only new ones. */
+                /**
+                 * @description List only events with a higher sequence number, oldest first. Default: the latest events; for a stream, only new
+                 *     events.
+                 */
                 after?: number;
-                /** @description Events of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of events in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
             };
             header?: {
-                /** @description Of a stream: the last event that you have */
+                /** @description Sequence number of the last event received, to resume a stream */
                 "Last-Event-ID"?: number | null;
             };
             path?: never;
@@ -3690,7 +4089,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3706,13 +4105,13 @@ export interface operations {
     list_hosts: {
         parameters: {
             query?: {
-                /** @description Only hosts with this label, `rack=a`. */
+                /** @description List only hosts with this label, such as `rack=a`. */
                 label?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -3721,7 +4120,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3745,9 +4144,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -3762,9 +4162,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3775,7 +4175,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3791,9 +4191,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3808,7 +4208,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3824,9 +4224,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3837,7 +4237,69 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_host_bmc: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewBmc"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    remove_host_bmc: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3861,7 +4323,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3877,9 +4339,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3890,7 +4352,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3906,9 +4368,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3923,7 +4385,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3939,9 +4401,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -3956,7 +4418,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3980,7 +4442,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3996,9 +4458,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4009,7 +4471,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4025,9 +4487,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4038,11 +4500,11 @@ export interface operations {
         };
         requestBody?: {
             content: {
-                "application/json": components["schemas"]["Return"] | null;
+                "application/json": components["schemas"]["HostRestore"] | null;
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4058,9 +4520,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4071,7 +4533,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4086,11 +4548,11 @@ export interface operations {
     list_images: {
         parameters: {
             query?: {
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4099,7 +4561,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4111,13 +4573,54 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    import_image: {
+        parameters: {
+            query?: {
+                /** @description Replace a different file with the same name. */
+                replace?: boolean;
+                /**
+                 * @description Expected BLAKE3 digest of the file, as 64 hexadecimal digits. A file with another digest is discarded. If all
+                 *     hosts already have the file, the answer comes without reading the body.
+                 */
+                blake3?: string;
+            };
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the image */
+                image: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/octet-stream": string;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ImageChangeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     delete_image: {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4128,7 +4631,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4144,9 +4647,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4158,7 +4661,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4173,13 +4676,13 @@ export interface operations {
     list_migrations: {
         parameters: {
             query?: {
-                /** @description Only those of this VM. */
+                /** @description List only the migrations of this VM. */
                 vm?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4188,7 +4691,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4204,9 +4707,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4218,7 +4721,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4235,14 +4738,14 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4258,20 +4761,20 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4287,20 +4790,20 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4312,14 +4815,41 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    watch_migration: {
+        parameters: {
+            query?: {
+                /** @description Value of `seen` from the previous answer. If absent, the request returns immediately. */
+                seen?: string;
+            };
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WatchedMigration"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     list_networks: {
         parameters: {
             query?: {
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4328,7 +4858,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4344,9 +4874,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4358,7 +4888,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4382,9 +4912,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -4399,9 +4930,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4412,7 +4943,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4428,9 +4959,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4445,7 +4976,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4487,7 +5018,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4512,9 +5043,10 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Session cookie */
                     "Set-Cookie"?: string;
                     [name: string]: unknown;
                 };
@@ -4529,9 +5061,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4539,7 +5071,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4554,13 +5086,13 @@ export interface operations {
     list_snapshots: {
         parameters: {
             query?: {
-                /** @description Only those of this VM. */
+                /** @description List only the snapshots of this VM. */
                 vm?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4569,7 +5101,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4585,20 +5117,20 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4614,13 +5146,13 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
@@ -4631,7 +5163,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4646,13 +5178,13 @@ export interface operations {
     list_tokens: {
         parameters: {
             query?: {
-                /** @description Only those of this user. */
+                /** @description List only the tokens of this user. */
                 user?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4661,7 +5193,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4677,9 +5209,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4691,7 +5223,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4707,20 +5239,20 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
-                /** @description The object's id */
+                /** @description ID of the object */
                 id: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4735,11 +5267,11 @@ export interface operations {
     list_users: {
         parameters: {
             query?: {
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4748,7 +5280,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4764,9 +5296,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4778,7 +5310,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4802,9 +5334,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -4819,9 +5352,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4832,7 +5365,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4848,9 +5381,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4865,7 +5398,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4880,19 +5413,19 @@ export interface operations {
     list_vms: {
         parameters: {
             query?: {
-                /** @description Only VMs in this state: `running`, `stopped`, `failed`, … */
-                state?: string;
-                /** @description Only VMs that are on this host. */
+                /** @description List only VMs in this state. */
+                state?: components["schemas"]["VmState"];
+                /** @description List only VMs whose current or last host is this one. */
                 host?: string;
-                /** @description Only VMs with this label, `team=web`. */
+                /** @description List only VMs with this label, such as `team=web`. */
                 label?: string;
-                /** @description Only VMs whose name, label or IP address contains this text. */
+                /** @description List only VMs whose name, label or IP address contains this text. */
                 search?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -4901,7 +5434,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4917,9 +5450,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -4931,7 +5464,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -4955,10 +5488,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
-                    /** @description Names its specification, for `If-Match` */
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -4973,9 +5506,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -4986,7 +5519,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5002,9 +5535,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5019,7 +5552,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5034,7 +5567,7 @@ export interface operations {
     open_console: {
         parameters: {
             query?: {
-                /** @description Begin with this byte of the output; absent: with the last 64 KiB. */
+                /** @description Offset in the output at which to begin, in bytes. Default: 64 KiB before the end. */
                 offset?: number;
             };
             header?: never;
@@ -5046,7 +5579,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The connection is a WebSocket now */
+            /** @description The connection was upgraded to a WebSocket */
             101: {
                 headers: {
                     [name: string]: unknown;
@@ -5060,9 +5593,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5077,7 +5610,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5093,9 +5626,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5108,7 +5641,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5123,13 +5656,13 @@ export interface operations {
     forecast_migration: {
         parameters: {
             query?: {
-                /** @description Only for this host: the answer is one forecast instead of a list. */
+                /** @description Name of the target host. If given, the answer is a single dry run instead of a page. */
                 to?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -5141,7 +5674,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5157,9 +5690,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5174,7 +5707,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5190,22 +5723,22 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
                 /** @description Name of the VM */
                 vm: string;
-                /** @description MAC of the NIC, or the name of its network if the VM has one NIC in it */
+                /** @description MAC address of the NIC, or the name of its network if the VM has only one NIC in that network */
                 nic: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5229,7 +5762,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5241,13 +5774,70 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    connect_port: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description Number of the vsock port in the guest */
+                port: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The connection was upgraded to a WebSocket */
+            101: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    restart_vm: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["Restart"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VmView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     shutdown_vm: {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5262,7 +5852,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5278,9 +5868,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5295,7 +5885,33 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SnapshotView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_snapshot: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description Name or ID of the snapshot */
+                snapshot: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5311,9 +5927,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5324,7 +5940,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5340,9 +5956,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5353,7 +5969,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5368,13 +5984,13 @@ export interface operations {
     list_volumes: {
         parameters: {
             query?: {
-                /** @description Only volumes in this pool. */
+                /** @description List only the volumes in this pool. */
                 pool?: string;
-                /** @description Items of a page, 1 to 1000; 100 if it is absent. */
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
-                /** @description `next_page` of the page before. */
+                /** @description Value of `next_page` from the previous page. */
                 page_token?: string;
-                /** @description Wait until the answer has every change that was made before, also at other controllers. */
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
                 consistent?: boolean;
             };
             header?: never;
@@ -5383,7 +5999,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5399,9 +6015,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path?: never;
@@ -5413,7 +6029,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5437,9 +6053,10 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
+                    /** @description Revision, for `If-Match` */
                     ETag?: string;
                     [name: string]: unknown;
                 };
@@ -5453,13 +6070,13 @@ export interface operations {
     delete_volume: {
         parameters: {
             query?: {
-                /** @description Leave its data in the pool. */
+                /** @description Keep the volume's data in the pool. */
                 keep_data?: boolean;
             };
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5470,7 +6087,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -5486,9 +6103,9 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Your own id of this change, up to 120 characters. The same id again changes nothing and gets the first answer. */
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
-                /** @description The ETag with which an answer had the object: the change is refused (412) if its specification has changed since. */
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
             };
             path: {
@@ -5503,7 +6120,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description Done */
+            /** @description Success */
             200: {
                 headers: {
                     [name: string]: unknown;
