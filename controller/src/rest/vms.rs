@@ -112,7 +112,10 @@ async fn change_vm(call: Call, At(name): At<String>, Input(change): Input<VmChan
     let field = rules_field(change.placement_rules.is_some());
     match update(call, change.request(name)?).await {
         Ok(vm) => Ok(Json(vm.into_inner().into())),
-        Err(status) => Err(RestError::from(status).rename_field("rules", field)),
+        Err(status) => Err(RestError::from(status)
+            .rename_field("rules", field)
+            .rename_field("set_labels", "labels")
+            .rename_field("remove_labels", "labels")),
     }
 }
 

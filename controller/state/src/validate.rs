@@ -47,11 +47,15 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     vcpus("spec.vcpus", spec.vcpus)?;
     memory_mib("spec.memory_mib", spec.memory_mib)?;
     images(&spec)?;
-    if spec.cmdline.len() > CMDLINE_BYTES_MAX || spec.cmdline.contains('\0') {
+    if spec.cmdline.contains('\0') {
+        let message = "spec.cmdline contains a NUL character; remove it";
+        return Err(invalid("spec.cmdline", message.to_owned()));
+    }
+    if spec.cmdline.len() > CMDLINE_BYTES_MAX {
         return Err(invalid(
             "spec.cmdline",
             format!(
-                "spec.cmdline has {} bytes, at most {CMDLINE_BYTES_MAX} without a NUL character are allowed",
+                "spec.cmdline has {} bytes, at most {CMDLINE_BYTES_MAX} are allowed",
                 spec.cmdline.len()
             ),
         ));
@@ -108,7 +112,7 @@ fn images(spec: &VmSpec) -> Result<(), ApiError> {
     if !spec.kernel.is_empty() {
         image_name("spec.kernel", &spec.kernel)?;
     } else if spec.disks.is_empty() {
-        let message = "a VM needs a kernel (spec.kernel) or a disk to boot from (spec.disks)";
+        let message = "spec.kernel is empty and there is no disk; a VM needs a kernel or a disk to boot from";
         return Err(invalid("spec.kernel", message.to_owned()));
     } else if !spec.initrd.is_empty() {
         let message = format!(

@@ -1,6 +1,6 @@
 //! Conditions of a VM that several commands check, and their errors.
 
-use drover_proto::v1::{RestartPolicy, Vm, VmPriority};
+use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::state::{epoch_of, spec_of};
@@ -25,14 +25,12 @@ pub(crate) fn wrong_vm_state(name: &str, vm: &Vm, right: &str) -> ApiError {
         .as_str_name()
         .trim_start_matches("VM_STATE_")
         .to_lowercase();
-    let wanted = if vm.deleting {
-        "being deleted"
-    } else if vm.desired_running {
-        "should be running"
-    } else {
-        "should be stopped"
+    let change = match (vm.deleting, vm.desired_running, vm.state()) {
+        (true, ..) => " and being deleted",
+        (false, false, VmState::Starting | VmState::Running | VmState::Paused) => " and shutting down",
+        _ => "",
     };
-    ApiError::new(Code::VmState, format!("{name} is {state} and {wanted}: {right}")).field("vm")
+    ApiError::new(Code::VmState, format!("{name} is {state}{change}: {right}")).field("vm")
 }
 
 pub(crate) fn stale_epoch(field: &str, given: u64, vm: &Vm) -> ApiError {

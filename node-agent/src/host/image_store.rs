@@ -109,7 +109,9 @@ pub fn store(
         return Ok(true);
     }
     if existing.is_some() && !first.replace {
-        let message = format!("another file is named {name}; choose another name, or pass --replace");
+        let message = format!(
+            "another file is named {name}; choose another name, or pass --replace (REST: replace=true)"
+        );
         return Err(unusable(message).field("replace"));
     }
     incoming.check_space().map_err(failed)?;

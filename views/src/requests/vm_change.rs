@@ -77,10 +77,18 @@ impl VmChange {
             keep_rules,
             labels,
         } = self;
-        // The cluster would take 0 for all of the memory.
-        if memory_target_mib == Some(0) {
-            let message = "memory_target_mib must be between 16 and the memory size of the VM, got 0";
-            return Err(invalid("memory_target_mib", message));
+        // To the cluster, 0 means "unchanged" or "all of the memory".
+        for (field, value) in [
+            ("vcpus", vcpus.map(u64::from)),
+            ("memory_mib", memory_mib),
+            ("memory_target_mib", memory_target_mib),
+        ] {
+            if value == Some(0) {
+                return Err(invalid(
+                    field,
+                    format!("{field} is 0; give a larger value, or omit the key"),
+                ));
+            }
         }
         let rules = placement_rules(rules, rule_objects)?;
         let (set_labels, remove_labels) = labels.split();
@@ -304,6 +312,14 @@ mod tests {
         ] {
             body["priority"] = json!("high");
             assert!(fallback_steps(request(body.clone())).is_empty(), "{body}");
+        }
+    }
+
+    #[test]
+    fn a_size_of_zero_is_refused_and_not_ignored() {
+        for field in ["vcpus", "memory_mib", "memory_target_mib"] {
+            let change: VmChange = from_value(json!({field: 0})).unwrap();
+            assert_eq!(change.request("web".to_owned()).unwrap_err().field, field);
         }
     }
 

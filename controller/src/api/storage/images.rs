@@ -265,7 +265,7 @@ fn known_outcome(host: &Host, first: &ImportImageRequest) -> Option<Result<bool,
     if image.blake3 == first.blake3 {
         return Some(Ok(true));
     }
-    let message = "another file has this name; choose another name, or pass --replace";
+    let message = "another file has this name; choose another name, or pass --replace (REST: replace=true)";
     (!first.replace).then(|| Err(ApiError::new(Code::ImageUnusable, message).field("replace")))
 }
 

@@ -221,7 +221,7 @@ impl Tx<'_> {
     fn install_backup(&mut self, mut backup: State) -> Result<(), ApiError> {
         if backup.cluster_id != self.state.cluster_id {
             let message = format!(
-                "the backup belongs to cluster {:?}, this is {:?}",
+                "the backup belongs to cluster {:?}, this is {:?}; restore it on controllers with that cluster_id",
                 backup.cluster_id, self.state.cluster_id
             );
             return Err(invalid("data", message));

@@ -284,7 +284,7 @@ impl Tx<'_> {
     fn spec_for_restore(&self, name: &str, snapshot: &Snapshot) -> Result<VmSpec, ApiError> {
         if self.state.is_orphan(snapshot) {
             let message = format!(
-                "snapshot {} is of a deleted VM named {name}: restore it as a new VM with `--as NAME`",
+                "snapshot {} is of a deleted VM named {name}: restore it as a new VM with `--as NAME` (REST: `clone`)",
                 snapshot.id
             );
             return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
@@ -641,7 +641,7 @@ fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
         return Ok(());
     };
     let message = format!(
-        "{} does not write to volume {} any more: restoring in place would lose its content; restore the snapshot as a new VM with `--as NAME`, which gets its own volumes",
+        "{} does not write to volume {} any more: restoring in place would lose its content; restore the snapshot as a new VM with `--as NAME` (REST: `clone`), which gets its own volumes",
         now.name, disk.volume
     );
     Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))

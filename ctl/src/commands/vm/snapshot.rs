@@ -251,8 +251,10 @@ async fn taken(
         ..Wait::new(session.out, format!("snapshot {name} of {vm}"), deadline)
     };
     let status = |view: &SnapshotView| match (view.phase, view.progress) {
-        (SnapshotPhase::Creating, Some(progress)) => WaitStatus::Progress(progress),
-        (SnapshotPhase::Creating, None) => WaitStatus::Pending(String::new()),
+        (SnapshotPhase::Creating, Some(progress)) if progress.bytes_total > 0 => {
+            WaitStatus::Progress(progress)
+        }
+        (SnapshotPhase::Creating, _) => WaitStatus::Pending(String::new()),
         (SnapshotPhase::Ready, _) => WaitStatus::Done,
         _ => WaitStatus::Failed(not_there(view)),
     };
