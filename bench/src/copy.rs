@@ -24,9 +24,17 @@ const CHUNK: usize = 1 << 20;
 /// No byte for so long: the link is gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Copies what the workload's guest has written from host `from` to host `to`.
+/// The most that is copied, MiB. A longer copy would show the same rate.
+const COPY_MIB_MAX: u64 = 1024;
+
+/// Copies what the workload's guest has written from host `from` to host `to`: at most [`COPY_MIB_MAX`], or about one second's worth
+/// over a limited link.
 pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, pair: usize) -> Result<Run> {
-    let chunks = usize::try_from(workload.populated_mib).context("a size that fits")?;
+    let most = workload
+        .link_mbit_s
+        .map_or(COPY_MIB_MAX, |rate| u64::from(rate) / 8);
+    let mib = workload.populated_mib.min(most);
+    let chunks = usize::try_from(mib).context("a size that fits")?;
     let namespace = |host: usize| &cluster.network.endpoint(CONTROLLERS + host).namespace;
     let link = Link {
         from: namespace(from),
@@ -34,7 +42,7 @@ pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, p
         ip: host_ip(to),
     };
     let reused = link.copy(chunks, false)?;
-    prefault::touch_memory(2 * workload.populated_mib)?;
+    drop(prefault::touch_memory(2 * mib)?);
     let whole = link.copy(chunks, true)?;
     Ok(Run {
         mib_per_s: Some(whole),

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use drover_probe::report::{Second, Up};
 
-use crate::interrupt;
+use crate::work::{self, WorkLost};
+use crate::workload::Workload;
+use crate::{BOOT_TIMEOUT, REPORTS_AFTER, interrupt};
 
 /// A line longer than this is not the probe's.
 const LINE_MAX: usize = 4096;
@@ -98,8 +100,50 @@ impl GuestLog {
         }
     }
 
+    /// Reads `count` more reports.
+    pub fn await_reports(&mut self, feed: &mut impl Feed, count: usize) -> Result<()> {
+        let wanted = self.reports.len() + count;
+        self.await_some(feed, "the guest's reports", BOOT_TIMEOUT, |log| {
+            log.reports.len() >= wanted
+        })
+    }
+
+    /// Waits until a migration can be requested, and returns the number of reports before it. The current second is skipped
+    /// because the preparations disturbed it; then the guest's full speed is measured if the workload needs it. All earlier
+    /// output must have been read.
+    pub fn await_baseline(&mut self, feed: &mut impl Feed, workload: &Workload) -> Result<usize> {
+        let baseline_s = if workload.measures_work() {
+            work::BASELINE_S
+        } else {
+            0
+        };
+        self.await_reports(feed, 1 + baseline_s)?;
+        Ok(self.reports.len())
+    }
+
+    /// Waits for the reports that show the effect of a migration that has just ended. `before` is the result of
+    /// [`Self::await_baseline`]. All earlier output must have been read.
+    pub fn await_impact(
+        &mut self,
+        feed: &mut impl Feed,
+        workload: &Workload,
+        before: usize,
+    ) -> Result<GuestImpact> {
+        let moved = self.reports.len();
+        self.await_reports(feed, REPORTS_AFTER)?;
+        // Before the wait for the recovery, so that a slow recovery does not add seconds in which a gap could occur.
+        let mut impact = self.impact_since(before);
+        if workload.measures_work() {
+            while work::lost(&self.reports, before, moved).is_none() {
+                self.await_reports(feed, 1)?;
+            }
+            impact.work = work::lost(&self.reports, before, moved);
+        }
+        Ok(impact)
+    }
+
     /// How a move affected the guest since its report number `before`.
-    pub fn impact_since(&self, before: usize) -> GuestImpact {
+    fn impact_since(&self, before: usize) -> GuestImpact {
         let rate = |pair: &[Second]| {
             let seconds = pair[1].t_s.saturating_sub(pair[0].t_s).max(1);
             pair[1].written.saturating_sub(pair[0].written) / seconds
@@ -114,6 +158,7 @@ impl GuestLog {
                 _ => rate(&self.reports[before - 2..before]),
             },
             writes_lowest_per_s: around.windows(2).map(rate).min().unwrap_or_default(),
+            work: None,
         }
     }
 }
@@ -127,6 +172,15 @@ pub struct GuestImpact {
     pub writes_before_per_s: u64,
     /// Pages a second that it wrote in the worst second around the move.
     pub writes_lowest_per_s: u64,
+    /// The work that it lost, if that is measured.
+    pub work: Option<WorkLost>,
+}
+
+impl GuestImpact {
+    /// Lost work in milliseconds at full speed. The guest did nothing during its longest gap, so a smaller figure is noise.
+    pub fn work_lost_ms(&self) -> Option<f64> {
+        self.work.map(|work| work.measured_ms.max(self.gap_ms))
+    }
 }
 
 #[cfg(test)]
@@ -168,7 +222,8 @@ mod tests {
             GuestImpact {
                 gap_ms: 30.0,
                 writes_before_per_s: 200,
-                writes_lowest_per_s: 50
+                writes_lowest_per_s: 50,
+                work: None,
             }
         );
         assert_eq!(log.impact_since(4).gap_ms, 0.0);

@@ -32,25 +32,13 @@ pub struct Host {
 impl Host {
     /// This machine.
     pub fn here() -> Self {
-        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let field = |text: &str, name: &str| -> String {
-            let line = text.lines().find_map(|line| line.strip_prefix(name));
-            let value = line.unwrap_or_default().trim_start();
-            value.strip_prefix(':').unwrap_or(value).trim().to_owned()
-        };
-        let memory = field(&read("/proc/meminfo"), "MemTotal");
-        let memory_kib: u64 = memory
-            .split(' ')
-            .next()
-            .and_then(|kib| kib.parse().ok())
-            .unwrap_or_default();
         let kvm = ["kvm_intel", "kvm_amd", "kvm_pvm"]
             .into_iter()
             .find(|module| Path::new("/sys/module").join(module).exists());
         Self {
             cpu: field(&read("/proc/cpuinfo").replace('\t', ""), "model name"),
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
-            memory_mib: memory_kib / 1024,
+            memory_mib: memory_mib("MemTotal"),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             kvm: kvm.unwrap_or("unknown").to_owned(),
             qemu: qemu_version(),
@@ -62,6 +50,29 @@ impl Host {
                 .unwrap_or_default(),
         }
     }
+}
+
+/// The memory that new processes can use now.
+pub fn available_memory_mib() -> u64 {
+    memory_mib("MemAvailable")
+}
+
+/// A field of `/proc/meminfo`; 0 if it is missing.
+fn memory_mib(name: &str) -> u64 {
+    let value = field(&read("/proc/meminfo"), name);
+    let kib = value.split(' ').next().and_then(|kib| kib.parse::<u64>().ok());
+    kib.unwrap_or_default() / 1024
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// The value in the line `name: value`.
+fn field(text: &str, name: &str) -> String {
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    let value = line.unwrap_or_default().trim_start();
+    value.strip_prefix(':').unwrap_or(value).trim().to_owned()
 }
 
 /// The first line that QEMU says of itself; empty if it cannot be started.

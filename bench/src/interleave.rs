@@ -4,26 +4,25 @@
 //! A failed run is kept with its reason, and its guest is deleted; the next turn begins with a new one. An error of the
 //! harness itself ends the benchmark.
 
-use std::path::Path;
-
 use anyhow::{Context, Result};
 use drover_chaos_cluster::Cluster;
 
+use crate::configuration::Configuration;
+use crate::forecast::History;
+use crate::qemu::Launcher;
 use crate::result::{Run, Side};
 use crate::summary::Summary;
 use crate::workload::Workload;
-use crate::{copy, interrupt, ours, qemu, table};
-
-/// The two hosts between which everything is moved.
-const HOSTS: [usize; 2] = [0, 1];
+use crate::{HOSTS, copy, interrupt, other_host, ours, qemu, table, trials};
 
 /// The links' rate while this lives.
-struct Shaped<'a> {
+pub struct Shaped<'a> {
     cluster: &'a Cluster,
 }
 
 impl<'a> Shaped<'a> {
-    fn new(cluster: &'a Cluster, mbit_s: u32) -> Self {
+    /// Limits the links of both hosts.
+    pub fn new(cluster: &'a Cluster, mbit_s: u32) -> Self {
         HOSTS
             .into_iter()
             .for_each(|host| cluster.shape_host(host, mbit_s));
@@ -37,37 +36,105 @@ impl Drop for Shaped<'_> {
     }
 }
 
-/// Runs `pairs` pairs of a workload.
-pub fn run_workload(cluster: &Cluster, probe: &Path, workload: &Workload, pairs: usize) -> Result<Summary> {
-    let _shaped = workload.link_mbit_s.map(|rate| Shaped::new(cluster, rate));
-    let mut runs = Vec::new();
-    let all: Vec<usize> = (1..=pairs).collect();
-    for (number, turn) in all.chunks(workload.moves).enumerate() {
-        let last = turn.last() == all.last();
-        if workload.upgrade {
-            our_turn(cluster, workload, turn, last, &mut runs)?;
-            continue;
-        }
-        for (&pair, (from, to)) in turn.iter().zip(directions()) {
-            let copied = copy::measure(cluster, workload, from, to, pair).context("the plain copy")?;
-            keep(&mut runs, workload, copied);
-        }
-        let mut order = [Side::Ours, Side::Qemu];
-        order.rotate_left(number % 2);
-        for side in order {
-            match side {
-                Side::Ours => our_turn(cluster, workload, turn, last, &mut runs)?,
-                _ => qemus_turn(cluster, probe, workload, turn, &mut runs)?,
+/// The two sides, for all workloads.
+pub struct Race<'a> {
+    /// Our side, and the hosts of both.
+    pub cluster: &'a Cluster,
+    /// `None`: only our side runs.
+    pub qemu: Option<Launcher<'a>>,
+    /// QEMU's configuration. `None`: trials choose it for each workload.
+    pub forced: Option<Configuration>,
+    /// Our earlier migrations.
+    pub history: History,
+}
+
+impl Race<'_> {
+    /// Runs `pairs` pairs of a workload.
+    pub fn run_workload(&mut self, workload: &Workload, pairs: usize) -> Result<Summary> {
+        let _shaped = workload.link_mbit_s.map(|rate| Shaped::new(self.cluster, rate));
+        let launcher = self.qemu.filter(|_| workload.raced);
+        let peer = launcher.map(|launcher| trials::select(launcher, workload, self.forced));
+        let peer = peer.transpose()?;
+        let configuration = peer
+            .as_ref()
+            .and_then(|peer| Configuration::named(peer.configuration?));
+        let mut runs = Vec::new();
+        let all: Vec<usize> = (1..=pairs).collect();
+        for (number, turn) in all.chunks(workload.moves).enumerate() {
+            if !workload.upgrade {
+                for (&pair, (from, to)) in turn.iter().zip(directions()) {
+                    let copied = copy::measure(self.cluster, workload, from, to, pair);
+                    keep(&mut runs, workload, copied.context("the plain copy")?);
+                }
+            }
+            let mut order = [Side::Ours, Side::Qemu];
+            order.rotate_left(number % 2);
+            for side in order {
+                match (side, launcher.zip(configuration)) {
+                    (Side::Ours, _) => self.our_turn(workload, turn, pairs, &mut runs)?,
+                    (_, Some((launcher, configuration))) => {
+                        qemus_turn(launcher, configuration, workload, turn, &mut runs)?;
+                    }
+                    (_, None) => {}
+                }
             }
         }
+        Ok(Summary {
+            peer,
+            ..Summary::new(workload, pairs, runs)
+        })
     }
-    Ok(Summary::new(workload, pairs, runs))
+
+    fn our_turn(
+        &mut self,
+        workload: &Workload,
+        turn: &[usize],
+        last_pair: usize,
+        runs: &mut Vec<Run>,
+    ) -> Result<()> {
+        let name = format!("{}-{}", workload.name.to_lowercase(), turn[0]);
+        let mut vm =
+            ours::Vm::boot(self.cluster, *workload, &name, HOSTS[0]).context("our guest does not come up")?;
+        for &pair in turn {
+            let moved = self.our_run(&mut vm, workload, pair, pair == last_pair);
+            interrupt::check()?;
+            match moved {
+                Ok(run) => keep(runs, workload, run),
+                Err(error) => {
+                    keep(runs, workload, Run::failed(pair, Side::Ours, &error));
+                    break;
+                }
+            }
+        }
+        vm.end().context("ending our guest")
+    }
+
+    /// One measured migration. After the `last` of a workload come a cancelled one and the guest's check of all its pages, where
+    /// they disturb no measurement.
+    fn our_run(
+        &mut self,
+        vm: &mut ours::Vm<'_>,
+        workload: &Workload,
+        pair: usize,
+        last: bool,
+    ) -> Result<Run> {
+        let mut run = vm.measure_move(pair)?;
+        if let Some(forecast) = &mut run.forecast {
+            forecast.counted = self.history.note(workload.link_mbit_s);
+        }
+        if last && !workload.upgrade {
+            run.cancel = Some(vm.cancel_move().context("cancelling a migration")?);
+        }
+        if last && workload.sweep {
+            vm.sweep()?;
+        }
+        Ok(run)
+    }
 }
 
 /// From the first host to the second and back, without end.
 fn directions() -> impl Iterator<Item = (usize, usize)> {
-    let [here, there] = HOSTS;
-    [(here, there), (there, here)].into_iter().cycle()
+    HOSTS.map(|host| (host, other_host(host))).into_iter().cycle()
 }
 
 fn keep(runs: &mut Vec<Run>, workload: &Workload, run: Run) {
@@ -75,59 +142,16 @@ fn keep(runs: &mut Vec<Run>, workload: &Workload, run: Run) {
     runs.push(run);
 }
 
-/// `last`: nothing follows in this workload, so there is time to let the guest read back everything.
-fn our_turn(
-    cluster: &Cluster,
-    workload: &Workload,
-    turn: &[usize],
-    last: bool,
-    runs: &mut Vec<Run>,
-) -> Result<()> {
-    let name = format!("{}-{}", workload.name.to_lowercase(), turn[0]);
-    let mut vm = ours::Vm::boot(cluster, *workload, &name, HOSTS[0]).context("our guest does not come up")?;
-    for (number, &pair) in turn.iter().enumerate() {
-        let to = match workload.upgrade {
-            true => vm.at(),
-            false => HOSTS[usize::from(vm.at() == HOSTS[0])],
-        };
-        let cancel = match workload.upgrade {
-            true => None,
-            false => Some(
-                vm.cancel_move(to)
-                    .context("cancelling a migration of our guest")?,
-            ),
-        };
-        let sweep = workload.sweep && last && number + 1 == turn.len();
-        let moved = vm.move_to(to, pair);
-        // The figures of a run count only if nothing was lost in it.
-        let moved = moved.and_then(|run| if sweep { vm.sweep().map(|()| run) } else { Ok(run) });
-        interrupt::check()?;
-        match moved {
-            Ok(run) => {
-                keep(runs, workload, Run { cancel, ..run });
-            }
-            Err(error) => {
-                keep(runs, workload, Run::failed(pair, Side::Ours, &error));
-                break;
-            }
-        }
-    }
-    vm.end().context("ending our guest")
-}
-
 fn qemus_turn(
-    cluster: &Cluster,
-    probe: &Path,
+    launcher: Launcher<'_>,
+    configuration: Configuration,
     workload: &Workload,
     turn: &[usize],
     runs: &mut Vec<Run>,
 ) -> Result<()> {
-    let name = format!("{}-{}", workload.name, turn[0]);
-    let mut vm = qemu::Vm::boot(cluster, probe, *workload, &name, HOSTS[0])
-        .context("QEMU's guest does not come up")?;
+    let mut vm = qemu::Vm::boot(launcher, *workload, HOSTS[0]).context("QEMU's guest does not come up")?;
     for &pair in turn {
-        let to = HOSTS[usize::from(vm.at() == HOSTS[0])];
-        let moved = vm.move_to(to, pair);
+        let moved = vm.measure_move(configuration, pair);
         interrupt::check()?;
         match moved {
             Ok(run) => keep(runs, workload, run),

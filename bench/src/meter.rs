@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use nix::time::ClockId;
 use nix::unistd::{Pid, SysconfVar, sysconf};
 
 /// Between two samples: what a process uses after its last sample is missed.
@@ -33,7 +34,7 @@ pub struct Meter {
 /// What one process has used so far.
 #[derive(Clone, Copy, Debug, Default)]
 struct ProcessUsage {
-    ticks: u64,
+    cpu_ns: u64,
     vcpu_ticks: u64,
     anon_kib: u64,
 }
@@ -59,7 +60,7 @@ impl Meter {
                 }
                 for (&pid, last) in &mut now {
                     let current = read_usage(pid);
-                    last.ticks = last.ticks.max(current.ticks);
+                    last.cpu_ns = last.cpu_ns.max(current.cpu_ns);
                     last.vcpu_ticks = last.vcpu_ticks.max(current.vcpu_ticks);
                     peak_kib = peak_kib.max(current.anon_kib);
                 }
@@ -83,16 +84,16 @@ impl Meter {
 fn usage(before: &HashMap<Pid, ProcessUsage>, now: &HashMap<Pid, ProcessUsage>, extra_kib: u64) -> Usage {
     let ticks_per_s = sysconf(SysconfVar::CLK_TCK).ok().flatten().unwrap_or(100) as f64;
     let used = |part: fn(&ProcessUsage) -> u64| -> f64 {
-        let ticks: u64 = now
+        let sum: u64 = now
             .iter()
             .map(|(pid, process)| part(process) - before.get(pid).map_or(0, part).min(part(process)))
             .sum();
-        ticks as f64 / ticks_per_s
+        sum as f64
     };
-    let cpu_s = used(|process| process.ticks);
+    let cpu_s = used(|process| process.cpu_ns) / 1e9;
     Usage {
         cpu_s,
-        cpu_less_vcpus_s: (cpu_s - used(|process| process.vcpu_ticks)).max(0.0),
+        cpu_less_vcpus_s: (cpu_s - used(|process| process.vcpu_ticks) / ticks_per_s).max(0.0),
         extra_mib: extra_kib as f64 / 1024.0,
     }
 }
@@ -112,10 +113,16 @@ fn read_usage(pid: Pid) -> ProcessUsage {
         }
     }
     ProcessUsage {
-        ticks: ticks_in(&read(format!("/proc/{pid}/stat"))),
+        cpu_ns: cpu_ns(pid).unwrap_or_default(),
         vcpu_ticks,
         anon_kib: anon_kib_in(&read(format!("/proc/{pid}/status"))),
     }
+}
+
+/// The processor time of all threads of a process. Its clock is exact, while `/proc` counts ticks of 10 ms.
+fn cpu_ns(pid: Pid) -> Option<u64> {
+    let used = ClockId::pid_cpu_clock_id(pid).and_then(ClockId::now).ok()?;
+    u64::try_from(Duration::from(used).as_nanos()).ok()
 }
 
 /// Fields 14 and 15: user and system time. The name in field 2 may hold anything, so counting begins after its last bracket.
@@ -156,9 +163,9 @@ mod tests {
     #[test]
     fn a_process_that_works_is_seen_to_work() {
         let meter = Meter::start(&[Pid::this()], Vec::new);
-        let before = read_usage(Pid::this()).ticks;
+        let before = read_usage(Pid::this()).cpu_ns;
         let mut sum = 0u64;
-        while read_usage(Pid::this()).ticks < before + 3 {
+        while read_usage(Pid::this()).cpu_ns < before + 30_000_000 {
             sum = (0..10_000u64).fold(sum, |sum, more| std::hint::black_box(sum ^ more));
         }
         let usage = meter.stop().unwrap();

@@ -11,6 +11,7 @@ use drover_chaos_cluster::{Client, Cluster};
 use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, Receipt, VmDisk, VmState};
 use nix::unistd::Pid;
 
+use crate::forecast::Forecast;
 use crate::guest::{Feed, GuestLog};
 use crate::interrupt;
 use crate::many::to_error;
@@ -19,10 +20,13 @@ use crate::prefault;
 use crate::result::{Cancelled, Measures, Run, Side, millis};
 use crate::watch::{self, Watch};
 use crate::workload::Workload;
-use crate::{BOOT_TIMEOUT, DISK_BYTES, DOWNTIME_MS, MOVE_TIMEOUT, POLL_INTERVAL, REPORTS_AFTER, SWEEP_S};
+use crate::{BOOT_TIMEOUT, DISK_BYTES, MOVE_TIMEOUT, POLL_INTERVAL, SWEEP_S, other_host};
 
 /// How long one read of the console waits.
 const WAIT_MS: u32 = 500;
+
+/// Between two checks whether a migration was aborted. They are rare because each one is work for the controllers.
+const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The bandwidth of a migration that will be cancelled, MiB/s: so low that the cancel comes during the first round.
 const CANCELLED_MIB_S: u64 = 32;
@@ -41,6 +45,15 @@ pub struct Vm<'a> {
     at: usize,
     log: GuestLog,
     console: Console<'a>,
+    /// The guest's time in its last report before the end of the last migration.
+    moved_t_s: u64,
+}
+
+/// A migration that was requested.
+struct Started {
+    id: String,
+    watch: Watch,
+    deadline: Instant,
 }
 
 struct Console<'a> {
@@ -102,21 +115,27 @@ impl<'a> Vm<'a> {
             at,
             log: GuestLog::default(),
             console,
+            moved_t_s: 0,
         };
         vm.await_state("running", |state| state == Some(VmState::Running))?;
-        let enough = |log: &GuestLog| log.up && log.reports.len() >= REPORTS_AFTER;
+        let limit = workload.scaled(BOOT_TIMEOUT);
         vm.log
-            .await_some(&mut vm.console, "the guest to work", BOOT_TIMEOUT, enough)?;
+            .await_some(&mut vm.console, "the guest to work", limit, |log| log.up)?;
         Ok(vm)
     }
 
-    /// Where it runs.
-    pub fn at(&self) -> usize {
-        self.at
+    /// The number of the host to which the next migration goes.
+    fn destination(&self) -> usize {
+        if self.workload.upgrade {
+            self.at
+        } else {
+            other_host(self.at)
+        }
     }
 
     fn await_state(&self, what: &str, fits: impl Fn(Option<VmState>) -> bool) -> Result<()> {
-        let deadline = Instant::now() + BOOT_TIMEOUT;
+        let limit = self.workload.scaled(BOOT_TIMEOUT);
+        let deadline = Instant::now() + limit;
         loop {
             let vm = self.cluster.client.vm(&self.name);
             if fits(vm.as_ref().ok().map(|vm| vm.state())) {
@@ -124,10 +143,7 @@ impl<'a> Vm<'a> {
             }
             interrupt::check()?;
             if Instant::now() > deadline {
-                bail!(
-                    "waited {BOOT_TIMEOUT:?} for {} to be {what}: it is {vm:?}",
-                    self.name
-                );
+                bail!("waited {limit:?} for {} to be {what}: it is {vm:?}", self.name);
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -143,23 +159,9 @@ impl<'a> Vm<'a> {
         }
     }
 
-    /// Moves it to host number `to`, and measures.
-    pub fn move_to(&mut self, to: usize, pair: usize) -> Result<Run> {
-        let (source, epoch) = self.running()?;
-        self.catch_up()?;
-        let before = self.log.reports.len();
-        prefault::touch_memory(self.workload.populated_mib)?;
-        let known = find("drover-vmm", &source);
-        let incoming = self.cluster.vm_dir(to, &self.name);
-        let meter = {
-            // Only a folder of the next epoch is the target's: an earlier visit to that host left others.
-            let prefix = incoming.join(format!("e{}-", epoch + 1));
-            Meter::start(&known, move || find("drover-vmm", &prefix))
-        };
-        let wire_before = self.cluster.bytes_sent_by_host(self.at)?;
-        let begun = Instant::now();
-        let options = MigrationOptions {
-            max_downtime_ms: DOWNTIME_MS,
+    /// The defaults, except where the workload asks for something else.
+    fn options(&self) -> MigrationOptions {
+        MigrationOptions {
             max_throttle_percent: if self.workload.throttle {
                 THROTTLE_PERCENT
             } else {
@@ -167,44 +169,48 @@ impl<'a> Vm<'a> {
             },
             plaintext: self.workload.plaintext,
             ..MigrationOptions::default()
-        };
-        let client = &self.cluster.client;
-        let planned = if self.workload.upgrade {
-            client.upgrade(&self.name)
-        } else {
-            client.migrate_with(&self.name, &host_name(to), options)
-        };
-        let planned = planned.map_err(to_error)?;
-        let target = incoming.join(format!("e{}-{}", epoch + 1, planned.id));
-        let watch = Watch::start(begun, source, target)?;
-        let ended = self.await_end(&planned.id, &watch);
-        let usage = meter.stop()?;
-        let watched = watch.stop()?;
-        let ended = ended?;
-        let receipt = receipt(&ended)?;
-        ensure!(
-            receipt.plaintext == self.workload.plaintext,
-            "the pages were {}encrypted, and that was not asked for",
-            if receipt.plaintext { "not " } else { "" }
-        );
-        let ran = watched.ran.context("the target's vCPUs were not seen running")?;
-        let wire_bytes = self.cluster.bytes_sent_by_host(self.at)? - wire_before;
-        self.at = to;
+        }
+    }
+
+    /// Asks for a forecast, moves the VM to the other host, and measures.
+    pub fn measure_move(&mut self, pair: usize) -> Result<Run> {
+        let (from, to) = (self.at, self.destination());
+        let (source, epoch) = self.running()?;
+        let known = find("drover-vmm", &source);
+        let memory = prefault::touch_memory(self.workload.moved_mib())?;
+        // The dry run logs the guest's writes and slows it down, so it comes before the baseline.
+        let forecast = (!self.workload.upgrade).then(|| {
+            Forecast::from(
+                self.cluster
+                    .client
+                    .forecast(&self.name, &host_name(to), self.options()),
+            )
+        });
         self.catch_up()?;
-        let wanted = self.log.reports.len() + REPORTS_AFTER;
-        self.log
-            .await_some(&mut self.console, "reports after the move", BOOT_TIMEOUT, |log| {
-                log.reports.len() >= wanted
-            })?;
-        let impact = self.log.impact_since(before);
-        let blackout_us = receipt.blackout_us.map_or(0, |parts| parts.total);
+        let before = self.log.await_baseline(&mut self.console, &self.workload)?;
+        drop(memory);
+        let wire_before = self.cluster.bytes_sent_by_host(from)?;
+        // Only a folder of the next epoch is the target's: an earlier visit to that host left others.
+        let prefix = self
+            .cluster
+            .vm_dir(to, &self.name)
+            .join(format!("e{}-", epoch + 1));
+        let meter = Meter::start(&known, move || find("drover-vmm", &prefix));
+        let started = self.request(source, epoch)?;
+        let total = self.await_run(&started)?;
+        let usage = meter.stop()?;
+        let receipt = self.await_receipt(&started)?;
+        let samples = started.watch.stop()?;
+        let wire_bytes = self.cluster.bytes_sent_by_host(from)? - wire_before;
+        let impact = self.log.await_impact(&mut self.console, &self.workload, before)?;
         Ok(Run {
             measures: Some(Measures {
-                total_ms: millis(ran),
-                blackout_ms: blackout_us as f64 / 1000.0,
+                total_ms: millis(total),
+                blackout_ms: blackout_ms(&receipt),
                 guest_gap_ms: impact.gap_ms,
                 bytes: receipt.bytes as f64,
                 cpu_s: usage.cpu_s,
+                work_lost_ms: impact.work_lost_ms(),
             }),
             transfer_ms: Some(receipt.total_ms as f64),
             wire_bytes: Some(wire_bytes),
@@ -212,18 +218,108 @@ impl<'a> Vm<'a> {
             extra_mib: Some(usage.extra_mib),
             writes: Some(impact.into()),
             rounds: Some(u64::from(receipt.rounds)),
+            forecast,
             receipt: Some(details(&receipt)),
-            samples: watched.samples,
+            samples,
             ..Run::new(pair, Side::Ours)
         })
     }
 
-    /// Begins to move it to host number `to`, slowly, cancels that in the midst of the first round, and measures.
-    pub fn cancel_move(&self, to: usize) -> Result<Cancelled> {
+    /// Moves the VM to the other host without waiting before or after. Returns the total time and the receipt.
+    pub fn move_at_once(&mut self) -> Result<(Duration, Receipt)> {
+        let (source, epoch) = self.running()?;
+        let started = self.request(source, epoch)?;
+        let total = self.await_run(&started)?;
+        let receipt = self.await_receipt(&started)?;
+        started.watch.stop()?;
+        Ok((total, receipt))
+    }
+
+    /// Requests the migration of the VMM in the folder `source`. The total time starts here.
+    fn request(&self, source: PathBuf, epoch: u64) -> Result<Started> {
+        let (client, to) = (&self.cluster.client, self.destination());
+        let begun = Instant::now();
+        let planned = if self.workload.upgrade {
+            client.upgrade(&self.name)
+        } else {
+            client.migrate_with(&self.name, &host_name(to), self.options())
+        };
+        let id = planned.map_err(to_error)?.id;
+        let target = self
+            .cluster
+            .vm_dir(to, &self.name)
+            .join(format!("e{}-{id}", epoch + 1));
+        Ok(Started {
+            id,
+            watch: Watch::start(begun, source, target)?,
+            deadline: begun + self.workload.scaled(MOVE_TIMEOUT),
+        })
+    }
+
+    /// Waits until the target's vCPUs run, and returns the total time.
+    fn await_run(&self, started: &Started) -> Result<Duration> {
+        loop {
+            if let Some(total) = started.watch.await_run(ABORT_CHECK_INTERVAL) {
+                return Ok(total);
+            }
+            if self.poll(started)?.is_some() {
+                let total = started.watch.await_run(ABORT_CHECK_INTERVAL);
+                return total.context("the target's vCPUs were not seen running");
+            }
+        }
+    }
+
+    /// Waits until the migration's end is in the log, and reads the guest's reports up to there.
+    fn await_receipt(&mut self, started: &Started) -> Result<Receipt> {
+        let ended = loop {
+            match self.poll(started)? {
+                Some(ended) => break ended,
+                None => std::thread::sleep(POLL_INTERVAL),
+            }
+        };
+        self.at = self.destination();
+        self.catch_up()?;
+        self.moved_t_s = self.log.reports.last().map_or(0, |report| report.t_s);
+        let receipt = ended
+            .receipt
+            .with_context(|| format!("migration {} left no receipt", ended.id))?;
+        ensure!(
+            receipt.plaintext == self.workload.plaintext,
+            "the pages were {}encrypted, and that was not asked for",
+            if receipt.plaintext { "not " } else { "" }
+        );
+        Ok(receipt)
+    }
+
+    /// The migration if it is done; an error if it was aborted or its time is up.
+    fn poll(&self, started: &Started) -> Result<Option<Migration>> {
+        interrupt::check()?;
+        let migration = self.cluster.client.migration(&started.id).map_err(to_error)?;
+        match migration.phase() {
+            MigrationPhase::Done => Ok(Some(migration)),
+            MigrationPhase::Aborted => {
+                let reason = migration.reason.unwrap_or_default();
+                bail!("aborted, {}: {}", reason.code, reason.message);
+            }
+            _ if Instant::now() > started.deadline => {
+                // An error does not matter: the VM is deleted next.
+                let _ = self.cluster.client.cancel(&started.id);
+                bail!(
+                    "not finished after {:?}: {:?}",
+                    self.workload.scaled(MOVE_TIMEOUT),
+                    migration.progress
+                );
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Begins to move it to the other host, slowly, cancels that in the midst of the first round, and measures.
+    pub fn cancel_move(&self) -> Result<Cancelled> {
+        let to = self.destination();
         let (source, epoch) = self.running()?;
         let client = &self.cluster.client;
         let options = MigrationOptions {
-            max_downtime_ms: DOWNTIME_MS,
             bandwidth_mib_s: CANCELLED_MIB_S,
             ..MigrationOptions::default()
         };
@@ -282,37 +378,9 @@ impl<'a> Vm<'a> {
         }
     }
 
-    /// Waits until the migration's end is in the log.
-    fn await_end(&self, id: &str, watch: &Watch) -> Result<Migration> {
-        let deadline = Instant::now() + MOVE_TIMEOUT;
-        loop {
-            let migration = self.cluster.client.migration(id).map_err(to_error)?;
-            match migration.phase() {
-                MigrationPhase::Done => return Ok(migration),
-                MigrationPhase::Aborted => {
-                    let reason = migration.reason.unwrap_or_default();
-                    bail!("aborted, {}: {}", reason.code, reason.message);
-                }
-                _ => {}
-            }
-            if Instant::now() > deadline {
-                // An error does not matter: the VM is deleted next.
-                let _ = self.cluster.client.cancel(id);
-                bail!("not finished after {MOVE_TIMEOUT:?}: {:?}", migration.progress);
-            }
-            interrupt::check()?;
-            // Polls rarely while pages are sent, often once the target runs.
-            std::thread::sleep(if watch.ran() {
-                POLL_INTERVAL
-            } else {
-                POLL_INTERVAL * 10
-            });
-        }
-    }
-
-    /// Lets the guest read back all that it owns.
+    /// Waits until the guest has read back all that it owns since its last migration.
     pub fn sweep(&mut self) -> Result<()> {
-        let until = self.log.reports.last().map_or(0, |report| report.t_s) + SWEEP_S;
+        let until = self.moved_t_s + SWEEP_S;
         let limit = Duration::from_secs(SWEEP_S) + BOOT_TIMEOUT;
         self.log
             .await_some(&mut self.console, "a sweep over all pages", limit, |log| {
@@ -333,15 +401,13 @@ impl<'a> Vm<'a> {
     }
 }
 
-fn receipt(migration: &Migration) -> Result<Receipt> {
-    migration
-        .receipt
-        .clone()
-        .with_context(|| format!("migration {} left no receipt", migration.id))
+/// The whole blackout.
+pub fn blackout_ms(receipt: &Receipt) -> f64 {
+    receipt.blackout_us.map_or(0, |parts| parts.total) as f64 / 1000.0
 }
 
 /// The receipt's other figures, as they stand in the API.
-fn details(receipt: &Receipt) -> serde_json::Value {
+pub fn details(receipt: &Receipt) -> serde_json::Value {
     let parts = receipt.blackout_us.unwrap_or_default();
     serde_json::json!({
         "pages": receipt.pages, "zero_pages": receipt.zero_pages, "tracker": receipt.tracker, "streams": receipt.streams,

@@ -1,12 +1,11 @@
 //! One picture a workload: a typical run of ours above, a typical run of QEMU's below, on one axis of time, so that what is
 //! longer looks longer. Two curves each, bytes sent and bytes remaining; the blackout is the red band at the end.
-//!
-//! SVG is text, so it is written as text.
 
 use std::fmt::Write as _;
 
 use crate::result::{Run, Sample, Side};
 use crate::summary::Summary;
+use crate::svg::{self, GRID, line, text};
 use crate::workload::Workload;
 
 const WIDTH: f64 = 900.0;
@@ -54,8 +53,10 @@ impl Axis {
 
 /// The picture of a workload.
 pub fn draw(workload: &Workload, summary: &Summary) -> String {
+    let configuration = summary.peer.as_ref().and_then(|peer| peer.configuration);
+    let qemu = configuration.map_or("QEMU".to_owned(), |name| format!("QEMU ({name})"));
     let panels =
-        [("Drover", Side::Ours), ("QEMU", Side::Qemu)].map(|(name, side)| (name, summary.typical(side)));
+        [("Drover", Side::Ours), (&qemu, Side::Qemu)].map(|(name, side)| (name, summary.typical(side)));
     let runs = || panels.iter().filter_map(|(_, run)| *run);
     let largest = |values: &mut dyn Iterator<Item = f64>| values.fold(1.0, f64::max);
     let time = Axis {
@@ -72,10 +73,7 @@ pub fn draw(workload: &Workload, summary: &Summary) -> String {
         length: PANEL_HEIGHT,
     };
     let height = TOP + 2.0 * PANEL_HEIGHT + BETWEEN + BOTTOM;
-    let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\" \
-         font-family=\"sans-serif\" font-size=\"12\">\n<rect width=\"{WIDTH}\" height=\"{height}\" fill=\"white\"/>\n"
-    );
+    let mut svg = svg::open(WIDTH, height);
     let title = format!("{}: {}", workload.name, workload.about);
     text(&mut svg, (LEFT, 20.0), "start", "15", &title);
     legend(&mut svg);
@@ -115,12 +113,12 @@ fn panel(svg: &mut String, top: f64, name: &str, run: Option<&Run>, time: &Axis,
     let bottom = top + PANEL_HEIGHT;
     for value in time.ticks() {
         let x = LEFT + time.at(value);
-        line(svg, (x, top), (x, bottom));
+        line(svg, (x, top), (x, bottom), GRID);
         text(svg, (x, bottom + 15.0), "middle", "11", &format!("{value}"));
     }
     for value in bytes.ticks() {
         let y = bottom - bytes.at(value);
-        line(svg, (LEFT, y), (LEFT + time.length, y));
+        line(svg, (LEFT, y), (LEFT + time.length, y), GRID);
         text(svg, (LEFT - 6.0, y + 4.0), "end", "11", &format!("{value} MiB"));
     }
     let Some((run, measures)) = run.and_then(|run| Some((run, run.measures?))) else {
@@ -171,59 +169,12 @@ fn panel(svg: &mut String, top: f64, name: &str, run: Option<&Run>, time: &Axis,
     }
 }
 
-fn line(svg: &mut String, (x1, y1): (f64, f64), (x2, y2): (f64, f64)) {
-    let _ = writeln!(
-        svg,
-        "<line x1=\"{x1:.1}\" y1=\"{y1:.1}\" x2=\"{x2:.1}\" y2=\"{y2:.1}\" stroke=\"#dddddd\"/>"
-    );
-}
-
-fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, size: &str, words: &str) {
-    let words = words
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;");
-    let _ = writeln!(
-        svg,
-        "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" font-size=\"{size}\">{words}</text>"
-    );
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::result::Measures;
+    use crate::svg::assert_well_formed;
     use crate::workload::ALL;
-
-    /// Every element is closed in its order, every attribute is quoted, and no number is left out.
-    fn assert_well_formed(svg: &str) {
-        let mut open = Vec::new();
-        let mut rest = svg;
-        while let Some(start) = rest.find('<') {
-            assert!(
-                !rest[..start].contains('>'),
-                "a loose > before {}",
-                &rest[start..]
-            );
-            let end = rest[start..].find('>').expect("every element ends") + start;
-            let inside = &rest[start + 1..end];
-            rest = &rest[end + 1..];
-            if let Some(name) = inside.strip_prefix('/') {
-                assert_eq!(open.pop(), Some(name), "closed in the wrong order");
-                continue;
-            }
-            let name = inside.split([' ', '/']).next().expect("a first word");
-            assert!(
-                !name.is_empty() && inside.matches('"').count().is_multiple_of(2),
-                "{inside}"
-            );
-            if !inside.ends_with('/') {
-                open.push(name);
-            }
-        }
-        assert!(open.is_empty() && rest.trim().is_empty(), "left open: {open:?}");
-        assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
-    }
 
     fn run(side: Side, total_ms: f64) -> Run {
         let sample = |at_ms, sent, remaining| Sample {
@@ -238,6 +189,7 @@ mod tests {
                 guest_gap_ms: 9.0,
                 bytes: 5e8,
                 cpu_s: 1.0,
+                work_lost_ms: None,
             }),
             samples: vec![sample(0.0, 0, 1 << 29), sample(total_ms, 1 << 29, 0)],
             ..Run::new(1, side)
@@ -267,14 +219,6 @@ mod tests {
         assert_well_formed(&svg);
         assert!(svg.contains("QEMU: no run ended well"));
         assert_well_formed(&draw(&ALL[0], &Summary::new(&ALL[0], 0, vec![])));
-    }
-
-    #[test]
-    fn words_cannot_break_the_markup() {
-        let mut svg = String::new();
-        text(&mut svg, (1.0, 2.0), "start", "12", "a < b & c > d");
-        assert_well_formed(&svg);
-        assert!(svg.contains("a &lt; b &amp; c &gt; d"));
     }
 
     #[test]

@@ -1,9 +1,14 @@
 //! The other side: QEMU with the same guest, one process a host, moved by its own commands over the same links.
+//!
+//! The measured span is the same as ours: it begins before the target's process is started and ends when the target's vCPUs run.
+//! The source is configured and the certificates are laid out before it begins.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -12,16 +17,16 @@ use drover_chaos_cluster::cluster::{host_ip, host_name};
 use drover_chaos_cluster::process::Daemon;
 use drover_pki::{IdentityKind, host_dns};
 use serde_json::{Value, json};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
+use crate::configuration::Configuration;
 use crate::guest::{Feed, GuestLog};
-use crate::interrupt;
-use crate::meter::Meter;
-use crate::prefault;
+use crate::meter::{Meter, Usage};
+use crate::peer::Peer;
 use crate::qmp::Qmp;
 use crate::result::{Measures, Run, Sample, Side, millis};
 use crate::workload::Workload;
-use crate::{BOOT_TIMEOUT, DISK_BYTES, DOWNTIME_MS, MOVE_TIMEOUT, POLL_INTERVAL, REPORTS_AFTER};
+use crate::{BOOT_TIMEOUT, DISK_BYTES, HOSTS, MOVE_TIMEOUT, POLL_INTERVAL, interrupt, other_host, prefault};
 
 /// The program, from the distribution.
 pub const PROGRAM: &str = "qemu-system-x86_64";
@@ -30,17 +35,28 @@ pub const PROGRAM: &str = "qemu-system-x86_64";
 /// find the kernel, before every turn. It is gone before the guest runs and has no part in a migration.
 pub const FIRMWARE: (&str, &str) = ("qboot.rom", "/usr/share/qemu/qboot.rom");
 
-/// No limit: QEMU's own default is 128 MiB/s.
-const BANDWIDTH_MAX: u64 = 1 << 40;
+/// The cipher that our migrations negotiate, as a GnuTLS priority string. QEMU's default is the more expensive AES-256-GCM.
+const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
 
 /// The first port in a host's namespace that an incoming QEMU takes; no other process uses ports there.
 const FIRST_PORT: u16 = 7500;
 
-/// Between two polls of the migration's progress: as often as ours is polled.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
+/// Between two polls of the migration's progress. Each takes QEMU's global lock.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After its first process has ended, QEMU's target runs within this time or never.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+/// The source ends its migration within this time after the target runs or after a cancel.
+const END_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Everything that is needed to start a QEMU.
+#[derive(Clone, Copy)]
+pub struct Launcher<'a> {
+    /// The hosts.
+    pub cluster: &'a Cluster,
+    /// The program.
+    pub peer: &'a Peer,
+    /// The probe guest's kernel.
+    pub probe: &'a Path,
+}
 
 /// One QEMU process.
 struct Process {
@@ -48,6 +64,12 @@ struct Process {
     daemon: Daemon,
     qmp: Qmp,
     console: Console,
+    /// The number of its host.
+    at: usize,
+    /// The file with its standard error.
+    errors: PathBuf,
+    /// The ends of a TLS connection for which it has credentials.
+    endpoints: Vec<&'static str>,
 }
 
 /// What the process wrote to its serial port.
@@ -80,192 +102,323 @@ impl Feed for Console {
     }
 }
 
+/// The parts of a VM that all of its processes share.
+struct Machine<'a> {
+    launcher: Launcher<'a>,
+    workload: Workload,
+    disk: Option<NamedTempFile>,
+    /// Holds the sockets, logs and certificates.
+    folder: TempDir,
+}
+
 /// A running VM of QEMU's; dropping it ends it.
 pub struct Vm<'a> {
-    cluster: &'a Cluster,
-    workload: Workload,
-    probe: &'a Path,
-    name: String,
-    at: usize,
-    moves: u16,
-    log: GuestLog,
-    disk: Option<NamedTempFile>,
     process: Process,
+    machine: Machine<'a>,
+    /// Number of target processes that were started.
+    targets: u16,
+    log: GuestLog,
+}
+
+/// A migration whose target runs.
+struct Moved {
+    target: Process,
+    total: Duration,
+    usage: Usage,
+    samples: Vec<Sample>,
 }
 
 impl<'a> Vm<'a> {
     /// Boots the workload's guest at host number `at` and waits until it works.
-    pub fn boot(
-        cluster: &'a Cluster,
-        probe: &'a Path,
-        workload: Workload,
-        name: &str,
-        at: usize,
-    ) -> Result<Self> {
-        let disk = workload.disk.then(|| disk(cluster)).transpose()?;
-        let file = disk.as_ref().map(NamedTempFile::path);
-        let process = start(cluster, probe, workload, &format!("{name}-0"), at, file, None)?;
-        let mut vm = Self {
-            cluster,
+    pub fn boot(launcher: Launcher<'a>, workload: Workload, at: usize) -> Result<Self> {
+        let cluster = launcher.cluster;
+        let machine = Machine {
+            launcher,
             workload,
-            probe,
-            name: name.to_owned(),
-            at,
-            moves: 0,
-            log: GuestLog::default(),
-            disk,
-            process,
+            disk: workload.disk.then(|| disk(cluster)).transpose()?,
+            folder: TempDir::new_in(cluster.scratch()).context("making a folder for QEMU")?,
         };
-        let enough = |log: &GuestLog| log.up && log.reports.len() >= REPORTS_AFTER;
-        vm.log.await_some(
-            &mut vm.process.console,
-            "QEMU's guest to work",
-            BOOT_TIMEOUT,
-            enough,
-        )?;
-        Ok(vm)
+        for host in HOSTS {
+            machine.write_certificates(host)?;
+        }
+        let (mut process, mut log) = (machine.start(at, 0)?, GuestLog::default());
+        let limit = workload.scaled(BOOT_TIMEOUT);
+        log.await_some(&mut process.console, "QEMU's guest to work", limit, |log| log.up)?;
+        Ok(Self {
+            process,
+            machine,
+            targets: 0,
+            log,
+        })
     }
 
-    /// Where it runs.
-    pub fn at(&self) -> usize {
-        self.at
-    }
-
-    /// Moves it to host number `to`, and measures.
-    pub fn move_to(&mut self, to: usize, pair: usize) -> Result<Run> {
-        self.moves += 1;
-        let port = FIRST_PORT + self.moves;
-        let name = format!("{}-{}", self.name, self.moves);
-        let disk = self.disk.as_ref().map(NamedTempFile::path);
-        let mut target = start(
-            self.cluster,
-            self.probe,
-            self.workload,
-            &name,
-            to,
-            disk,
-            Some(port),
-        )?;
-        self.prepare(to)?;
-        prefault::touch_memory(self.workload.populated_mib)?;
-        // Reads all earlier reports, so that only later ones count for the move.
-        let output = self.process.console.read()?;
-        self.log.feed(&output);
-        let before = self.log.reports.len();
-        let meter = Meter::start(
-            &[self.process.daemon.pid(), target.daemon.pid()],
-            // Both are known.
-            Vec::new,
+    /// Moves it to the other host, and measures.
+    pub fn measure_move(&mut self, configuration: Configuration, pair: usize) -> Result<Run> {
+        let (cluster, workload, from) = (
+            self.machine.launcher.cluster,
+            self.machine.workload,
+            self.process.at,
         );
-        let wire_before = self.cluster.bytes_sent_by_host(self.at)?;
-        let begun = Instant::now();
-        let uri = format!("tcp:{}:{port}", host_ip(to));
-        self.process.qmp.execute("migrate", json!({"uri": uri}))?;
-        let moved = self.follow(begun).and_then(|(status, samples)| {
-            let ran = target.qmp.await_event("RESUME", RESUME_TIMEOUT)?;
-            Ok((status, samples, ran))
-        });
-        let usage = meter.stop()?;
-        let (status, samples, ran) = moved?;
-        let wire_bytes = self.cluster.bytes_sent_by_host(self.at)? - wire_before;
-        let output = self.process.console.read()?;
-        self.log.feed(&output);
-        std::mem::swap(&mut self.process, &mut target);
-        drop(target);
-        self.at = to;
-        let wanted = self.log.reports.len() + REPORTS_AFTER;
-        self.log.await_some(
-            &mut self.process.console,
-            "reports after the move",
-            BOOT_TIMEOUT,
-            |log| log.reports.len() >= wanted,
-        )?;
-        let impact = self.log.impact_since(before);
-        let number = |value: &Value| value.as_f64().unwrap_or_default();
+        self.machine
+            .configure(&mut self.process, configuration, "client")?;
+        let memory = prefault::touch_memory(workload.moved_mib())?;
+        self.catch_up()?;
+        let before = self.log.await_baseline(&mut self.process.console, &workload)?;
+        drop(memory);
+        let wire_before = cluster.bytes_sent_by_host(from)?;
+        let moved = self.migrate(configuration, workload.scaled(MOVE_TIMEOUT))?;
+        let status = self.await_end()?;
+        let wire_bytes = cluster.bytes_sent_by_host(from)? - wire_before;
+        self.catch_up()?;
+        self.process = moved.target;
+        self.catch_up()?;
+        let impact = self
+            .log
+            .await_impact(&mut self.process.console, &workload, before)?;
+        let number = |value: &Value| {
+            value
+                .as_f64()
+                .with_context(|| format!("QEMU's figures are incomplete: {status}"))
+        };
         Ok(Run {
             measures: Some(Measures {
-                total_ms: millis(ran.duration_since(begun)),
-                blackout_ms: number(&status["downtime"]),
+                total_ms: millis(moved.total),
+                blackout_ms: number(&status["downtime"])?,
                 guest_gap_ms: impact.gap_ms,
-                bytes: number(&status["ram"]["transferred"]),
-                cpu_s: usage.cpu_s,
+                bytes: number(&status["ram"]["transferred"])?,
+                cpu_s: moved.usage.cpu_s,
+                work_lost_ms: impact.work_lost_ms(),
             }),
-            transfer_ms: Some(number(&status["total-time"])),
+            transfer_ms: Some(number(&status["total-time"])?),
             wire_bytes: Some(wire_bytes),
-            cpu_less_vcpus_s: Some(usage.cpu_less_vcpus_s),
+            cpu_less_vcpus_s: Some(moved.usage.cpu_less_vcpus_s),
             writes: Some(impact.into()),
             rounds: status["ram"]["dirty-sync-count"].as_u64(),
-            samples,
+            samples: moved.samples,
             ..Run::new(pair, Side::Qemu)
         })
     }
 
-    /// The same limits as ours.
-    fn prepare(&mut self, to: usize) -> Result<()> {
+    /// Migrates to a target that is ended at once, and returns the total time. [`Self::resume_after_trial`] must follow.
+    pub fn try_out(&mut self, configuration: Configuration, limit: Duration) -> Result<Duration> {
+        self.machine
+            .configure(&mut self.process, configuration, "client")?;
+        let memory = prefault::touch_memory(self.machine.workload.moved_mib())?;
+        // The next report shows that the guest works.
+        self.catch_up()?;
+        self.log.await_reports(&mut self.process.console, 1)?;
+        drop(memory);
+        let moved = self.migrate(configuration, limit)?;
+        self.await_end()?;
+        Ok(moved.total)
+    }
+
+    /// Lets the guest continue on the source, however the trial ended, and switches the trial's capabilities off.
+    pub fn resume_after_trial(&mut self, configuration: Configuration) -> Result<()> {
+        self.await_end()?;
         let qmp = &mut self.process.qmp;
-        let mut parameters = json!({"max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_MS});
-        if self.workload.peer_tls {
-            parameters["tls-creds"] = credentials(qmp, self.cluster, self.at, "client")?;
-            parameters["tls-hostname"] = json!(host_dns(&host_name(to)));
-        }
-        qmp.execute("migrate-set-parameters", parameters)?;
-        let converge = json!({"capability": "auto-converge", "state": self.workload.throttle});
-        qmp.execute("migrate-set-capabilities", json!({"capabilities": [converge]}))?;
+        qmp.execute("cont", json!({}))?;
+        qmp.execute("migrate-set-capabilities", configuration.capabilities(false))?;
         Ok(())
     }
 
-    /// Waits until the migration is complete; its last figures and those on the way.
-    fn follow(&mut self, begun: Instant) -> Result<(Value, Vec<Sample>)> {
+    /// Reads all reports that the guest has written so far.
+    fn catch_up(&mut self) -> Result<()> {
+        self.log.feed(&self.process.console.read()?);
+        self.log.check()
+    }
+
+    /// The measured span: starts a target on the other host, migrates, and waits until the target's vCPUs run.
+    fn migrate(&mut self, configuration: Configuration, limit: Duration) -> Result<Moved> {
+        self.targets += 1;
+        let to = other_host(self.process.at);
+        let address = json!({"uri": format!("tcp:{}:{}", host_ip(to), FIRST_PORT + self.targets)});
+        let (report_pid, pids) = channel();
+        let meter = Meter::start(&[self.process.daemon.pid()], move || pids.try_iter().collect());
+        let begun = Instant::now();
+        let mut target = self.machine.start(to, self.targets)?;
+        report_pid
+            .send(target.daemon.pid())
+            .context("the meter has ended")?;
+        self.machine.configure(&mut target, configuration, "server")?;
+        target.qmp.execute("migrate-incoming", address.clone())?;
+        self.process.qmp.execute("migrate", address)?;
+        let (ran, samples) = self.follow(&target, begun, limit)?;
+        Ok(Moved {
+            target,
+            total: ran.duration_since(begun),
+            usage: meter.stop()?,
+            samples,
+        })
+    }
+
+    /// Waits until the target's vCPUs run, and returns that time and the progress on the way. Cancels after `limit`.
+    fn follow(
+        &mut self,
+        target: &Process,
+        begun: Instant,
+        limit: Duration,
+    ) -> Result<(Instant, Vec<Sample>)> {
         let mut samples = Vec::new();
         loop {
             let status = self.process.qmp.execute("query-migrate", json!({}))?;
             let ram = &status["ram"];
-            if let (Some(sent), Some(remaining)) = (ram["transferred"].as_u64(), ram["remaining"].as_u64()) {
-                samples.push(Sample {
-                    at_ms: millis(begun.elapsed()),
-                    sent,
-                    remaining,
-                });
+            samples.push(Sample {
+                at_ms: millis(begun.elapsed()),
+                sent: ram["transferred"].as_u64().unwrap_or_default(),
+                remaining: ram["remaining"].as_u64().unwrap_or_default(),
+            });
+            if status["status"] == "failed" {
+                bail!("QEMU's migration failed: {}", status["error-desc"]);
             }
-            match status["status"].as_str() {
-                Some("completed") => return Ok((status, samples)),
-                Some(ended @ ("failed" | "cancelled")) => {
-                    bail!("QEMU's migration {ended}: {}", status["error-desc"]);
-                }
-                _ => {}
+            let resumed = target.qmp.await_event("RESUME", PROGRESS_INTERVAL);
+            if let Some(ran) = resumed.with_context(|| printed(&target.errors))? {
+                return Ok((ran, samples));
             }
-            if begun.elapsed() > MOVE_TIMEOUT {
+            if begun.elapsed() > limit {
                 self.process.qmp.execute("migrate_cancel", json!({}))?;
-                bail!("not finished after {MOVE_TIMEOUT:?}: {}", status["ram"]);
+                bail!(
+                    "abandoned after {:.0} ms and {} rounds",
+                    millis(begun.elapsed()),
+                    ram["dirty-sync-count"].as_u64().unwrap_or_default()
+                );
             }
             interrupt::check()?;
-            std::thread::sleep(PROGRESS_INTERVAL);
+        }
+    }
+
+    /// Waits until no migration is in progress on the source, and returns the figures of the last one.
+    fn await_end(&mut self) -> Result<Value> {
+        let deadline = Instant::now() + END_TIMEOUT;
+        loop {
+            let status = self.process.qmp.execute("query-migrate", json!({}))?;
+            match status["status"].as_str() {
+                None | Some("completed" | "failed" | "cancelled") => return Ok(status),
+                Some(other) if Instant::now() > deadline => bail!("QEMU's migration is still {other}"),
+                Some(_) => std::thread::sleep(POLL_INTERVAL),
+            }
         }
     }
 }
 
-/// Gives a QEMU the certificate of its host `at`, laid out as it wants it, for one end of a connection, `client` or `server`. Returns what it
-/// is called by.
-fn credentials(qmp: &mut Qmp, cluster: &Cluster, at: usize, endpoint: &str) -> Result<Value> {
-    let name = host_name(at);
-    let dir = cluster.scratch().join(format!("qemu-{name}-{endpoint}"));
-    if !dir.exists() {
-        let files = cluster.issue(IdentityKind::Host, &name)?;
-        fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
-        let to = |what: &str| dir.join(format!("{endpoint}-{what}.pem"));
-        let copies = [
-            (files.ca, dir.join("ca-cert.pem")),
-            (files.cert, to("cert")),
-            (files.key, to("key")),
-        ];
-        for (from, to) in copies {
-            fs::copy(&from, &to).with_context(|| format!("copying {}", from.display()))?;
-        }
+impl Machine<'_> {
+    fn certificates(&self, host: usize) -> PathBuf {
+        self.folder.path().join(host_name(host))
     }
-    let id = json!(format!("tls-{endpoint}"));
-    let object = json!({"qom-type": "tls-creds-x509", "id": id, "dir": dir, "endpoint": endpoint, "verify-peer": true});
-    qmp.execute("object-add", object)?;
-    Ok(id)
+
+    /// Writes a host's certificate and key under the names that QEMU expects.
+    fn write_certificates(&self, host: usize) -> Result<()> {
+        let files = self
+            .launcher
+            .cluster
+            .issue(IdentityKind::Host, &host_name(host))?;
+        let dir = self.certificates(host);
+        fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
+        for (from, name) in [
+            (&files.ca, "ca-cert.pem"),
+            (&files.cert, "client-cert.pem"),
+            (&files.key, "client-key.pem"),
+            (&files.cert, "server-cert.pem"),
+            (&files.key, "server-key.pem"),
+        ] {
+            fs::copy(from, dir.join(name)).with_context(|| format!("copying {}", from.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a process to be the source (`endpoint` is `client`) or the target (`server`).
+    fn configure(
+        &self,
+        process: &mut Process,
+        configuration: Configuration,
+        endpoint: &'static str,
+    ) -> Result<()> {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let mut parameters = configuration.parameters(&self.workload, self.launcher.peer.version, processors);
+        if !self.workload.plaintext {
+            if !process.endpoints.contains(&endpoint) {
+                // The sanity check at loading demands the key usage "key encipherment", which only RSA key exchange needs and our
+                // certificates lack. The peer's certificate is verified all the same.
+                let credentials = json!({
+                    "qom-type": "tls-creds-x509", "id": endpoint, "endpoint": endpoint, "sanity-check": false,
+                    "dir": self.certificates(process.at), "verify-peer": true, "priority": TLS_PRIORITY,
+                });
+                process.qmp.execute("object-add", credentials)?;
+                process.endpoints.push(endpoint);
+            }
+            parameters["tls-creds"] = json!(endpoint);
+            parameters["tls-hostname"] = json!(host_dns(&host_name(other_host(process.at))));
+        }
+        process.qmp.execute("migrate-set-parameters", parameters)?;
+        process
+            .qmp
+            .execute("migrate-set-capabilities", configuration.capabilities(true))?;
+        Ok(())
+    }
+
+    /// Starts the VM's process `number` at a host. Number 0 boots the guest; the others wait for a migration.
+    fn start(&self, at: usize, number: u16) -> Result<Process> {
+        let file = |extension: &str| self.folder.path().join(format!("{number}.{extension}"));
+        let (serial, socket, errors) = (file("serial"), file("qmp"), file("log"));
+        let listener =
+            UnixListener::bind(&socket).with_context(|| format!("listening on {}", socket.display()))?;
+        let mut command = self.command();
+        command.args(["-serial", &format!("file:{}", serial.display())]);
+        command.args(["-qmp", &format!("unix:{}", socket.display())]);
+        if number > 0 {
+            command.args(["-incoming", "defer"]);
+        }
+        let log = File::create(&errors).with_context(|| format!("making {}", errors.display()))?;
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        let mut daemon = self.launcher.cluster.start_at_host(at, command)?;
+        let qmp = Qmp::accept(&listener, || daemon.ended()).with_context(|| printed(&errors))?;
+        Ok(Process {
+            daemon,
+            qmp,
+            console: Console {
+                file: serial,
+                offset: 0,
+            },
+            at,
+            errors,
+            endpoints: Vec::new(),
+        })
+    }
+
+    /// QEMU with the guest's hardware and kernel.
+    fn command(&self) -> Command {
+        let (peer, workload) = (self.launcher.peer, &self.workload);
+        let mut command = Command::new(&peer.program);
+        command.args(["-accel", "kvm", "-cpu", "qemu64", "-machine", "q35"]);
+        command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
+        command.args(["-name", "probe,debug-threads=on"]);
+        command.args(["-m", &workload.memory_mib.to_string()]);
+        command.args(["-smp", &workload.vcpus.to_string()]);
+        if peer.has_small_firmware {
+            command.args(["-bios", FIRMWARE.0]);
+        }
+        command.arg("-kernel").arg(self.launcher.probe);
+        command.args([
+            "-append",
+            &format!("cpus={} {}", workload.vcpus, workload.parameters),
+        ]);
+        if let Some(disk) = &self.disk {
+            let file = disk.path().display();
+            command.args([
+                "-drive",
+                &format!("if=none,id=disk,format=raw,cache=writeback,file={file}"),
+            ]);
+            command.args(["-device", "virtio-blk-pci,drive=disk,disable-legacy=on"]);
+        }
+        command
+    }
+}
+
+/// A process's standard error without warnings, as context for an error.
+fn printed(errors: &Path) -> String {
+    let text = fs::read_to_string(errors).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().filter(|line| !line.contains("warning:")).collect();
+    format!("QEMU printed {:?}", lines.join("; "))
 }
 
 /// A disk that both hosts have; its file goes with it.
@@ -275,76 +428,4 @@ fn disk(cluster: &Cluster) -> Result<NamedTempFile> {
         .set_len(DISK_BYTES)
         .context("making a disk for QEMU")?;
     Ok(file)
-}
-
-/// Starts a QEMU at a host; with `port` one that waits there for a VM.
-fn start(
-    cluster: &Cluster,
-    probe: &Path,
-    workload: Workload,
-    name: &str,
-    at: usize,
-    disk: Option<&Path>,
-    port: Option<u16>,
-) -> Result<Process> {
-    let file = |what: &str| cluster.scratch().join(format!("qemu-{name}.{what}"));
-    let (serial, socket, log) = (file("serial"), file("qmp"), file("log"));
-    let mut command = Command::new(PROGRAM);
-    command.args([
-        "-accel",
-        "kvm",
-        "-cpu",
-        "qemu64",
-        "-machine",
-        "q35",
-        "-nodefaults",
-        "-no-user-config",
-    ]);
-    command.args([
-        "-no-reboot",
-        "-display",
-        "none",
-        "-name",
-        "probe,debug-threads=on",
-    ]);
-    command.args(["-m", &workload.memory_mib.to_string()]);
-    command.args(["-smp", &workload.vcpus.to_string()]);
-    if Path::new(FIRMWARE.1).exists() {
-        command.args(["-bios", FIRMWARE.0]);
-    }
-    command.arg("-kernel").arg(probe);
-    command.args(["-append", workload.parameters]);
-    command.args(["-serial", &format!("file:{}", serial.display())]);
-    command.args(["-qmp", &format!("unix:{},server=on,wait=off", socket.display())]);
-    if let Some(disk) = disk {
-        let file = disk.display();
-        command.args([
-            "-drive",
-            &format!("if=none,id=disk,format=raw,cache=writeback,file={file}"),
-        ]);
-        command.args(["-device", "virtio-blk-pci,drive=disk,disable-legacy=on"]);
-    }
-    if port.is_some() {
-        command.args(["-incoming", "defer"]);
-    }
-    let errors = File::create(&log).with_context(|| format!("making {}", log.display()))?;
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
-    let daemon = cluster.start_at_host(at, command)?;
-    let mut qmp = Qmp::connect(&socket).with_context(|| {
-        let said = fs::read_to_string(&log).unwrap_or_default();
-        format!("QEMU at host {}: {}", at + 1, said.trim())
-    })?;
-    if let Some(port) = port {
-        if workload.peer_tls {
-            let id = credentials(&mut qmp, cluster, at, "server")?;
-            qmp.execute("migrate-set-parameters", json!({"tls-creds": id}))?;
-        }
-        let uri = format!("tcp:{}:{port}", host_ip(at));
-        qmp.execute("migrate-incoming", json!({"uri": uri}))?;
-    }
-    let console = Console {
-        file: serial,
-        offset: 0,
-    };
-    Ok(Process { daemon, qmp, console })
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::forecast::Forecast;
 use crate::guest::GuestImpact;
+use crate::work::WorkLost;
 
 /// Milliseconds, with their fraction.
 pub fn millis(length: Duration) -> f64 {
@@ -35,8 +37,10 @@ pub struct Measures {
     pub guest_gap_ms: f64,
     /// What the mover says that it sent.
     pub bytes: f64,
-    /// Processor seconds of both VMMs, the guest's own included.
+    /// Processor seconds of both VMMs, the guest's own included, during `total_ms`.
     pub cpu_s: f64,
+    /// The guest's lost work, in milliseconds at its full speed. Null unless it writes flat out.
+    pub work_lost_ms: Option<f64>,
 }
 
 /// How long a cancel took, from the request on.
@@ -96,9 +100,12 @@ pub struct Run {
     /// A copy's rate from one buffer to another.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reused_mib_per_s: Option<f64>,
-    /// A migration of the same guest that was cancelled before this run.
+    /// A migration of the same guest that was cancelled after this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cancel: Option<Cancelled>,
+    /// Our dry run before this run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<Forecast>,
     /// More of our receipt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<Value>,
@@ -112,6 +119,8 @@ pub struct Run {
 pub struct Writes {
     guest_writes_before_per_s: u64,
     guest_writes_lowest_per_s: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    guest_work: Option<WorkLost>,
 }
 
 impl From<GuestImpact> for Writes {
@@ -119,6 +128,7 @@ impl From<GuestImpact> for Writes {
         Self {
             guest_writes_before_per_s: impact.writes_before_per_s,
             guest_writes_lowest_per_s: impact.writes_lowest_per_s,
+            guest_work: impact.work,
         }
     }
 }
@@ -140,6 +150,7 @@ impl Run {
             mib_per_s: None,
             reused_mib_per_s: None,
             cancel: None,
+            forecast: None,
             receipt: None,
             samples: Vec::new(),
         }
@@ -157,5 +168,24 @@ impl Run {
     pub fn throughput(&self) -> Option<f64> {
         let (measures, transfer_ms) = (self.measures?, self.transfer_ms?);
         (transfer_ms > 0.0).then(|| measures.bytes / 1_048_576.0 / (transfer_ms / 1000.0))
+    }
+}
+
+#[cfg(test)]
+impl Run {
+    /// A run with made-up figures: a blackout of a hundredth of `total_ms`, and 1 MiB sent per millisecond.
+    pub fn example(pair: usize, side: Side, total_ms: f64) -> Self {
+        Self {
+            measures: Some(Measures {
+                total_ms,
+                blackout_ms: total_ms / 100.0,
+                guest_gap_ms: 5.0,
+                bytes: total_ms * 1_048_576.0,
+                cpu_s: 0.5,
+                work_lost_ms: None,
+            }),
+            transfer_ms: Some(total_ms),
+            ..Self::new(pair, side)
+        }
     }
 }

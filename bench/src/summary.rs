@@ -1,9 +1,9 @@
-//! The medians of all runs, and the JSON made of them.
+//! The medians of one workload's runs, and the ratios between the two sides.
 
 use serde::Serialize;
 
-use crate::host::Host;
 use crate::result::{Cancelled, Measures, Run, Side};
+use crate::trials::Selection;
 use crate::workload::Workload;
 
 /// The median: of an even number the mean of the two in the middle. `None` of nothing.
@@ -25,13 +25,19 @@ pub struct Copied {
     pub mib_per_s: Option<f64>,
 }
 
-/// Ours by theirs.
+/// Our figures divided by QEMU's: each is the median over the pairs in which both runs finished.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Ratio {
     /// Of the total times: below 1, ours is quicker.
     pub total: Option<f64>,
     /// Of the blackouts.
     pub blackout: Option<f64>,
+    /// Of the largest gaps in the guest.
+    pub guest_gap: Option<f64>,
+    /// Of the CPU times.
+    pub cpu: Option<f64>,
+    /// Of the guest's lost work.
+    pub work_lost: Option<f64>,
     /// Our bytes a second while pages flowed, by the plain copy's.
     pub throughput_of_copy: Option<f64>,
 }
@@ -43,6 +49,8 @@ pub struct Summary {
     pub name: &'static str,
     /// Pairs that were run.
     pub pairs: usize,
+    /// The QEMU that was raced. Null: only our side ran.
+    pub peer: Option<Selection>,
     /// Medians of our runs that ended well; none if there is no such run.
     pub ours: Option<Measures>,
     /// QEMU's.
@@ -65,14 +73,18 @@ impl Summary {
         let (ours, qemu) = (medians(of(Side::Ours)), medians(of(Side::Qemu)));
         let copy = median(of(Side::Copy).filter_map(|run| run.mib_per_s));
         let throughput = median(of(Side::Ours).filter_map(Run::throughput));
-        let by = |part: fn(&Measures) -> f64| divided(ours.as_ref().map(part), qemu.as_ref().map(part));
+        let by = |part| paired_ratio(&runs, part);
         Self {
             name: workload.name,
             pairs,
+            peer: None,
             copy: Copied { mib_per_s: copy },
             ratio: Ratio {
-                total: by(|measures| measures.total_ms),
-                blackout: by(|measures| measures.blackout_ms),
+                total: by(|measures| Some(measures.total_ms)),
+                blackout: by(|measures| Some(measures.blackout_ms)),
+                guest_gap: by(|measures| Some(measures.guest_gap_ms)),
+                cpu: by(|measures| Some(measures.cpu_s)),
+                work_lost: by(|measures| measures.work_lost_ms),
                 throughput_of_copy: divided(throughput, copy),
             },
             cancel: cancels(&runs),
@@ -117,6 +129,15 @@ fn cancels(runs: &[Run]) -> Option<Cancelled> {
     })
 }
 
+/// The two runs of a pair are close in time, so their ratio is less affected by changes in the machine's speed.
+fn paired_ratio(runs: &[Run], part: fn(&Measures) -> Option<f64>) -> Option<f64> {
+    let of = |side: Side| runs.iter().filter(move |run| run.side == side);
+    median(of(Side::Ours).filter_map(|ours| {
+        let qemu = of(Side::Qemu).find(|qemu| qemu.pair == ours.pair)?;
+        divided(part(&ours.measures?), part(&qemu.measures?))
+    }))
+}
+
 fn divided(one: Option<f64>, other: Option<f64>) -> Option<f64> {
     let (one, other) = (one?, other?);
     (other > 0.0).then(|| one / other)
@@ -131,39 +152,14 @@ fn medians<'a>(runs: impl Iterator<Item = &'a Run>) -> Option<Measures> {
         guest_gap_ms: of(|measures| measures.guest_gap_ms)?,
         bytes: of(|measures| measures.bytes)?,
         cpu_s: of(|measures| measures.cpu_s)?,
+        work_lost_ms: median(all.iter().filter_map(|measures| measures.work_lost_ms)),
     })
-}
-
-/// All that one call of the benchmark found.
-#[derive(Debug, Serialize)]
-pub struct Report {
-    /// The machine.
-    pub host: Host,
-    /// One entry a workload, in the order in which they were run.
-    pub workloads: Vec<Summary>,
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
     use crate::workload::ALL;
-
-    /// A run of made-up figures, `total_ms` and what follows from it.
-    pub fn run(pair: usize, side: Side, total_ms: f64) -> Run {
-        Run {
-            measures: Some(Measures {
-                total_ms,
-                blackout_ms: total_ms / 100.0,
-                guest_gap_ms: 5.0,
-                bytes: total_ms * 1_048_576.0,
-                cpu_s: 0.5,
-            }),
-            transfer_ms: Some(total_ms),
-            ..Run::new(pair, side)
-        }
-    }
 
     fn copy(pair: usize, mib_per_s: f64) -> Run {
         Run {
@@ -184,8 +180,8 @@ mod tests {
     fn medians_and_ratios_count_the_runs_that_ended_well() {
         let mut runs = vec![copy(1, 2000.0), copy(2, 4000.0)];
         for (pair, total_ms) in [(1, 100.0), (2, 300.0), (3, 200.0)] {
-            runs.push(run(pair, Side::Ours, total_ms));
-            runs.push(run(pair, Side::Qemu, total_ms * 4.0));
+            runs.push(Run::example(pair, Side::Ours, total_ms));
+            runs.push(Run::example(pair, Side::Qemu, total_ms * 4.0));
         }
         runs.push(Run::failed(4, Side::Ours, &anyhow::anyhow!("cut")));
         runs[2].cancel = Some(Cancelled {
@@ -207,7 +203,7 @@ mod tests {
     #[test]
     fn a_side_without_a_good_run_has_no_figures_and_no_ratio() {
         let runs = vec![
-            run(1, Side::Ours, 10.0),
+            Run::example(1, Side::Ours, 10.0),
             Run::failed(1, Side::Qemu, &anyhow::anyhow!("slow")),
         ];
         let summary = Summary::new(&ALL[0], 1, runs);
@@ -217,37 +213,16 @@ mod tests {
     }
 
     #[test]
-    fn the_json_has_the_documented_shape() {
-        let runs = vec![
-            run(1, Side::Ours, 10.0),
-            run(1, Side::Qemu, 20.0),
-            copy(1, 1000.0),
-            Run::failed(2, Side::Ours, &anyhow::anyhow!("cut")),
-        ];
-        let report = Report {
-            host: Host::default(),
-            workloads: vec![Summary::new(&ALL[0], 1, runs)],
-        };
-        let json = serde_json::to_value(&report).unwrap();
-        let keys = |value: &Value| -> Vec<String> {
-            let mut keys: Vec<String> = value.as_object().unwrap().keys().cloned().collect();
-            keys.sort();
-            keys
-        };
-        assert_eq!(keys(&json), ["host", "workloads"]);
-        let first = &json["workloads"][0];
+    fn ratio_is_the_median_of_the_pairs_ratios() {
+        let mut runs = vec![Run::example(4, Side::Ours, 1.0)];
+        for (pair, ours_ms, qemu_ms) in [(1, 100.0, 400.0), (2, 200.0, 100.0), (3, 300.0, 600.0)] {
+            runs.push(Run::example(pair, Side::Qemu, qemu_ms));
+            runs.push(Run::example(pair, Side::Ours, ours_ms));
+        }
+        let ratio = Summary::new(&ALL[0], 4, runs).ratio;
         assert_eq!(
-            keys(first),
-            ["copy", "name", "ours", "pairs", "qemu", "ratio", "runs"]
+            (ratio.total, ratio.cpu, ratio.work_lost),
+            (Some(0.5), Some(1.0), None)
         );
-        let measures = ["blackout_ms", "bytes", "cpu_s", "guest_gap_ms", "total_ms"];
-        assert_eq!(keys(&first["ours"]), measures);
-        assert_eq!(keys(&first["qemu"]), measures);
-        assert_eq!(keys(&first["copy"]), ["mib_per_s"]);
-        assert_eq!(keys(&first["ratio"]), ["blackout", "throughput_of_copy", "total"]);
-        assert_eq!(first["runs"][0]["side"], "ours");
-        assert_eq!(first["runs"][0]["total_ms"], 10.0);
-        assert_eq!(first["runs"][2]["mib_per_s"], 1000.0);
-        assert_eq!(first["runs"][3]["error"], "cut");
     }
 }

@@ -3,43 +3,83 @@
 use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
 
+use crate::report::{Report, SCALING};
 use crate::result::{Measures, Run, Side};
-use crate::summary::{Report, Summary};
+use crate::summary::Summary;
+use crate::tail::Tail;
 
-const COLUMNS: [&str; 9] = [
+const COLUMNS: [&str; 11] = [
     "workload",
+    "QEMU configuration",
     "total ms",
     "blackout ms",
     "guest saw ms",
-    "MiB sent",
+    "work lost ms",
     "CPU s",
+    "MiB sent",
     "MiB/s: of copy",
     "extra MiB",
     "cancel ms",
 ];
 
-/// A row a workload: ours / QEMU's, and the ratio where one is asked for.
+/// The parts of a blackout in a receipt.
+const BLACKOUT_PARTS: [&str; 5] = ["pause", "last_pages", "state", "commit", "resume"];
+
+/// The table of the workloads, the figures that span them, and the tail.
 pub fn render(report: &Report) -> String {
+    let mut paragraphs = Vec::new();
+    if !report.workloads.is_empty() {
+        paragraphs.push(workloads(report));
+    }
+    paragraphs.extend(notes(report));
+    paragraphs.extend(report.tail.as_ref().map(tail));
+    paragraphs.join("\n\n")
+}
+
+/// An empty table whose columns are aligned right, except for the first.
+fn with_header<'a>(columns: impl IntoIterator<Item = &'a str>) -> Table {
     let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN).set_header(COLUMNS);
+    table
+        .load_style(ASCII_MARKDOWN)
+        .set_header(columns.into_iter().collect::<Vec<_>>());
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    for summary in &report.workloads {
-        table.add_row(row(summary));
+    table
+}
+
+/// A row a workload: ours / QEMU's, and their ratio.
+fn workloads(report: &Report) -> String {
+    let mut table = with_header(COLUMNS);
+    table.add_rows(report.workloads.iter().map(row));
+    let means = report.geometric_mean;
+    if means.total.is_some() {
+        let ratios = [
+            means.total,
+            means.blackout,
+            means.guest_gap,
+            means.work_lost,
+            means.cpu,
+        ];
+        let mut cells = vec!["geometric mean".to_owned(), String::new()];
+        cells.extend(ratios.map(|ratio| figure(ratio, 2)));
+        table.add_row(cells);
     }
     format!(
-        "{table}\n\nEach cell: ours / QEMU = ratio. Medians; `of copy`: our throughput by a plain copy's; \
-         `cancel`: until the source was done / the target gone.\n"
+        "{table}\n\nEach cell: our median / QEMU's median (median of the pairs' ratios). `of copy`: our throughput by a plain \
+         copy's; `cancel`: until the source was done / the target gone."
     )
 }
 
 fn row(summary: &Summary) -> Vec<String> {
-    let pair = |part: fn(&Measures) -> f64, digits: usize| {
-        let show = |measures: Option<Measures>| figure(measures.as_ref().map(part), digits);
-        format!("{} / {}", show(summary.ours), show(summary.qemu))
+    let cell = |part: fn(Measures) -> Option<f64>, digits: usize, ratio: Option<f64>| {
+        let ours = figure(summary.ours.and_then(part), digits);
+        match (summary.qemu.and_then(part), ratio) {
+            (Some(qemu), Some(ratio)) => format!("{ours} / {qemu:.digits$} ({ratio:.2})"),
+            (Some(qemu), None) => format!("{ours} / {qemu:.digits$}"),
+            (None, _) => ours,
+        }
     };
-    let with = |pair: String, ratio: Option<f64>| format!("{pair} = {}", figure(ratio, 2));
     let ours = || summary.runs.iter().filter(|run| run.side == Side::Ours);
     let extra = ours().filter_map(|run: &Run| run.extra_mib).reduce(f64::max);
     let copy = match (summary.ratio.throughput_of_copy, summary.copy.mib_per_s) {
@@ -48,19 +88,89 @@ fn row(summary: &Summary) -> Vec<String> {
         }
         _ => "–".to_owned(),
     };
+    let peer = summary.peer.as_ref();
+    let ratio = summary.ratio;
     vec![
         summary.name.to_owned(),
-        with(pair(|measures| measures.total_ms, 0), summary.ratio.total),
-        with(pair(|measures| measures.blackout_ms, 1), summary.ratio.blackout),
-        pair(|measures| measures.guest_gap_ms, 1),
-        pair(|measures| measures.bytes / 1_048_576.0, 0),
-        pair(|measures| measures.cpu_s, 2),
+        peer.map_or("–", |peer| peer.configuration.unwrap_or("none usable"))
+            .to_owned(),
+        cell(|measures| Some(measures.total_ms), 0, ratio.total),
+        cell(|measures| Some(measures.blackout_ms), 1, ratio.blackout),
+        cell(|measures| Some(measures.guest_gap_ms), 1, ratio.guest_gap),
+        cell(|measures| measures.work_lost_ms, 0, ratio.work_lost),
+        cell(|measures| Some(measures.cpu_s), 2, ratio.cpu),
+        cell(|measures| Some(measures.bytes / 1_048_576.0), 0, None),
         copy,
         figure(extra, 1),
         summary.cancel.map_or("–".to_owned(), |cancel| {
             format!("{:.0} / {:.0}", cancel.source_ms, cancel.target_ms)
         }),
     ]
+}
+
+/// One sentence each for the peer, the figures that span workloads, and the runs that the table leaves out.
+fn notes(report: &Report) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !report.host.qemu.is_empty() {
+        notes.push(format!("Peer: {}.", report.host.qemu));
+    }
+    if let Some(scaling) = report.scaling {
+        let [small, large] = SCALING;
+        notes.push(format!(
+            "`{large}` takes {:.1} times as long as `{small}`; its blackout is {:.1} ms beside {:.1} ms.",
+            scaling.total_ratio, scaling.blackout_8g_ms, scaling.blackout_1g_ms
+        ));
+    }
+    if let Some(accuracy) = report.forecasts {
+        notes.push(format!(
+            "Forecasts within a factor of 2, of {} counted: total time {:.0} %, blackout {:.0} %, both {:.0} %.",
+            accuracy.migrations,
+            accuracy.total * 100.0,
+            accuracy.blackout * 100.0,
+            accuracy.both * 100.0
+        ));
+    }
+    for summary in &report.workloads {
+        let failures = summary.runs.iter().filter(|run| run.error.is_some());
+        notes.extend(failures.map(|run| line(summary.name, run)));
+    }
+    for skipped in &report.skipped {
+        notes.push(format!("`{}` was skipped: {}.", skipped.name, skipped.reason));
+    }
+    notes
+}
+
+/// The percentiles, and the parts of a typical blackout and of the longest ones.
+fn tail(tail: &Tail) -> String {
+    let Some(blackout) = tail.blackout_ms else {
+        return format!("No migration of `{}` finished.", tail.workload);
+    };
+    let mut table = with_header(
+        ["migration", "rounds", "blackout ms"]
+            .into_iter()
+            .chain(BLACKOUT_PARTS),
+    );
+    let typical = tail.typical.iter().map(|entry| (entry, " (typical)"));
+    for (entry, remark) in typical.chain(tail.slowest.iter().map(|entry| (entry, ""))) {
+        let part_ms = |part: &str| Some(entry.receipt["blackout_us"][part].as_f64()? / 1000.0);
+        let mut cells = vec![
+            format!("{}{remark}", entry.number),
+            entry.rounds.to_string(),
+            figure(Some(entry.blackout_ms), 1),
+        ];
+        cells.extend(BLACKOUT_PARTS.map(|part| figure(part_ms(part), 1)));
+        table.add_row(cells);
+    }
+    format!(
+        "Blackout of {} migrations of `{}`: median {:.1} ms, p90 {:.1} ms, p99 {:.1} ms ({:.1} times the median), max {:.1} ms.\n\n{table}",
+        tail.migrations,
+        tail.workload,
+        blackout.median,
+        blackout.p90,
+        blackout.p99,
+        blackout.p99 / blackout.median,
+        blackout.max
+    )
 }
 
 fn figure(value: Option<f64>, digits: usize) -> String {
@@ -76,14 +186,28 @@ pub fn line(workload: &str, run: &Run) -> String {
     };
     let begin = format!("{workload:<9} pair {} {side}", run.pair);
     match (&run.measures, &run.error, run.mib_per_s) {
-        (Some(measures), _, _) => format!(
-            "{begin}  total {:.0} ms  blackout {:.1} ms  guest saw {:.1} ms  {:.0} MiB  {:.2} CPU s",
-            measures.total_ms,
-            measures.blackout_ms,
-            measures.guest_gap_ms,
-            measures.bytes / 1_048_576.0,
-            measures.cpu_s
-        ),
+        (Some(measures), _, _) => {
+            let lost = measures
+                .work_lost_ms
+                .map(|lost_ms| format!("  work lost {lost_ms:.0} ms"));
+            let forecast = run.forecast.as_ref().map(|forecast| {
+                format!(
+                    "  forecast {} ms, {} ms",
+                    figure(forecast.total_ms, 0),
+                    figure(forecast.blackout_ms, 1)
+                )
+            });
+            format!(
+                "{begin}  total {:.0} ms  blackout {:.1} ms  guest saw {:.1} ms  {:.0} MiB  {:.2} CPU s{}{}",
+                measures.total_ms,
+                measures.blackout_ms,
+                measures.guest_gap_ms,
+                measures.bytes / 1_048_576.0,
+                measures.cpu_s,
+                lost.unwrap_or_default(),
+                forecast.unwrap_or_default()
+            )
+        }
         (None, Some(error), _) => format!("{begin}  FAILED: {error}"),
         (None, None, Some(rate)) => format!("{begin}  {rate:.0} MiB/s"),
         (None, None, None) => begin,
@@ -93,41 +217,23 @@ pub fn line(workload: &str, run: &Run) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::Host;
-    use crate::workload::ALL;
-
-    fn run(side: Side, total_ms: f64) -> Run {
-        Run {
-            measures: Some(Measures {
-                total_ms,
-                blackout_ms: 5.25,
-                guest_gap_ms: 6.0,
-                bytes: 10_485_760.0,
-                cpu_s: 0.5,
-            }),
-            ..Run::new(1, side)
-        }
-    }
 
     #[test]
     fn a_row_shows_both_sides_their_ratio_and_a_dash_for_what_is_missing() {
-        let both = Summary::new(&ALL[0], 1, vec![run(Side::Ours, 100.0), run(Side::Qemu, 200.0)]);
-        let cells = row(&both);
-        assert_eq!(cells[..3], ["idle", "100 / 200 = 0.50", "5.2 / 5.2 = 1.00"]);
-        assert_eq!(cells[6], "–");
-        let one = Summary::new(&ALL[1], 1, vec![run(Side::Ours, 100.0)]);
-        assert_eq!(row(&one)[1], "100 / – = –");
-        let report = Report {
-            host: Host::default(),
-            workloads: vec![both, one],
-        };
+        let report = Report::example(&[("idle", 100.0, Some(200.0)), ("idle-8G", 850.0, None)]);
+        let cells = row(&report.workloads[0]);
+        assert_eq!(cells[..4], ["idle", "–", "100 / 200 (0.50)", "1.0 / 2.0 (0.50)"]);
+        assert_eq!(cells[5], "–");
+        assert_eq!(cells.len(), COLUMNS.len());
+        assert_eq!(row(&report.workloads[1])[2], "850");
         let text = render(&report);
         assert!(
             text.lines()
                 .all(|line| line.starts_with('|') || !line.contains('|')),
             "{text}"
         );
-        assert!(text.contains("| idle-plaintext"), "{text}");
+        assert!(text.contains("| geometric mean"), "{text}");
+        assert!(text.contains("takes 8.5 times as long"), "{text}");
     }
 
     #[test]

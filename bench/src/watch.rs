@@ -2,14 +2,14 @@
 //! changed, so the instant at which the target runs is known to a millisecond or two without asking all the time.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{VmmInfo, VmmState, WatchInfoRequest};
+use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::result::{Sample, millis};
@@ -17,7 +17,7 @@ use crate::result::{Sample, millis};
 /// How long one poll waits.
 const WAIT_MS: u32 = 500;
 
-/// The shortest time between two polls: a source may change many times a second.
+/// The shortest time between two polls of a migration's progress, which may change many times a second.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Between two attempts to connect to a socket that does not exist yet.
@@ -26,25 +26,11 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 /// Samples kept of one migration; at one in [`CHANGE_INTERVAL`] this is some minutes.
 const SAMPLES_MAX: usize = 50_000;
 
-#[derive(Default)]
-struct Shared {
-    end: AtomicBool,
-    ran: Mutex<Option<Duration>>,
-    samples: Mutex<Vec<Sample>>,
-}
-
-/// The result of a watch.
-pub struct Watched {
-    /// From the beginning until the target's vCPUs ran.
-    pub ran: Option<Duration>,
-    /// The source's progress.
-    pub samples: Vec<Sample>,
-}
-
 /// The thread that watches the VMMs.
 pub struct Watch {
-    shared: Arc<Shared>,
-    thread: JoinHandle<()>,
+    ran: Receiver<Duration>,
+    end: oneshot::Sender<()>,
+    thread: JoinHandle<Vec<Sample>>,
 }
 
 impl Watch {
@@ -54,31 +40,39 @@ impl Watch {
             .enable_all()
             .build()
             .context("starting the watch's runtime")?;
-        let shared = Arc::new(Shared::default());
-        let seen = Arc::clone(&shared);
+        let (end, ended) = oneshot::channel();
+        let (report_run, ran) = channel();
         let thread = std::thread::spawn(move || {
-            runtime.block_on(async {
-                tokio::join!(progress(begun, &source, &seen), run(begun, &target, &seen));
+            let mut samples = Vec::new();
+            // No pause between polls: the target changes its state just before it runs, and a pause would count as migration time.
+            let running = follow(&target, Duration::ZERO, |info| {
+                let runs = info.state() == VmmState::Running;
+                if runs {
+                    // This fails only if the result is no longer wanted.
+                    let _ = report_run.send(begun.elapsed());
+                }
+                !runs
             });
+            runtime.block_on(async {
+                let both = async { tokio::join!(progress(begun, &source, &mut samples), running) };
+                tokio::select! { _ = both => {}, _ = ended => {} }
+            });
+            samples
         });
-        Ok(Self { shared, thread })
+        Ok(Self { ran, end, thread })
     }
 
-    /// Whether the target runs.
-    pub fn ran(&self) -> bool {
-        self.shared.ran.lock().is_ok_and(|ran| ran.is_some())
+    /// Waits at most `wait` for the target's vCPUs to run, and returns the time from the beginning until they did.
+    pub fn await_run(&self, wait: Duration) -> Option<Duration> {
+        self.ran.recv_timeout(wait).ok()
     }
 
-    /// Ends the watch and returns its result.
-    pub fn stop(self) -> Result<Watched> {
-        self.shared.end.store(true, Ordering::Relaxed);
+    /// Ends the watch and returns the source's progress.
+    pub fn stop(self) -> Result<Vec<Sample>> {
+        drop(self.end);
         self.thread
             .join()
-            .map_err(|_| anyhow!("the thread that watches the VMMs panicked"))?;
-        let lock = "no one panics with the lock";
-        let ran = *self.shared.ran.lock().expect(lock);
-        let samples = std::mem::take(&mut *self.shared.samples.lock().expect(lock));
-        Ok(Watched { ran, samples })
+            .map_err(|_| anyhow!("the thread that watches the VMMs panicked"))
     }
 }
 
@@ -90,7 +84,7 @@ pub fn until_unmoved(dir: PathBuf) -> Result<JoinHandle<Result<Instant>>> {
         .context("starting the watch's runtime")?;
     Ok(std::thread::spawn(move || {
         let mut at = None;
-        runtime.block_on(follow(&dir, &Shared::default(), |info| {
+        runtime.block_on(follow(&dir, Duration::ZERO, |info| {
             if info.migration.is_none() && info.state() == VmmState::Running {
                 at = Some(Instant::now());
             }
@@ -100,28 +94,27 @@ pub fn until_unmoved(dir: PathBuf) -> Result<JoinHandle<Result<Instant>>> {
     }))
 }
 
-/// Waits for the socket and connects; `None` when the watch ends first.
-async fn connect(dir: &Path, shared: &Shared) -> Option<VmmClient<Channel>> {
+/// Waits for the socket and connects.
+async fn connect(dir: &Path) -> Option<VmmClient<Channel>> {
     let address = format!("unix://{}", dir.join("vmm.sock").display());
     let endpoint = Endpoint::from_shared(address)
         .ok()?
         .timeout(Duration::from_secs(2));
-    while !shared.end.load(Ordering::Relaxed) {
+    loop {
         if let Ok(channel) = endpoint.connect().await {
             return Some(VmmClient::new(channel));
         }
         tokio::time::sleep(CONNECT_INTERVAL).await;
     }
-    None
 }
 
-/// Calls `on_change` with every new state of the VMM until that returns `false`, or the VMM or the watch ends.
-async fn follow(dir: &Path, shared: &Shared, mut on_change: impl FnMut(&VmmInfo) -> bool) {
-    let Some(mut client) = connect(dir, shared).await else {
+/// Calls `on_change` with every new state of the VMM until that returns `false`, or the VMM ends. Waits `pause` between polls.
+async fn follow(dir: &Path, pause: Duration, mut on_change: impl FnMut(&VmmInfo) -> bool) {
+    let Some(mut client) = connect(dir).await else {
         return;
     };
     let mut seen_seq = 0;
-    while !shared.end.load(Ordering::Relaxed) {
+    loop {
         let request = WatchInfoRequest {
             seen_seq,
             wait_ms: WAIT_MS,
@@ -134,35 +127,23 @@ async fn follow(dir: &Path, shared: &Shared, mut on_change: impl FnMut(&VmmInfo)
             return;
         }
         seen_seq = info.seq;
-        tokio::time::sleep(CHANGE_INTERVAL).await;
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
 }
 
-async fn progress(begun: Instant, source: &Path, shared: &Shared) {
-    follow(source, shared, |info| {
+async fn progress(begun: Instant, source: &Path, samples: &mut Vec<Sample>) {
+    follow(source, CHANGE_INTERVAL, |info| {
         let migration = info.migration.as_ref().filter(|migration| migration.outgoing);
-        if let Some(progress) = migration.and_then(|migration| migration.progress.clone()) {
-            let mut samples = shared.samples.lock().expect("no one panics with the lock");
-            if samples.len() < SAMPLES_MAX {
-                samples.push(Sample {
-                    at_ms: millis(begun.elapsed()),
-                    sent: progress.bytes_sent,
-                    remaining: progress.bytes_remaining,
-                });
-            }
+        if let Some(progress) = migration.and_then(|migration| migration.progress.as_ref()) {
+            samples.push(Sample {
+                at_ms: millis(begun.elapsed()),
+                sent: progress.bytes_sent,
+                remaining: progress.bytes_remaining,
+            });
         }
-        true
-    })
-    .await;
-}
-
-async fn run(begun: Instant, target: &Path, shared: &Shared) {
-    follow(target, shared, |info| {
-        if info.state() != VmmState::Running {
-            return true;
-        }
-        *shared.ran.lock().expect("no one panics with the lock") = Some(begun.elapsed());
-        false
+        samples.len() < SAMPLES_MAX
     })
     .await;
 }

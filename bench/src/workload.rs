@@ -1,6 +1,25 @@
 //! What the guests do while they are moved. The same words go to the guest under us and under QEMU (docs/probe.md).
 
-use anyhow::{Result, bail};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+/// Time limits are multiplied by the number of these that a guest has populated, MiB.
+const MIB_PER_TIME_LIMIT: u64 = 2048;
+
+/// Memory that a run needs beside that of its guests, MiB.
+const OVERHEAD_MIB: u64 = 512;
+
+/// How much a guest writes after its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// Nothing.
+    Idle,
+    /// A fixed number of pages a second.
+    Paced,
+    /// As much as it can, so its rate shows how much work a migration costs it.
+    FlatOut,
+}
 
 /// One kind of guest and link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,26 +34,54 @@ pub struct Workload {
     pub vcpus: u32,
     /// The probe's parameters.
     pub parameters: &'static str,
+    /// The write rate that `parameters` sets.
+    pub activity: Activity,
     /// What the guest has written to of its memory: what a plain copy has to carry.
     pub populated_mib: u64,
     /// The rate of the hosts' links, where it is not the machine's.
     pub link_mbit_s: Option<u32>,
-    /// Whether a guest that writes faster than the link carries may be held back, by either side's means.
+    /// Whether we may throttle a guest that writes faster than the link carries. QEMU may in every workload.
     pub throttle: bool,
-    /// Whether our pages go unencrypted, as QEMU's do by default.
+    /// Whether both sides send pages unencrypted. Otherwise both use TLS.
     pub plaintext: bool,
-    /// Whether QEMU's go encrypted too, by its own TLS.
-    pub peer_tls: bool,
     /// Whether it has a disk, on a file that both hosts have.
     pub disk: bool,
+    /// Migrations of each side, unless `--pairs` is given.
+    pub pairs: usize,
     /// Moves a guest makes before it is ended: there and back, or only there.
     pub moves: usize,
     /// Whether the guest reads back everything at the end: that takes a while.
     pub sweep: bool,
-    /// Whether it is not moved, but its VMM replaced on its own host. QEMU 7.2 cannot, and there is nothing to copy.
+    /// Whether it is not moved, but its VMM replaced on its own host. There is nothing to copy.
     pub upgrade: bool,
+    /// Whether QEMU runs it too.
+    pub raced: bool,
     /// Whether it is run when none is named.
     pub by_default: bool,
+}
+
+impl Workload {
+    /// A time limit, raised for a large guest.
+    pub fn scaled(&self, limit: Duration) -> Duration {
+        limit * u32::try_from(self.populated_mib.div_ceil(MIB_PER_TIME_LIMIT)).unwrap_or(1)
+    }
+
+    /// Whether the guest's lost work is measured.
+    pub fn measures_work(&self) -> bool {
+        self.activity == Activity::FlatOut && !self.upgrade
+    }
+
+    /// The guest memory that the target allocates, MiB.
+    pub fn moved_mib(&self) -> u64 {
+        if self.upgrade { 0 } else { self.populated_mib }
+    }
+
+    /// Why `available_mib` of memory are too little for source and target, if they are.
+    pub fn lacks_memory(&self, available_mib: u64) -> Option<String> {
+        let needed_mib = self.populated_mib + self.moved_mib() + OVERHEAD_MIB;
+        (needed_mib > available_mib)
+            .then(|| format!("needs {needed_mib} MiB of memory, {available_mib} MiB are available"))
+    }
 }
 
 const IDLE: Workload = Workload {
@@ -42,6 +89,7 @@ const IDLE: Workload = Workload {
     about: "1 GiB of random pages, not written after the start",
     memory_mib: 1056,
     parameters: "own=1G hot=1M rate=0",
+    activity: Activity::Idle,
     populated_mib: 1024,
     // A page that the guest reads for the first time at its new place is mapped there, and KVM's log calls it dirty: the
     // way back would not be that of an idle guest.
@@ -55,15 +103,17 @@ const PLAIN: Workload = Workload {
     memory_mib: 1024,
     vcpus: 1,
     parameters: "",
+    activity: Activity::FlatOut,
     populated_mib: 512,
     link_mbit_s: None,
     throttle: false,
     plaintext: false,
-    peer_tls: false,
     disk: false,
+    pairs: 5,
     moves: 2,
     sweep: true,
     upgrade: false,
+    raced: true,
     by_default: true,
 };
 
@@ -71,29 +121,51 @@ const HANDOVER: Workload = Workload {
     name: "",
     about: "the VMM is replaced on its own host, 64 MiB written flat out",
     upgrade: true,
+    raced: false,
+    pairs: 3,
     moves: 1,
+    // No page is copied, so one size of guest is enough to check them.
+    sweep: false,
     ..PLAIN
 };
 
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 14] = [
+pub const ALL: [Workload; 17] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
-        about: "idle, our pages unencrypted as QEMU's are",
+        about: "idle, unencrypted on both sides",
         plaintext: true,
         ..IDLE
     },
     Workload {
         name: "idle-tls",
-        about: "idle, QEMU's pages encrypted as ours are",
-        peer_tls: true,
+        about: "the same as idle",
+        by_default: false,
+        ..IDLE
+    },
+    Workload {
+        name: "idle-8G",
+        about: "idle with eight times the memory",
+        memory_mib: 8256,
+        parameters: "own=8G hot=1M rate=0",
+        populated_mib: 8192,
+        pairs: 3,
+        // It is compared with our own `idle`. QEMU's trials and runs would take longer than those of three other workloads.
+        raced: false,
         ..IDLE
     },
     Workload {
         name: "hot-64M",
         about: "512 MiB of random pages, 64 MiB of them written flat out",
         parameters: "own=512M hot=64M rate=max",
+        ..PLAIN
+    },
+    Workload {
+        name: "hot-64M-plaintext",
+        about: "hot-64M, unencrypted on both sides",
+        parameters: "own=512M hot=64M rate=max",
+        plaintext: true,
         ..PLAIN
     },
     Workload {
@@ -107,6 +179,7 @@ pub const ALL: [Workload; 14] = [
         about: "768 MiB of random pages, 20,000 a second written, few of them often (zipf)",
         memory_mib: 832,
         parameters: "own=768M hot=768M rate=20000 pattern=zipf",
+        activity: Activity::Paced,
         populated_mib: 768,
         ..PLAIN
     },
@@ -115,6 +188,7 @@ pub const ALL: [Workload; 14] = [
         about: "4 GiB of memory, 64 MiB of it ever written to",
         memory_mib: 4096,
         parameters: "own=64M hot=1M rate=0",
+        activity: Activity::Idle,
         populated_mib: 64,
         ..PLAIN
     },
@@ -124,13 +198,14 @@ pub const ALL: [Workload; 14] = [
         parameters: "own=512M hot=64M rate=max",
         link_mbit_s: Some(1000),
         throttle: true,
+        pairs: 3,
         ..PLAIN
     },
     Workload {
         name: "2vcpu",
         about: "hot-64M with two processors that write flat out",
         vcpus: 2,
-        parameters: "own=512M hot=64M rate=max cpus=2",
+        parameters: "own=512M hot=64M rate=max",
         ..PLAIN
     },
     Workload {
@@ -145,6 +220,7 @@ pub const ALL: [Workload; 14] = [
         memory_mib: 256,
         parameters: "own=240M hot=64M rate=max",
         populated_mib: 240,
+        sweep: true,
         ..HANDOVER
     },
     Workload {
@@ -166,21 +242,40 @@ pub const ALL: [Workload; 14] = [
         about: "a small guest that shows in seconds that the benchmark itself works",
         memory_mib: 64,
         parameters: "own=16M hot=4M rate=2000",
+        activity: Activity::Paced,
         populated_mib: 16,
         moves: 1,
         sweep: false,
         by_default: false,
         ..PLAIN
     },
+    Workload {
+        name: "smoke-hot",
+        about: "smoke with a guest that writes flat out, unencrypted on both sides",
+        memory_mib: 64,
+        parameters: "own=16M hot=1M rate=max",
+        populated_mib: 16,
+        plaintext: true,
+        sweep: false,
+        by_default: false,
+        ..PLAIN
+    },
 ];
 
-/// The workloads of these names, in our order; the default ones if there is no name.
+/// The workload with this name.
+pub fn named(name: &str) -> Result<Workload> {
+    ALL.into_iter()
+        .find(|workload| workload.name == name)
+        .with_context(|| {
+            let known = ALL.map(|workload| workload.name);
+            format!("there is no workload {name:?}: there are {}", known.join(", "))
+        })
+}
+
+/// The workloads of these names, in our order; the default ones if there is no name, and none for the name `none`.
 pub fn chosen(names: &[String]) -> Result<Vec<Workload>> {
-    for name in names {
-        if !ALL.iter().any(|workload| workload.name == name) {
-            let known: Vec<_> = ALL.iter().map(|workload| workload.name).collect();
-            bail!("there is no workload {name:?}: there are {}", known.join(", "));
-        }
+    for name in names.iter().filter(|name| *name != "none") {
+        named(name)?;
     }
     let wanted = |workload: &Workload| match names {
         [] => workload.by_default,
@@ -205,8 +300,9 @@ mod tests {
             [
                 "idle",
                 "idle-plaintext",
-                "idle-tls",
+                "idle-8G",
                 "hot-64M",
+                "hot-64M-plaintext",
                 "hot-256M",
                 "zipf",
                 "zeroes",
@@ -219,11 +315,38 @@ mod tests {
             ]
         );
         assert_eq!(names(&["zipf", "idle"]).unwrap(), ["idle", "zipf"]);
+        assert_eq!(names(&["idle-tls"]).unwrap(), ["idle-tls"]);
+        assert!(names(&["none"]).unwrap().is_empty());
         let wrong = names(&["idel"]).unwrap_err().to_string();
         assert!(
             wrong.contains("\"idel\"") && wrong.contains("idle, idle-plaintext"),
             "{wrong}"
         );
+    }
+
+    #[test]
+    fn activity_matches_the_rate_parameter() {
+        for workload in ALL {
+            let rate = workload
+                .parameters
+                .split(' ')
+                .find_map(|word| word.strip_prefix("rate="));
+            let expected = match rate.unwrap() {
+                "0" => Activity::Idle,
+                "max" => Activity::FlatOut,
+                _ => Activity::Paced,
+            };
+            assert_eq!(workload.activity, expected, "{}", workload.name);
+        }
+    }
+
+    #[test]
+    fn large_guest_needs_its_memory_twice_and_more_time() {
+        let (small, large) = (named("idle").unwrap(), named("idle-8G").unwrap());
+        assert!(large.lacks_memory(16_000).unwrap().contains("16896 MiB"));
+        assert_eq!(large.lacks_memory(17_000), None);
+        let minute = Duration::from_secs(60);
+        assert_eq!((small.scaled(minute), large.scaled(minute)), (minute, minute * 4));
     }
 
     #[test]

@@ -74,6 +74,18 @@ fn assert_has(done: &Done, row: &str, figures: &[&str]) {
     assert_eq!(found["runs"].as_array().map(Vec::len), Some(2), "{found:#}");
 }
 
+/// The first workload was raced against the configuration with the shortest trial, and the table names it.
+fn assert_raced_the_fastest_trial(done: &Done) {
+    let peer = &done.json["workloads"][0]["peer"];
+    let trials = peer["trials"].as_array().unwrap().iter();
+    let finished =
+        trials.filter_map(|trial| Some((trial["total_ms"].as_f64()?, trial["configuration"].as_str()?)));
+    let (_, fastest) = finished.min_by(|one, other| one.0.total_cmp(&other.0)).unwrap();
+    assert_eq!(peer["configuration"], fastest, "{peer:#}");
+    assert!(done.table.contains(&format!(" {fastest} |")), "{}", done.table);
+    assert!(peer["version"].is_string(), "{peer:#}");
+}
+
 #[test]
 fn one_pair_of_a_small_guest_gives_figures_a_table_and_a_picture() {
     let words = [
@@ -100,8 +112,45 @@ fn one_pair_of_a_small_guest_gives_figures_a_table_and_a_picture() {
     }
     assert!(smoke["copy"]["mib_per_s"].as_f64() > Some(0.0), "{smoke:#}");
     assert_eq!(smoke["runs"].as_array().map(Vec::len), Some(3), "{smoke:#}");
+    assert_raced_the_fastest_trial(&done);
+    for figure in ["total", "guest_gap", "cpu"] {
+        assert!(smoke["ratio"][figure].as_f64() > Some(0.0), "{figure}: {smoke:#}");
+        assert!(done.json["geometric_mean"][figure].is_f64(), "{figure}");
+    }
+    let chart = std::fs::read_to_string(done.dir.path().join("pictures/ratios.svg")).unwrap();
+    assert!(chart.contains(">smoke<"), "{chart}");
     let picture = std::fs::read_to_string(done.dir.path().join("pictures/smoke.svg")).unwrap();
     assert_eq!(picture.matches("<polyline").count(), 4, "{picture}");
+}
+
+#[test]
+fn busy_guest_gives_lost_work_and_forecasts() {
+    let Some(done) = bench(&["migration", "--only=smoke-hot", "--pairs=2", "--peer=plain"]) else {
+        return;
+    };
+    let hot = &done.json["workloads"][0];
+    assert_eq!(hot["peer"]["configuration"], "plain");
+    assert_eq!(hot["peer"]["trials"], Value::Array(Vec::new()));
+    for side in ["ours", "qemu"] {
+        assert!(hot[side]["work_lost_ms"].as_f64() > Some(0.0), "{side}: {hot:#}");
+    }
+    // The first migration between two hosts does not count.
+    assert_eq!(done.json["forecasts"]["migrations"], 1, "{hot:#}");
+}
+
+#[test]
+fn tail_gives_percentiles_and_receipts() {
+    let Some(done) = bench(&["migration", "--only=none", "--tail=4", "--tail-workload=smoke"]) else {
+        return;
+    };
+    let tail = &done.json["tail"];
+    assert_eq!(tail["migrations"], 4, "{tail:#}");
+    assert_eq!(tail["blackout_ms"]["max"], tail["slowest"][0]["blackout_ms"]);
+    assert!(
+        tail["slowest"][0]["receipt"]["blackout_us"]["commit"].is_u64(),
+        "{tail:#}"
+    );
+    assert!(done.table.contains("p99"), "{}", done.table);
 }
 
 #[test]

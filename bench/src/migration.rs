@@ -1,0 +1,204 @@
+//! `cargo xtask bench migration`: its options, the cluster that it starts, and the files that it writes.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use drover_chaos_cluster::{Cluster, Settings, Setup};
+
+use crate::configuration::{self, Configuration};
+use crate::forecast::History;
+use crate::host::{self, Host};
+use crate::interleave::Race;
+use crate::options::ClusterOptions;
+use crate::peer::Peer;
+use crate::qemu::{self, Launcher};
+use crate::report::{Report, Skipped};
+use crate::result::Side;
+use crate::trials::Selection;
+use crate::workload::{self, Workload};
+use crate::{DOWNTIME_MS, chart, interrupt, picture, table, tail};
+
+/// What makes the programs that are measured.
+const MADE_BY: &str = "cargo xtask bench migration";
+
+/// The memory that each host offers to guests: the largest guest, and its predecessor while that is being removed.
+const HOST_MEMORY_MIB: u64 = 20 << 10;
+
+/// The options of this benchmark.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Migrations of each side for each workload [default: 5, or 3 for slow workloads]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pairs: Option<u16>,
+    /// Only these workloads; `none` runs only --tail
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    only: Vec<String>,
+    /// The QEMU to compare with
+    #[arg(long, value_name = "PROGRAM", default_value = qemu::PROGRAM)]
+    qemu: PathBuf,
+    /// QEMU's configuration; `best` tries each once for each workload, `none` runs only Drover
+    #[arg(long, value_name = "NAME", default_value = "best", value_parser = PeerChoice::parse)]
+    peer: PeerChoice,
+    /// After the workloads, migrates one guest N times without waiting and reports the percentiles of the blackout
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    tail: Option<u16>,
+    /// The workload of --tail
+    #[arg(long, value_name = "NAME", default_value = "hot-64M", value_parser = workload::named)]
+    tail_workload: Workload,
+    /// Draws a picture of each workload and the chart ratios.svg into this folder
+    #[arg(long, value_name = "DIR")]
+    pictures: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+}
+
+/// The value of `--peer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PeerChoice {
+    Best,
+    Forced(Configuration),
+    None,
+}
+
+impl PeerChoice {
+    fn parse(name: &str) -> Result<Self> {
+        match (name, Configuration::named(name)) {
+            ("best", _) => Ok(Self::Best),
+            ("none", _) => Ok(Self::None),
+            (_, Some(configuration)) => Ok(Self::Forced(configuration)),
+            (_, None) => {
+                let names = configuration::ALL.map(|configuration| configuration.name);
+                bail!("expected best, none, {}", names.join(", "))
+            }
+        }
+    }
+}
+
+/// Measures, prints a table, and writes the JSON and the pictures.
+pub fn bench(arguments: &Arguments) -> Result<()> {
+    let workloads = workload::chosen(&arguments.only)?;
+    ensure!(
+        !workloads.is_empty() || arguments.tail.is_some(),
+        "--only none needs --tail N"
+    );
+    let raced = arguments.peer != PeerChoice::None && workloads.iter().any(|workload| workload.raced);
+    let peer = raced.then(|| Peer::inspect(&arguments.qemu)).transpose()?;
+    // Before minutes of work, not after them.
+    if let Some(dir) = &arguments.pictures {
+        fs::create_dir_all(dir).with_context(|| format!("--pictures {}", dir.display()))?;
+    }
+    arguments.cluster.check(MADE_BY)?;
+    interrupt::listen()?;
+    let report = run(arguments, peer.as_ref(), &workloads)?;
+    println!("{}", table::render(&report));
+    let failures = report
+        .workloads
+        .iter()
+        .flat_map(|summary| summary.failures(Side::Ours));
+    let failed = failures.count();
+    ensure!(failed == 0, "{failed} of our migrations failed");
+    for summary in &report.workloads {
+        ensure!(
+            !summary.peer.as_ref().is_some_and(Selection::failed),
+            "QEMU finished no trial of {}",
+            summary.name
+        );
+    }
+    match report.tail.and_then(|tail| tail.error) {
+        Some(error) => bail!("--tail failed: {error}"),
+        None => Ok(()),
+    }
+}
+
+/// The product's default settings; the test cluster's own defaults are shorter.
+fn settings() -> Settings {
+    let defaults = drover_state::default_settings();
+    Settings {
+        lease_ms: defaults.lease_ms,
+        drift_margin_ms: defaults.drift_margin_ms,
+        heartbeat_ms: defaults.heartbeat_ms,
+        max_downtime_ms: DOWNTIME_MS,
+        prepare_timeout_ms: defaults.prepare_timeout_ms,
+        stall_timeout_ms: defaults.stall_timeout_ms,
+        switchover_timeout_ms: defaults.switchover_timeout_ms,
+        // For the workloads that ask for it; the others are encrypted all the same.
+        allow_plaintext: true,
+    }
+}
+
+/// Runs all workloads and the tail. The files are rewritten after each.
+fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Result<Report> {
+    let mut report = Report {
+        host: Host {
+            qemu: peer.map(|peer| peer.version_line.clone()).unwrap_or_default(),
+            ..Host::here()
+        },
+        ..Report::default()
+    };
+    let cluster = Cluster::start(&Setup {
+        host_memory_mib: HOST_MEMORY_MIB,
+        ..arguments.cluster.setup(settings())
+    })?;
+    let mut race = Race {
+        cluster: &cluster,
+        qemu: peer.map(|peer| Launcher {
+            cluster: &cluster,
+            peer,
+            probe: &arguments.cluster.probe,
+        }),
+        forced: match arguments.peer {
+            PeerChoice::Forced(configuration) => Some(configuration),
+            PeerChoice::Best | PeerChoice::None => None,
+        },
+        history: History::default(),
+    };
+    for workload in workloads {
+        eprintln!("{}: {}", workload.name, workload.about);
+        if let Some(reason) = workload.lacks_memory(host::available_memory_mib()) {
+            eprintln!("  skipped, {reason}");
+            let name = workload.name;
+            report.skipped.push(Skipped { name, reason });
+        } else {
+            let summary = race.run_workload(workload, arguments.pairs.map_or(workload.pairs, usize::from))?;
+            write_picture(arguments, workload.name, &picture::draw(workload, &summary))?;
+            report.add(summary);
+        }
+        arguments.cluster.write_figures(&report)?;
+        if let Some(chart) = chart::draw(&report) {
+            write_picture(arguments, "ratios", &chart)?;
+        }
+    }
+    if let Some(count) = arguments.tail {
+        eprintln!("tail: {count} migrations of {}", arguments.tail_workload.name);
+        report.tail = Some(tail::run(&cluster, &arguments.tail_workload, count.into())?);
+        arguments.cluster.write_figures(&report)?;
+    }
+    Ok(report)
+}
+
+fn write_picture(arguments: &Arguments, name: &str, svg: &str) -> Result<()> {
+    let Some(dir) = &arguments.pictures else {
+        return Ok(());
+    };
+    let file = dir.join(format!("{name}.svg"));
+    fs::write(&file, svg).with_context(|| format!("writing {}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_peer_is_answered_with_the_known_ones() {
+        assert_eq!(PeerChoice::parse("none").unwrap(), PeerChoice::None);
+        assert!(matches!(PeerChoice::parse("xbzrle"), Ok(PeerChoice::Forced(_))));
+        let error = PeerChoice::parse("multi").unwrap_err().to_string();
+        assert!(error.contains("multifd-zstd"), "{error}");
+    }
+
+    #[test]
+    fn blackout_limit_of_both_sides_is_our_default() {
+        assert_eq!(drover_state::default_settings().max_downtime_ms, DOWNTIME_MS);
+    }
+}
