@@ -3,6 +3,8 @@
 //! The daemons are built as they are installed (deploy/INSTALL.md), as QEMU is, and put aside so that a build meanwhile does not
 //! change what is measured.
 
+mod qemu;
+
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -16,7 +18,19 @@ const BENCHMARKS: [(&str, &[&str]); 7] = [
     ("api", &["--json", "--runs"]),
     ("drain", &["--json", "--runs"]),
     ("failover", &["--json", "--runs"]),
-    ("migration", &["--json", "--pairs", "--only", "--pictures"]),
+    (
+        "migration",
+        &[
+            "--json",
+            "--pairs",
+            "--only",
+            "--pictures",
+            "--qemu",
+            "--peer",
+            "--tail",
+            "--tail-workload",
+        ],
+    ),
     ("vmm", &["--json", "--runs", "--only"]),
     ("disk", &["--json", "--runs", "--only"]),
     ("net", &["--json", "--runs", "--only"]),
@@ -35,13 +49,18 @@ usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net [options]
 
   --json FILE      writes every figure to this file
   --only NAME,…    only these workloads or rows
-  --pairs N        migration: moves of each side a workload, 5 by default
-  --pictures DIR   migration: draws a picture a workload into this folder
+  --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads
+  --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
+  --qemu PROGRAM   migration: the QEMU to compare with; by default version 10 or newer, on Debian 12 unpacked from backports
+  --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
+  --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
+  --tail-workload NAME
+                   migration: the workload of --tail, hot-64M by default
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
-    check(words)?;
+    let options = check(words)?;
     if !is_root() {
         return Err("The benchmark makes network namespaces: run it as root.".to_owned());
     }
@@ -49,6 +68,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         return Err(problem);
     }
     prepare(Need::Tests)?;
+    let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let (program, probe) = build_bench()?;
     let of_cluster = ["migration", "failover", "drain", "api"].contains(&words[0]);
     let aside = build_installed(!of_cluster)?;
@@ -59,14 +79,23 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         .arg(aside)
         .arg("--probe")
         .arg(probe);
+    if let Some(peer) = peer {
+        bench.arg("--qemu").arg(peer);
+    }
     eprintln!("+ {}", typed(&bench));
     // In this process' place: Ctrl-C then reaches the one that takes the cluster down.
     let error = bench.exec();
     Err(format!("{} cannot be started: {error}", typed(&bench)))
 }
 
-/// Finds a mistyped word before minutes of building.
-fn check(words: &[&str]) -> Outcome<()> {
+/// Whether a recent QEMU must be found for a benchmark with these options.
+fn needs_qemu(benchmark: &str, options: &[(&str, &str)]) -> bool {
+    let needs_none = |option: &(&str, &str)| matches!(option, ("--qemu", _) | ("--peer" | "--only", "none"));
+    benchmark == "migration" && !options.iter().any(needs_none)
+}
+
+/// Finds a mistyped word before minutes of building. Returns the options with their values.
+fn check<'a>(words: &[&'a str]) -> Outcome<Vec<(&'a str, &'a str)>> {
     let known = words.split_first().and_then(|(name, rest)| {
         let (_, options) = BENCHMARKS.iter().find(|(known, _)| known == name)?;
         Some((*name, *options, rest))
@@ -74,6 +103,7 @@ fn check(words: &[&str]) -> Outcome<()> {
     let Some((benchmark, options, mut rest)) = known else {
         return Err(USAGE.to_owned());
     };
+    let mut given = Vec::new();
     while let Some((option, after)) = rest.split_first() {
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, Some(value)),
@@ -82,13 +112,15 @@ fn check(words: &[&str]) -> Outcome<()> {
         if !options.contains(&name) {
             return Err(format!("bench {benchmark} has no option {option:?}\n\n{USAGE}"));
         }
-        rest = match (value, after.split_first()) {
-            (Some(value), _) if !value.is_empty() => after,
-            (None, Some((value, after))) if !value.starts_with("--") => after,
+        let (value, after) = match (value, after.split_first()) {
+            (Some(value), _) if !value.is_empty() => (value, after),
+            (None, Some((value, after))) if !value.starts_with("--") => (*value, after),
             _ => return Err(format!("{name} needs a value\n\n{USAGE}")),
         };
+        given.push((name, value));
+        rest = after;
     }
-    Ok(())
+    Ok(given)
 }
 
 #[cfg(test)]
@@ -96,10 +128,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn qemu_is_searched_only_for_a_race_that_names_none() {
+        assert!(needs_qemu("migration", &[("--peer", "multifd")]));
+        for option in [("--qemu", "qemu"), ("--peer", "none"), ("--only", "none")] {
+            assert!(!needs_qemu("migration", &[option]), "{option:?}");
+        }
+        assert!(!needs_qemu("disk", &[]));
+    }
+
+    #[test]
     fn options_in_both_forms_pass_and_whatever_is_mistyped_is_named() {
-        assert_eq!(check(&["migration"]), Ok(()));
-        assert_eq!(check(&["disk", "--runs", "1", "--json=x"]), Ok(()));
-        assert_eq!(check(&["migration", "--pairs", "3", "--only=idle,zipf"]), Ok(()));
+        assert_eq!(check(&["migration"]), Ok(vec![]));
+        assert_eq!(
+            check(&["disk", "--runs", "1", "--json=x"]),
+            Ok(vec![("--runs", "1"), ("--json", "x")])
+        );
+        assert!(check(&["migration", "--pairs", "3", "--only=idle,zipf"]).is_ok());
         for (words, named) in [
             (vec![], "usage"),
             (vec!["migrate"], "usage"),
