@@ -263,7 +263,7 @@ impl<'a> Vm<'a> {
                 return Ok(total);
             }
             if self.poll(started)?.is_some() {
-                let total = started.watch.await_run(ABORT_CHECK_INTERVAL);
+                let total = started.watch.await_run(watch::ANSWER_TIMEOUT);
                 return total.context("the target's vCPUs were not seen running");
             }
         }

@@ -38,6 +38,19 @@ pub const FIRMWARE: (&str, &str) = ("qboot.rom", "/usr/share/qemu/qboot.rom");
 /// The cipher that our migrations negotiate, as a GnuTLS priority string. QEMU's default is the more expensive AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
 
+/// The public group ffdhe2048 of RFC 7919. A target without a file of such parameters generates them at its start, which takes
+/// seconds, although TLS 1.3 does not use them.
+const DH_PARAMETERS: &str = "\
+-----BEGIN DH PARAMETERS-----
+MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
++8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
+87VXE15/V8k1mE8McODmi3fipona8+/och3xWKE2rec1MKzKT0g6eXq8CrGCsyT7
+YdEIqUuyyOP7uWrat2DX9GgdT0Kj3jlN9K5W7edjcrsZCwenyO4KbXCeAvzhzffi
+7MA0BM0oNC9hkXL+nOmFg/+OTxIy7vKBg8P+OxtMb61zO7X8vC7CIAXFjvGDfRaD
+ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
+-----END DH PARAMETERS-----
+";
+
 /// The first port in a host's namespace that an incoming QEMU takes; no other process uses ports there.
 const FIRST_PORT: u16 = 7500;
 
@@ -323,7 +336,7 @@ impl Machine<'_> {
         ] {
             fs::copy(from, dir.join(name)).with_context(|| format!("copying {}", from.display()))?;
         }
-        Ok(())
+        fs::write(dir.join("dh-params.pem"), DH_PARAMETERS).context("writing the Diffie-Hellman parameters")
     }
 
     /// Prepares a process to be the source (`endpoint` is `client`) or the target (`server`).

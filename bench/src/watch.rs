@@ -17,6 +17,9 @@ use crate::result::{Sample, millis};
 /// How long one poll waits.
 const WAIT_MS: u32 = 500;
 
+/// A VMM that takes longer to answer is no longer watched. A busy machine must not reach this.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The shortest time between two polls of a migration's progress, which may change many times a second.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -97,9 +100,7 @@ pub fn until_unmoved(dir: PathBuf) -> Result<JoinHandle<Result<Instant>>> {
 /// Waits for the socket and connects.
 async fn connect(dir: &Path) -> Option<VmmClient<Channel>> {
     let address = format!("unix://{}", dir.join("vmm.sock").display());
-    let endpoint = Endpoint::from_shared(address)
-        .ok()?
-        .timeout(Duration::from_secs(2));
+    let endpoint = Endpoint::from_shared(address).ok()?.timeout(ANSWER_TIMEOUT);
     loop {
         if let Ok(channel) = endpoint.connect().await {
             return Some(VmmClient::new(channel));
