@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -416,10 +417,10 @@ impl Machine<'_> {
             &format!("cpus={} {}", workload.vcpus, workload.parameters),
         ]);
         if let Some(disk) = &self.disk {
-            let file = disk.path().display();
+            let (file, cache) = (disk.path().display(), cache_mode(disk.path()));
             command.args([
                 "-drive",
-                &format!("if=none,id=disk,format=raw,cache=writeback,file={file}"),
+                &format!("if=none,id=disk,format=raw,cache={cache},file={file}"),
             ]);
             command.args(["-device", "virtio-blk-pci,drive=disk,disable-legacy=on"]);
         }
@@ -432,6 +433,15 @@ fn printed(errors: &Path) -> String {
     let text = fs::read_to_string(errors).unwrap_or_default();
     let lines: Vec<&str> = text.lines().filter(|line| !line.contains("warning:")).collect();
     format!("QEMU printed {:?}", lines.join("; "))
+}
+
+/// `none` where the file system allows it, which is the usual setting for VMs that migrate. With `writeback` the blackout includes
+/// the flush of all that the guest has written.
+fn cache_mode(disk: &Path) -> &'static str {
+    match File::options().read(true).custom_flags(libc::O_DIRECT).open(disk) {
+        Ok(_) => "none",
+        Err(_) => "writeback",
+    }
 }
 
 /// A disk that both hosts have; its file goes with it.
