@@ -126,7 +126,7 @@ impl DirtyTracker for Bitmap {
 
     /// With manual protection the second step is omitted.
     fn fetch_final(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        self.fetch(vm, memory, into)?;
+        self.peek(vm, memory, into)?;
         memory.fetch_written(into);
         Ok(())
     }
