@@ -12,6 +12,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 
 use drover_migration::vm::PAGE_SIZE;
 use drover_proto::{ApiError, Code};
@@ -21,9 +22,8 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
 use tracing::debug;
-use vm_memory::GuestMemoryRegion;
-use vm_memory::GuestRegionMmap;
 use vm_memory::bitmap::Bitmap;
+use vm_memory::{GuestMemoryRegion, GuestRegionMmap, MemoryRegionAddress};
 
 /// Bytes of a page, as a difference of addresses and offsets.
 pub const PAGE: u64 = PAGE_SIZE as u64;
@@ -92,6 +92,32 @@ pub fn advise<B: Bitmap>(region: &GuestRegionMmap<B>, huge_pages: bool) {
     unsafe { libc::madvise(region.as_ptr().cast(), length, advice) };
 }
 
+/// Whether the kernel gives `file` huge pages. A tmpfs then reports their size as its block size.
+pub fn has_huge_pages(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.blksize() > PAGE)
+}
+
+/// Allocates and maps `len` bytes of `region` from `offset` on, both whole pages. Fails where an access would raise SIGBUS,
+/// and before Linux 5.14.
+#[allow(unsafe_code, reason = "advice on memory is given by address")]
+pub fn populate<B: Bitmap>(region: &GuestRegionMmap<B>, offset: u64, len: usize) -> io::Result<()> {
+    let range = region
+        .get_slice(MemoryRegionAddress(offset), len)
+        .map_err(io::Error::other)?;
+    // SAFETY: the range lies in the region's own mapping, which lives as long as the borrow; the advice changes neither its
+    // content nor its protection.
+    match unsafe {
+        libc::madvise(
+            range.ptr_guard_mut().as_ptr().cast(),
+            len,
+            libc::MADV_POPULATE_WRITE,
+        )
+    } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Makes the kernel combine small pages to huge ones now, as khugepaged does eventually. Returns whether it succeeded
 /// (Linux 6.1).
 #[cfg(test)]
@@ -106,7 +132,7 @@ pub fn collapse<B: Bitmap>(region: &GuestRegionMmap<B>) -> bool {
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd;
-    use std::os::unix::fs::{FileExt, MetadataExt};
+    use std::os::unix::fs::FileExt;
 
     use super::*;
 

@@ -56,6 +56,7 @@ pub struct Memory {
     layout: Layout,
     bytes: u64,
     huge_pages: bool,
+    file_has_huge_pages: bool,
     /// Whether an access to a hole waits for its page.
     catches_missing: AtomicBool,
     /// Whether discarding pages is blocked; read-locked while pages are discarded.
@@ -228,6 +229,7 @@ impl Memory {
             layout,
             bytes,
             huge_pages,
+            file_has_huge_pages: huge_pages && backing::has_huge_pages(file),
             catches_missing: AtomicBool::new(false),
             discard_blocked: RwLock::new(false),
         })
@@ -309,10 +311,11 @@ impl Memory {
         Ok(())
     }
 
-    /// Writes whole pages from `first` on. A page that the VMM never wrote is written through the file: the kernel
-    /// then allocates a page without clearing it first and without a fault, and if the host has no memory left that
-    /// is an error, while a fault would kill the process. One that is written again (probably hot) goes through the
-    /// mapping, so that the guest finds it mapped.
+    /// Writes whole pages from `first` on. If the host has no memory left, that is an error, while a fault would kill the
+    /// process. So a page that the VMM never wrote is allocated first, or written through the file.
+    ///
+    /// The file is the faster way for small pages, which the kernel then need not clear. A huge page is cleared either way,
+    /// and a write to the file would do so under a lock that all streams share.
     pub fn write_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError> {
         let mut rest = data;
         for (index, offset, len) in self.ranges(first, page_count(rest.len())?)? {
@@ -321,7 +324,7 @@ impl Memory {
                 let run = written_run(region, at, end);
                 let (now, later) =
                     rest.split_at(usize::try_from(run.len).expect("a piece of a slice fits usize"));
-                if run.written {
+                if run.written || self.allocate_huge(region, at, now.len()) {
                     region
                         .write_slice(now, MemoryRegionAddress(at))
                         .map_err(|error| memory_error("write", error))?;
@@ -332,6 +335,13 @@ impl Memory {
             }
         }
         Ok(())
+    }
+
+    /// Maps a range that was never written, if the file has huge pages; returns whether it has.
+    fn allocate_huge(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: usize) -> bool {
+        // While missing pages are caught, mapping a hole would wait for its page.
+        let is_possible = self.file_has_huge_pages && !self.catches_missing.load(Ordering::SeqCst);
+        is_possible && backing::populate(region, offset, len).is_ok()
     }
 
     /// Number of pages from `first` on, at most `count`, that were never written: a hole in the file. Reading them
@@ -658,6 +668,16 @@ mod tests {
         assert!(back[4 * PAGE_SIZE..].iter().all(|byte| *byte == 1));
         memory.zero_pages(19, 1).unwrap();
         memory.write_pages(0, &page).unwrap();
+    }
+
+    #[test]
+    fn an_exhausted_host_is_an_error_with_huge_pages_too() {
+        let file = backing::in_own_tmpfs("within_size", 2 << 20).unwrap();
+        file.set_len(4 << 20).unwrap();
+        let memory = Memory::map_file(&file, 4 << 20, true).unwrap();
+        memory.write_pages(0, &vec![1; 2 << 20]).unwrap();
+        let fault = memory.write_pages(HUGE_PAGES, &[2; PAGE_SIZE]).unwrap_err();
+        assert_eq!(fault.code, Code::MemoryExhausted, "{fault}");
     }
 
     #[test]
