@@ -53,6 +53,8 @@ const WATCH_WAIT_MS: u32 = 10_000;
 const WATCH_MARGIN: Duration = Duration::from_secs(5);
 /// Pause before the next attempt to reach a VMM that has no socket yet.
 const SOCKET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The first such pause, which then grows: a VMM opens its socket within a few milliseconds, and a migration waits for it.
+const SOCKET_FIRST_RETRY_INTERVAL: Duration = Duration::from_micros(500);
 /// Pause after a report that no controller accepted.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of one attempt to commit. The guest is paused meanwhile, so the next controller is tried soon.
@@ -132,6 +134,7 @@ pub async fn report_devices(context: &Context, vmm: &VmmHandle, devices: VmDevic
 async fn watch_info_forever<F: Future<Output = ()>>(vmm: &VmmHandle, notify: &impl Fn(VmmEvent) -> F) {
     // No info has this number, so the VMM answers the first call at once.
     let mut seen_seq = u64::MAX;
+    let mut retry_interval = SOCKET_FIRST_RETRY_INTERVAL;
     loop {
         let request = WatchInfoRequest {
             seen_seq,
@@ -142,7 +145,8 @@ async fn watch_info_forever<F: Future<Output = ()>>(vmm: &VmmHandle, notify: &im
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => {
                 tracing::debug!(vmm = %vmm.id, "no info: {}", status.message());
-                sleep(SOCKET_RETRY_INTERVAL).await;
+                sleep(retry_interval).await;
+                retry_interval = SOCKET_RETRY_INTERVAL.min(retry_interval * 5 / 4);
                 continue;
             }
             Err(_) => {
