@@ -217,10 +217,10 @@ async fn set_bmc(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {
         }
         answer => answer?,
     };
-    let has_key = |key: &String| {
-        host.labels
-            .iter()
-            .any(|label| label.split('=').next() == Some(key))
+    // `--no-label` takes a key or a whole label.
+    let has_key = |gone: &String| {
+        let key = gone.split('=').next();
+        host.labels.iter().any(|label| label.split('=').next() == key)
     };
     if args.labels.iter().all(|label| host.labels.contains(label)) && !args.remove.iter().any(has_key) {
         return Ok(host);
