@@ -8,7 +8,7 @@
 //!  expected blackout   E = pause + flush + state + commit + 2 R + 9/8 (D + S + w * pause) / B
 //!  stop rule           E <= T                    and another round is not worth it
 //!  flush disks         E <= T for the first time, or E > T only because of the flush: the disks are flushed while the guest runs
-//!  another round       D / B >= 1 ms  and  min(D, w * D / B) <= D / 2,  at most 4 times, and before the deadline
+//!  another round       D / B >= 1 ms  and  w * D / B <= 3/4 D,  at most 8 times, and before the deadline
 //!  throttle            E > T and D above 3/4 of what the round sent:
 //!                      p' = 1 - (B / 2) / (w / (1 - p)), at least 20 % and p + 10 %, at most the allowed maximum
 //!  post-copy           if allowed, instead of an abort; also when, with no throttle left, D is above 3/4 of what the
@@ -48,7 +48,7 @@ pub const MAX_DOWNTIME_DEFAULT: Duration = Duration::from_millis(100);
 /// on one machine took 5 to 8 ms, the grant and the resume less than 2 ms.
 pub const COMMIT_DEFAULT: Duration = Duration::from_millis(10);
 /// Rounds spent on making a blackout shorter that would be allowed already.
-pub const EXTRA_ROUNDS_MAX: u32 = 4;
+pub const EXTRA_ROUNDS_MAX: u32 = 8;
 /// Most disk flushes of an attempt, a second each, while waiting for one that is short enough.
 pub const FLUSHES_MAX: u32 = 60;
 /// If the remaining pages take less time than this, another round does not shorten the blackout noticeably.
@@ -272,7 +272,8 @@ fn disks_too_slow(sample: &Sample, intent: &Intent) -> bool {
     sample.flushes >= FLUSHES_MAX && (sample.costs.flush == Flush::Unknown || is_long())
 }
 
-/// Whether another round would make an allowed blackout much shorter.
+/// Whether another round would make an allowed blackout shorter. A throttle aims at halving the remaining pages, so the limit is
+/// above a half.
 fn is_worth_another_round(sample: &Sample, intent: &Intent) -> bool {
     let round = time(sample.remaining, sample.bandwidth);
     let dirty_after = u128::from(sample.dirty_rate) * round.as_nanos() / 1_000_000_000;
@@ -280,7 +281,7 @@ fn is_worth_another_round(sample: &Sample, intent: &Intent) -> bool {
         .deadline
         .is_none_or(|deadline| sample.elapsed.saturating_add(round) < deadline);
     round >= SHORT_ROUND
-        && dirty_after <= u128::from(sample.remaining / 2)
+        && dirty_after <= u128::from(sample.remaining / 4 * 3)
         && sample.extra_rounds < EXTRA_ROUNDS_MAX
         && sample.round < ROUNDS_MAX
         && in_time
