@@ -47,7 +47,8 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        features: feature::ALL,
+        // Page lists come only on streams.
+        features: feature::ALL & !feature::PAGE_LISTS,
         local: false,
     }
 }

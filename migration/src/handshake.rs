@@ -25,8 +25,10 @@ pub mod feature {
     pub const LATE_PAGES: u32 = 1;
     /// The source may let the VM run at the target before all its pages are there. Offered only where the intent allows it.
     pub const POST_COPY: u32 = 2;
+    /// Pages may come on a page stream as a list followed by their content.
+    pub const PAGE_LISTS: u32 = 4;
     /// All that this build can do.
-    pub const ALL: u32 = LATE_PAGES | POST_COPY | ENCODED;
+    pub const ALL: u32 = LATE_PAGES | POST_COPY | PAGE_LISTS | ENCODED;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.

@@ -77,6 +77,13 @@ pub trait TargetVm: Sync {
     fn layout(&self) -> Layout;
     /// Writes whole pages from `first` on, all of one region.
     fn write_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError>;
+    /// Lets `fill` write whole pages from `first` on, all of one region, in place: it is called with their memory, in one or several
+    /// ascending parts. Returns `false` without calling it if that is not possible; the pages then go through `write_pages`. Only
+    /// called before the VM is restored.
+    fn fill_pages(&self, first: u64, count: u64, fill: &mut dyn FnMut(&mut [u8])) -> bool {
+        let _ = (first, count, fill);
+        false
+    }
     /// Copies pages that were written before, all of one region, into `out`, to change them.
     fn read_back(&self, first: u64, out: &mut [u8]) -> Result<(), ApiError>;
     /// Makes pages `first..first + count`, all of one region, read as zero, without populating memory that is a hole.

@@ -28,6 +28,9 @@ use vm_memory::{GuestMemoryRegion, GuestRegionMmap, MemoryRegionAddress};
 /// Bytes of a page, as a difference of addresses and offsets.
 pub const PAGE: u64 = PAGE_SIZE as u64;
 
+/// Bytes of a huge page.
+pub const HUGE_PAGE: u64 = 2 << 20;
+
 /// The file's name, shown in `/proc/PID/fd`, to identify guest memory.
 const NAME: &std::ffi::CStr = c"drover-guest";
 

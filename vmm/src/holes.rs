@@ -38,6 +38,11 @@ pub fn length_at(file: &File, first: u64, count: u64) -> u64 {
     }
 }
 
+/// Whether the kernel confirms without reading them that all these pages are a hole. Never before Linux 6.5.
+pub fn is_known_hole(file: &File, first: u64, count: u64) -> bool {
+    count > 0 && cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(0)
+}
+
 /// Number of pages that read as zeroes. Reading a hole does not fill it.
 fn zero_ahead(file: &File, first: u64, count: u64) -> u64 {
     let (mut buffer, mut pages) = ([0; READ_BYTES], 0);
@@ -103,9 +108,8 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+    use crate::backing::HUGE_PAGE;
     use crate::memory::{Memory, punch_hole};
-
-    const HUGE_PAGE: u64 = 2 << 20;
 
     #[test]
     fn pages_being_collapsed_into_a_huge_page_are_not_a_hole() {

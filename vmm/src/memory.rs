@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region};
 use drover_proto::{ApiError, Code};
@@ -57,6 +57,8 @@ pub struct Memory {
     bytes: u64,
     huge_pages: bool,
     file_has_huge_pages: bool,
+    /// Held while a huge page is allocated, chosen by its number: two streams would each clear one, and one would be thrown away.
+    allocating: [Mutex<()>; 16],
     /// Whether an access to a hole waits for its page.
     catches_missing: AtomicBool,
     /// Whether discarding pages is blocked; read-locked while pages are discarded.
@@ -230,6 +232,7 @@ impl Memory {
             bytes,
             huge_pages,
             file_has_huge_pages: huge_pages && backing::has_huge_pages(file),
+            allocating: Default::default(),
             catches_missing: AtomicBool::new(false),
             discard_blocked: RwLock::new(false),
         })
@@ -341,7 +344,39 @@ impl Memory {
     fn allocate_huge(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: usize) -> bool {
         // While missing pages are caught, mapping a hole would wait for its page.
         let is_possible = self.file_has_huge_pages && !self.catches_missing.load(Ordering::SeqCst);
+        let lock = &self.allocating[(offset / backing::HUGE_PAGE) as usize % self.allocating.len()];
+        let _held = lock.lock().unwrap_or_else(PoisonError::into_inner);
         is_possible && backing::populate(region, offset, len).is_ok()
+    }
+
+    /// Lets `fill` write whole pages from `first` on in place, in ascending parts. Only for a guest that has not run here yet.
+    /// Returns `false` without calling it if some of the pages have to go through [`Self::write_pages`].
+    #[allow(unsafe_code, reason = "a socket and TLS read into a slice")]
+    pub fn fill_received(&self, first: u64, count: u64, fill: &mut dyn FnMut(&mut [u8])) -> bool {
+        let Ok(ranges) = self.ranges(first, count) else {
+            return false;
+        };
+        let mut parts = Vec::with_capacity(ranges.len());
+        for (index, offset, len) in ranges {
+            let (region, bytes) = (
+                self.region(index),
+                usize::try_from(len).expect("a mapped range fits usize"),
+            );
+            let run = written_run(region, offset, offset + len);
+            let is_mapped = (run.written && run.len == len) || self.allocate_huge(region, offset, bytes);
+            match region.get_slice(MemoryRegionAddress(offset), bytes) {
+                Ok(part) if is_mapped => parts.push(part),
+                _ => return false,
+            }
+        }
+        for part in parts {
+            part.bitmap().mark_dirty(0, part.len());
+            // SAFETY: the range is mapped and allocated for as long as `self` lives. No vCPU and no device runs yet, and the
+            // streams write different pages. A source that sends a page on two streams at once garbles bytes that this
+            // process only copies and hashes.
+            fill(unsafe { std::slice::from_raw_parts_mut(part.ptr_guard_mut().as_ptr(), part.len()) });
+        }
+        true
     }
 
     /// Number of pages from `first` on, at most `count`, that were never written: a hole in the file. Reading them
@@ -354,6 +389,10 @@ impl Memory {
     /// Makes pages read as zero and frees their memory. Pages that the VMM never wrote are skipped, so this is meant
     /// for a guest that has not run here yet.
     pub fn zero_pages(&self, first: u64, count: u64) -> Result<(), ApiError> {
+        // Asking the kernel once is faster than looking at the marks of a large guest's empty memory.
+        if count >= backing::HUGE_PAGE / PAGE && holes::is_known_hole(self.file(), first, count) {
+            return self.ranges(first, count).map(drop);
+        }
         for (index, offset, len) in self.ranges(first, count)? {
             let region = self.region(index);
             let mut at = offset;
@@ -671,11 +710,30 @@ mod tests {
     }
 
     #[test]
+    fn pages_filled_in_place_count_as_received() {
+        let file = backing::in_own_tmpfs("within_size", 2 << 20).unwrap();
+        file.set_len(4 << 20).unwrap();
+        let memory = Memory::map_file(&file, 4 << 20, true).unwrap();
+        assert!(memory.fill_received(3, 2, &mut |out| out.fill(9)));
+        let mut read = [1; 3 * PAGE_SIZE];
+        memory.read_received(3, &mut read).unwrap();
+        assert_eq!(
+            read[..],
+            [[9; PAGE_SIZE], [9; PAGE_SIZE], [0; PAGE_SIZE]].concat()
+        );
+        memory.zero_pages(0, 2 * HUGE_PAGES).unwrap();
+        memory.read_pages(3, &mut read).unwrap();
+        assert_eq!(read, [0; 3 * PAGE_SIZE]);
+        assert!(!memory.fill_received(2 * HUGE_PAGES - 1, 2, &mut |_| panic!("beyond memory")));
+    }
+
+    #[test]
     fn an_exhausted_host_is_an_error_with_huge_pages_too() {
         let file = backing::in_own_tmpfs("within_size", 2 << 20).unwrap();
         file.set_len(4 << 20).unwrap();
         let memory = Memory::map_file(&file, 4 << 20, true).unwrap();
         memory.write_pages(0, &vec![1; 2 << 20]).unwrap();
+        assert!(!memory.fill_received(HUGE_PAGES, 1, &mut |_| panic!("a write would be fatal")));
         let fault = memory.write_pages(HUGE_PAGES, &[2; PAGE_SIZE]).unwrap_err();
         assert_eq!(fault.code, Code::MemoryExhausted, "{fault}");
     }

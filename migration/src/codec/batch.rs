@@ -4,6 +4,7 @@
 use drover_proto::ApiError;
 
 use super::encoded::DELTA_PREFIX;
+use super::page_list::{PAGE_LIST_PAYLOAD_MAX, PAGE_LIST_PREFIX, content_hash};
 use super::pages::{PAGES_PREFIX, RUN_BYTES, ZEROS_PREFIX};
 use super::{BATCH_PAGES, HEADER_BYTES, Kind, seal};
 use crate::encode::cache::{Cache, CacheUpdate};
@@ -15,6 +16,10 @@ use crate::zero::is_zero;
 /// scanned.
 const STEP_PAGES: usize = 16;
 const DATA_AT: usize = HEADER_BYTES + PAGES_PREFIX;
+/// Where the content lies in `pages_frame`: either kind of frame fits in front of it.
+const CONTENT_AT: usize = (HEADER_BYTES + PAGE_LIST_PAYLOAD_MAX).next_multiple_of(64);
+/// Shorter runs, on average, are not worth a read each at the target.
+const LONG_RUN_PAGES: usize = 8;
 
 /// Up to [`BATCH_PAGES`] pages that are being encoded as frames.
 #[derive(Debug)]
@@ -44,7 +49,7 @@ impl Default for Batch {
             delta_runs: Vec::new(),
             deltas: 0,
             round: 0,
-            pages_frame: vec![0; HEADER_BYTES + Kind::Pages.payload_max()],
+            pages_frame: vec![0; CONTENT_AT + Kind::Pages.payload_max()],
             zeros_frame: vec![0; HEADER_BYTES + Kind::Zeros.payload_max()],
             pages: 0,
             seen: 0,
@@ -78,13 +83,13 @@ impl Batch {
                 .unwrap_or(STEP_PAGES)
                 .min(STEP_PAGES);
             self.count(step);
-            let from = DATA_AT + self.pages * PAGE_SIZE;
+            let from = CONTENT_AT + self.pages * PAGE_SIZE;
             read(page, &mut self.pages_frame[from..from + step * PAGE_SIZE]);
             for at in (from..).step_by(PAGE_SIZE).take(step) {
                 if is_zero(&self.pages_frame[at..at + PAGE_SIZE]) {
                     push_run(&mut self.zeros, page, 1);
                 } else {
-                    let to = DATA_AT + self.pages * PAGE_SIZE;
+                    let to = CONTENT_AT + self.pages * PAGE_SIZE;
                     if to != at {
                         self.pages_frame.copy_within(at..at + PAGE_SIZE, to);
                     }
@@ -126,7 +131,7 @@ impl Batch {
 
     /// The content of all pages that go neither as zeroes nor as deltas.
     pub fn content(&self) -> &[u8] {
-        &self.pages_frame[DATA_AT..DATA_AT + self.pages * PAGE_SIZE]
+        &self.pages_frame[CONTENT_AT..CONTENT_AT + self.pages * PAGE_SIZE]
     }
 
     /// Once all pages were added: those of which `cache` knows an older form, with little changed, go as deltas. Gives how many pages it
@@ -139,7 +144,7 @@ impl Batch {
         self.deltas_frame.resize(DATA_AT, 0);
         let (runs, mut kept, mut known) = (std::mem::take(&mut self.runs), 0, 0);
         let pages = runs.iter().flat_map(|run| run.first..run.end());
-        for (page, at) in pages.zip((DATA_AT..).step_by(PAGE_SIZE)) {
+        for (page, at) in pages.zip((CONTENT_AT..).step_by(PAGE_SIZE)) {
             let begin = self.deltas_frame.len();
             self.deltas_frame.resize(begin + DELTA_PREFIX, 0);
             let content = &self.pages_frame[at..at + PAGE_SIZE];
@@ -155,7 +160,7 @@ impl Batch {
                 continue;
             }
             self.deltas_frame.truncate(begin);
-            let to = DATA_AT + kept * PAGE_SIZE;
+            let to = CONTENT_AT + kept * PAGE_SIZE;
             if to != at {
                 self.pages_frame.copy_within(at..at + PAGE_SIZE, to);
             }
@@ -173,7 +178,7 @@ impl Batch {
         method: Method,
         compressor: &mut Compressor,
     ) -> Result<Option<usize>, ApiError> {
-        let content = &self.pages_frame[DATA_AT..DATA_AT + self.pages * PAGE_SIZE];
+        let content = &self.pages_frame[CONTENT_AT..CONTENT_AT + self.pages * PAGE_SIZE];
         let output_max = Compressor::max_output_size(content.len());
         let needed = DATA_AT + output_max + RUN_BYTES * BATCH_PAGES;
         if self.compressed_frame.len() < needed {
@@ -232,7 +237,7 @@ impl Batch {
             return Ok(None);
         }
         let table = DATA_AT + self.pages * PAGE_SIZE;
-        let frame = &mut self.pages_frame[..table + self.runs.len() * RUN_BYTES];
+        let frame = &mut self.pages_frame[CONTENT_AT - DATA_AT..][..table + self.runs.len() * RUN_BYTES];
         write_u32s(
             &mut frame[HEADER_BYTES..],
             [self.round as usize, self.pages, self.runs.len(), 0],
@@ -240,6 +245,33 @@ impl Batch {
         write_runs(&mut frame[table..], &self.runs);
         seal(frame, kind, sequence)?;
         Ok(Some(frame))
+    }
+
+    /// Whether the pages with content lie together so that a [`Kind::PageList`] is the faster frame for them.
+    pub fn has_long_runs(&self) -> bool {
+        self.pages >= self.runs.len() * LONG_RUN_PAGES
+    }
+
+    /// The same pages as a [`Kind::PageList`], followed by their content. `with_hash`: the stream does not detect changed bytes.
+    pub fn seal_page_list(&mut self, sequence: u64, with_hash: bool) -> Result<Option<&[u8]>, ApiError> {
+        if self.runs.is_empty() || self.compressed.is_some() {
+            return Ok(None);
+        }
+        let hash = if with_hash {
+            content_hash(self.content())
+        } else {
+            0
+        };
+        let table = HEADER_BYTES + PAGE_LIST_PREFIX;
+        let begin = CONTENT_AT - table - self.runs.len() * RUN_BYTES;
+        let frame = &mut self.pages_frame[begin..CONTENT_AT];
+        write_u32s(&mut frame[HEADER_BYTES..], [self.round as usize, self.runs.len()]);
+        frame[table - 8..table].copy_from_slice(&hash.to_le_bytes());
+        write_runs(&mut frame[table..], &self.runs);
+        seal(frame, Kind::PageList, sequence)?;
+        Ok(Some(
+            &self.pages_frame[begin..CONTENT_AT + self.pages * PAGE_SIZE],
+        ))
     }
 
     /// The frame with the zero pages, if there are any.

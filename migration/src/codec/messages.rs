@@ -367,7 +367,12 @@ impl Message {
             Kind::PageRequest => PageRequest::decode(payload).map(Self::PageRequest),
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),
             Kind::Complete => Complete::decode(payload).map(Self::Complete),
-            Kind::Pages | Kind::PagesWithoutCrc | Kind::CompressedPages | Kind::Deltas | Kind::Zeros => {
+            Kind::Pages
+            | Kind::PagesWithoutCrc
+            | Kind::PageList
+            | Kind::CompressedPages
+            | Kind::Deltas
+            | Kind::Zeros => {
                 return Err(bad_frame("a page frame is no message"));
             }
         };

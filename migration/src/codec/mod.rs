@@ -13,14 +13,15 @@
 //! never changes: the version is negotiated inside the first frames, and a build without a common version must still
 //! be able to read the refusal.
 //!
-//! Pages have formats that are filled and read without a copy ([`Pages`], [`Zeros`]), or encoded ones
-//! ([`CompressedPages`], [`Deltas`]); everything else is a small protobuf message ([`Message`]), so that fields can
+//! Pages have formats that are filled and read without a copy ([`PageList`], [`Pages`], [`Zeros`]), or encoded
+//! ones ([`CompressedPages`], [`Deltas`]); everything else is a small protobuf message ([`Message`]), so that fields can
 //! be added. Every size is checked before memory is allocated for it. Nothing here panics on any input. Whether a
 //! frame is allowed at its position is checked by the protocols of source and target.
 
 mod batch;
 mod encoded;
 mod messages;
+mod page_list;
 mod pages;
 
 use drover_proto::{ApiError, Code};
@@ -34,6 +35,7 @@ pub use messages::{
     Cancel, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message, Missing, PageAnswer,
     PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
 };
+pub use page_list::{ContentCheck, PageList};
 pub use pages::{Pages, Runs, Zeros};
 
 /// The first bytes of every frame.
@@ -96,10 +98,12 @@ pub enum Kind {
     CompressedPages = 20,
     /// Source: what changed in pages. The same.
     Deltas = 21,
+    /// Source: pages whose content follows the frame. Only on a page stream, and if the target supports it.
+    PageList = 22,
 }
 
 impl Kind {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -119,6 +123,7 @@ impl Kind {
         Self::Complete,
         Self::CompressedPages,
         Self::Deltas,
+        Self::PageList,
     ];
 
     fn from_wire(byte: u8) -> Option<Self> {
@@ -130,6 +135,7 @@ impl Kind {
         match self {
             Self::Pages | Self::PagesWithoutCrc | Self::CompressedPages => pages::PAGES_PAYLOAD_MAX,
             Self::Deltas => encoded::DELTAS_PAYLOAD_MAX,
+            Self::PageList => page_list::PAGE_LIST_PAYLOAD_MAX,
             Self::Zeros => pages::ZEROS_PAYLOAD_MAX,
             Self::State => STATE_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
@@ -142,6 +148,8 @@ impl Kind {
 pub enum Frame<'a> {
     /// Pages with content.
     Pages(Pages<'a>),
+    /// Pages whose content follows.
+    PageList(PageList<'a>),
     /// Pages with content, compressed.
     CompressedPages(CompressedPages<'a>),
     /// Pages as what changed in them.
@@ -158,6 +166,7 @@ impl Frame<'_> {
         match self {
             Self::Pages(_) => Kind::Pages,
             Self::CompressedPages(_) => Kind::CompressedPages,
+            Self::PageList(_) => Kind::PageList,
             Self::Deltas(_) => Kind::Deltas,
             Self::Zeros(_) => Kind::Zeros,
             Self::Message(message) => message.kind(),
@@ -245,6 +254,7 @@ pub fn decode_payload<'a>(
     match header.kind {
         Kind::Pages | Kind::PagesWithoutCrc => Pages::decode(payload).map(Frame::Pages),
         Kind::CompressedPages => CompressedPages::decode(payload).map(Frame::CompressedPages),
+        Kind::PageList => PageList::decode(payload).map(Frame::PageList),
         Kind::Deltas => Deltas::decode(payload).map(Frame::Deltas),
         Kind::Zeros => Zeros::decode(payload).map(Frame::Zeros),
         kind => Message::decode(kind, payload).map(Frame::Message),

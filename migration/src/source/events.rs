@@ -124,6 +124,8 @@ pub enum Action {
         count: u32,
         /// From the target.
         token: Vec<u8>,
+        /// Whether the target reads page lists on them.
+        page_lists: bool,
     },
     /// From now on pages may go in the forms that the target can read.
     Encode {

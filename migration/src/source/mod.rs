@@ -43,7 +43,7 @@ use crate::vm::SourceVm;
 
 /// Most page streams if the user does not choose: one keeps a processor busy on either side, and a few saturate the
 /// network.
-const STREAMS_AUTO_MAX: usize = 4;
+const STREAMS_AUTO_MAX: u32 = 4;
 
 /// How long the source is still once the target is ready: reporting, and closing streams, is not urgent then.
 const YIELD_TIME: Duration = Duration::from_millis(20);
@@ -217,14 +217,17 @@ impl Params {
     }
 }
 
+/// Number of processors that this process may use.
+pub fn processors() -> u32 {
+    let count = thread::available_parallelism().map_or(1, NonZero::get);
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
 /// Number of page streams to ask for: as chosen by the user, else by the number of processors. With 0 the control
 /// channel carries the pages, which equals a single encrypted stream.
-fn streams(options: &MigrationOptions) -> u32 {
+pub fn streams(options: &MigrationOptions) -> u32 {
     let wanted = match options.streams {
-        0 => {
-            let processors = thread::available_parallelism().map_or(1, NonZero::get);
-            u32::try_from(processors.min(STREAMS_AUTO_MAX)).unwrap_or(1)
-        }
+        0 => processors().min(STREAMS_AUTO_MAX),
         streams => streams.min(STREAMS_MAX),
     };
     // Post-copy keeps the control channel free for requested pages.
@@ -308,8 +311,12 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
                     self.origin,
                 ));
             }
-            Action::OpenStreams { count, token } => {
-                let opened = self.open_streams(count, &token);
+            Action::OpenStreams {
+                count,
+                token,
+                page_lists,
+            } => {
+                let opened = self.open_streams(count, &token, page_lists);
                 return Some(opened.map_or_else(Event::from, |()| Event::StreamsOpen));
             }
             Action::SendBatch { round, runs, capped } => {
@@ -415,7 +422,7 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
         }
     }
 
-    fn open_streams(&mut self, count: u32, token: &[u8]) -> Result<(), StreamError> {
+    fn open_streams(&mut self, count: u32, token: &[u8], page_lists: bool) -> Result<(), StreamError> {
         for index in 0..count {
             let kind = ConnectionKind::Pages {
                 plaintext: self.plaintext,
@@ -429,7 +436,7 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
             let stats = self.pool.stats(index);
             let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
             self.pool
-                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats))?;
+                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
         }
         self.streams = count;
         Ok(())

@@ -165,6 +165,10 @@ impl PageQueue {
             .zip(&self.hot.words)
             .zip(&dirty.words)
         {
+            // This runs during the blackout too, when nearly all words are empty.
+            if *pending | late | dirty == 0 {
+                continue;
+            }
             written += u64::from((dirty | late).count_ones());
             *pending &= !late;
             cold += u64::from(pending.count_ones());

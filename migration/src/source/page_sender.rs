@@ -78,6 +78,8 @@ pub(super) struct PageSender<'c, S> {
     compressor: Compressor,
     /// Pages may go without a checksum.
     without_crc: bool,
+    /// The target reads page lists.
+    page_lists: bool,
 }
 
 impl<'c, S: Stream> PageSender<'c, S> {
@@ -89,13 +91,19 @@ impl<'c, S: Stream> PageSender<'c, S> {
             batch: Batch::default(),
             compressor: Compressor::default(),
             without_crc: false,
+            page_lists: false,
         }
     }
 
     /// For a stream.
-    pub fn for_page_stream(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
+    pub fn for_page_stream(
+        stream: FramedStream<'c, S>,
+        stats: &'c StreamStats<'c>,
+        page_lists: bool,
+    ) -> Self {
         Self {
             without_crc: stream.has_integrity(),
+            page_lists,
             stream,
             stats,
             batch: Batch::default(),
@@ -127,6 +135,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
             batch,
             compressor,
             without_crc,
+            page_lists,
         } = self;
         stats.set_queued(job.runs.iter().map(|run| run.count).sum());
         batch.begin(job.round);
@@ -155,6 +164,8 @@ impl<'c, S: Stream> PageSender<'c, S> {
             zero_pages: batch.zero_pages(),
             bytes: 0,
         };
+        // In a post-copy the guest runs at the target, so a page is checked before it is placed.
+        let as_list = *page_lists && !job.uncompressed && batch.has_long_runs();
         for kind in FrameKind::ALL {
             let sequence = stream.next_sequence();
             let pages = match kind {
@@ -165,6 +176,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
             let frame = match kind {
                 FrameKind::Deltas => batch.seal_deltas(sequence)?,
                 FrameKind::CompressedPages => batch.seal_compressed(sequence)?,
+                FrameKind::Uncompressed if as_list => batch.seal_page_list(sequence, !*without_crc)?,
                 FrameKind::Uncompressed if *without_crc => batch.seal_pages_without_crc(sequence)?,
                 FrameKind::Uncompressed => batch.seal_pages(sequence)?,
                 FrameKind::Zeros => batch.seal_zeros(sequence)?,

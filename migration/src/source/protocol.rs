@@ -338,6 +338,7 @@ impl SourceProtocol {
                 [Action::OpenStreams {
                     count,
                     token: ack.token,
+                    page_lists: agreed.features & feature::PAGE_LISTS != 0,
                 }],
             ),
         });

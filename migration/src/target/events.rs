@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_proto::ApiError;
 use drover_proto::v1::{Progress, Receipt};
 
-use crate::codec::{CompressedPages, Deltas, Frame, Join, Message, Runs};
+use crate::codec::{CompressedPages, Deltas, Frame, Join, Message, PageList, Runs};
 use crate::handshake::TOKEN_BYTES;
 use crate::pages::PageSet;
 
@@ -52,6 +52,8 @@ pub enum Action<'a> {
         /// Their content.
         data: &'a [u8],
     },
+    /// Read the content of these pages from the stream that brought the list, write it, and check it.
+    ReadContent(PageList<'a>),
     /// Decompress and write these pages.
     Decompress(CompressedPages<'a>),
     /// Change these pages.

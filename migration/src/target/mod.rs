@@ -300,6 +300,7 @@ where
                 Ok(()) => return Some(Event::Restored),
                 Err(fault) => Err(fault),
             },
+            Action::ReadContent(_) => unreachable!("page lists come only on page streams"),
             Action::End(_) => Ok(()),
         };
         done.err().map(Event::VmFailed)

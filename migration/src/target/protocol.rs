@@ -26,8 +26,8 @@ use drover_proto::{ApiError, Code};
 
 use crate::bandwidth;
 use crate::codec::{
-    Complete, CompressedPages, Deltas, Frame, HelloAck, Message, PageRequest, Pages, Ready, Refusal,
-    RoundAck, RoundEnd, Runs, StateFrame, Zeros, bad_frame, truncated,
+    Complete, CompressedPages, Deltas, Frame, HelloAck, Message, PageList, PageRequest, Pages, Ready,
+    Refusal, RoundAck, RoundEnd, Runs, StateFrame, Zeros, bad_frame, truncated,
 };
 use crate::convergence::{self, THROTTLE_MAX};
 use crate::digest::{Totals, digest};
@@ -295,6 +295,7 @@ impl TargetProtocol {
                 self.streams_ended |= bit;
                 Ok(Vec::new())
             }
+            (State::Receiving, Frame::PageList(list)) if stream_is_open => self.page_list(now, list, bytes),
             (State::Receiving, frame) if stream_is_open && is_memory(&frame) => {
                 self.memory(now, frame, bytes)
             }
@@ -386,7 +387,7 @@ impl TargetProtocol {
         let (round, runs) = match &frame {
             Frame::Pages(pages) => (pages.round, pages.runs),
             Frame::Zeros(zeros) => (zeros.round, zeros.runs),
-            Frame::CompressedPages(_) | Frame::Deltas(_) | Frame::Message(_) => {
+            Frame::PageList(_) | Frame::CompressedPages(_) | Frame::Deltas(_) | Frame::Message(_) => {
                 return Err(bad_frame(format!(
                     "{:?} came where plain pages are due",
                     frame.kind()
@@ -453,7 +454,7 @@ impl TargetProtocol {
             Frame::Zeros(zeros) => self.zeros(now, zeros),
             Frame::CompressedPages(compressed) => self.compressed(now, compressed),
             Frame::Deltas(deltas) => self.deltas(now, deltas),
-            Frame::Message(_) => Err(bad_frame("a message is no memory")),
+            Frame::PageList(_) | Frame::Message(_) => Err(bad_frame("the frame holds no memory")),
         }
     }
 
@@ -510,6 +511,23 @@ impl TargetProtocol {
                 data: pages.data,
             },
         ))
+    }
+
+    /// The pages count as received before their content is: the stream ends its part of the round only after it.
+    fn page_list<'a>(
+        &mut self,
+        now: Duration,
+        list: PageList<'a>,
+        bytes: usize,
+    ) -> Result<Vec<Action<'a>>, ApiError> {
+        self.check_encoding(feature::PAGE_LISTS, "a list")?;
+        let content_bytes = list.content_bytes() as u64;
+        self.bytes = self.bytes.saturating_add(content_bytes);
+        self.encoding.content_bytes += content_bytes;
+        self.encoding.sent_bytes += bytes as u64 + content_bytes;
+        self.round_pages += list.runs.pages();
+        self.check_pages(list.round, list.runs)?;
+        Ok(self.with_progress(now, Action::ReadContent(list)))
     }
 
     fn zeros<'a>(&mut self, now: Duration, zeros: Zeros<'a>) -> Result<Vec<Action<'a>>, ApiError> {
@@ -750,5 +768,5 @@ impl TargetProtocol {
 
 /// Whether a frame carries guest memory.
 fn is_memory(frame: &Frame<'_>) -> bool {
-    !matches!(frame, Frame::Message(_))
+    !matches!(frame, Frame::PageList(_) | Frame::Message(_))
 }

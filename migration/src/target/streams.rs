@@ -16,7 +16,7 @@ use drover_proto::{ApiError, Code};
 
 use super::events::{Action, Event};
 use super::protocol::TargetProtocol;
-use crate::codec::{CompressedPages, Deltas, Frame, Message, Runs, StreamEnd};
+use crate::codec::{CompressedPages, ContentCheck, Deltas, Frame, Message, PageList, Runs, StreamEnd};
 use crate::control::Control;
 use crate::encode::compress::Decompressor;
 use crate::encode::delta;
@@ -154,6 +154,41 @@ impl<'a> PageReceivers<'a> {
             })
     }
 
+    /// Reads the content of `list` into the VM's memory, through `buffer` if the VM cannot take it in place. Damaged content
+    /// is noticed only when it is in memory; the attempt then fails, and that memory is never used.
+    fn read_content<S: Stream>(
+        &self,
+        list: &PageList<'_>,
+        stream: &mut FramedStream<'_, S>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), StreamError> {
+        let mut check = (!stream.has_integrity()).then(|| list.content_check());
+        let mut read = |out: &mut [u8]| {
+            stream.receive_content(out)?;
+            check.iter_mut().for_each(|check| check.add(out));
+            Ok::<_, StreamError>(())
+        };
+        for run in list.runs.iter().flat_map(|run| self.regions.split(run)) {
+            let mut result = Ok(());
+            let mut fill = |out: &mut [u8]| {
+                if result.is_ok() {
+                    result = read(out);
+                }
+            };
+            if self.vm.fill_pages(run.first, run.count, &mut fill) {
+                result?;
+                continue;
+            }
+            buffer.resize(
+                usize::try_from(run.count).expect("at most a batch") * PAGE_SIZE,
+                0,
+            );
+            read(buffer)?;
+            self.vm.write_pages(run.first, buffer)?;
+        }
+        Ok(check.map_or(Ok(()), ContentCheck::finish)?)
+    }
+
     /// Writes pages that a frame brought compressed.
     pub fn decompress(
         &self,
@@ -208,6 +243,9 @@ impl<'a> PageReceivers<'a> {
             for action in actions {
                 match action {
                     Action::Write { runs, data } => self.write(runs, data)?,
+                    Action::ReadContent(list) => {
+                        self.read_content(&list, &mut stream, &mut buffers.content)?
+                    }
                     Action::Decompress(compressed) => self.decompress(&compressed, &mut buffers)?,
                     Action::ApplyDeltas(deltas) => self.apply_deltas(&deltas)?,
                     Action::Zero { runs } => self.zero(runs)?,

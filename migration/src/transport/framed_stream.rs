@@ -213,6 +213,11 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.receive_with(buffer, before_frame, self.default_timeout())
     }
 
+    /// Reads the next part of the content that follows a page list.
+    pub fn receive_content(&mut self, out: &mut [u8]) -> Result<(), StreamError> {
+        self.read(out, HEADER_BYTES, self.default_timeout())
+    }
+
     /// The peer's final message, if there is one: a refusal or a cancel that arrives within this time, or somewhat
     /// later if its host answers.
     pub fn receive_final(&mut self, within: Duration) -> Option<Message> {

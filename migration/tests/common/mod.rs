@@ -59,6 +59,8 @@ pub struct Inner {
     pub look: Look,
     /// It knows of every page that is zero, and not of every other one.
     pub sparse: bool,
+    /// Pages that were filled in place. `None`: the VM does not allow that.
+    pub filled_pages: Option<u64>,
 }
 
 /// What the VM finds when it only looks which pages were written.
@@ -123,6 +125,7 @@ impl FakeVm {
             flaw: None,
             look: Look::Nothing,
             sparse: false,
+            filled_pages: None,
         };
         Self {
             inner: Arc::new(Mutex::new(inner)),
@@ -298,6 +301,18 @@ impl TargetVm for FakeVm {
             inner.present[page] = true;
         }
         Ok(())
+    }
+
+    fn fill_pages(&self, first: u64, count: u64, fill: &mut dyn FnMut(&mut [u8])) -> bool {
+        match &mut self.lock().filled_pages {
+            Some(filled) => *filled += count,
+            None => return false,
+        }
+        // Not under the lock, since `fill` waits for its stream.
+        let mut content = vec![0; usize::try_from(count).unwrap() * PAGE_SIZE];
+        content.chunks_mut(5 * PAGE_SIZE).for_each(fill);
+        self.write_pages(first, &content).unwrap();
+        true
     }
 
     fn read_back(&self, first: u64, out: &mut [u8]) -> Result<(), ApiError> {

@@ -686,6 +686,7 @@ impl World {
                     .restore(&state, std::time::Instant::now(), std::time::Instant::now())?;
                 return Ok(Some(Event::Restored));
             }
+            Action::ReadContent(_) => panic!("this source sends no page lists"),
             Action::End(result) => {
                 // A Ready that could not be sent ends in failure: nobody was told, nobody may commit it.
                 assert!(result.is_err() || self.ready_said, "an end without Ready");
@@ -928,8 +929,10 @@ fn pages_rewritten_before_they_are_sent_are_not_sent_twice() {
         });
         always += sent(plan);
     }
+    // Deferring a page changes the length of the rounds, and with it the number of short ones at the end.
+    let noise = never / 100;
     assert!(
-        always < later && later <= never,
+        always + noise < later && later <= never + noise,
         "{always} pages with all rounds, {later} without the first, {never} without looking"
     );
 }

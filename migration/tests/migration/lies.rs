@@ -7,7 +7,7 @@ use drover_migration::codec::{
 };
 use drover_migration::convergence::{Costs, Intent};
 use drover_migration::digest::{Totals, digest};
-use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS};
+use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, feature};
 use drover_migration::source::{self, Outcome};
 use drover_migration::target;
 use drover_migration::vm::PageSet;
@@ -172,6 +172,33 @@ fn a_target_refuses_pages_that_lie_outside_memory_or_their_round() {
         Code::BadFrame,
         "more pages in a round than memory has"
     );
+}
+
+#[test]
+fn a_target_takes_a_page_list_only_as_agreed_and_inside_memory_and_round() {
+    let send = |features, on_stream: bool, round, first| {
+        let mut target = Target::new();
+        let hello = Hello {
+            features,
+            streams: u32::from(on_stream),
+            ..hello()
+        };
+        target.tell(Message::Hello(hello)).unwrap();
+        let mut batch = Batch::default();
+        batch.begin(round);
+        batch.add(Run { first, count: 2 }, |_, out| out.fill(7));
+        let (frame, _) = codec::decode(batch.seal_page_list(0, true).unwrap().unwrap(), 0).unwrap();
+        if on_stream {
+            target.0.stream(NOW, 0, frame, 100).map(drop)
+        } else {
+            target.take(frame)
+        }
+    };
+    assert_eq!(send(feature::ALL, true, 1, PAGES - 2), Ok(()));
+    assert_eq!(code(send(feature::ALL, true, 1, PAGES - 1)), Code::BadFrame);
+    assert_eq!(code(send(feature::ALL, true, 2, 0)), Code::BadFrame);
+    assert_eq!(code(send(feature::ALL, false, 1, 0)), Code::BadFrame);
+    assert_eq!(code(send(feature::LATE_PAGES, true, 1, 0)), Code::BadFrame);
 }
 
 #[test]

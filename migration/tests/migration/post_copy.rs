@@ -616,7 +616,9 @@ fn own(action: target::Action<'_>) -> Owned {
         Action::AdoptMemory => panic!("no upgrade was asked for"),
         Action::Send(message) => Owned::Send(message),
         Action::Write { runs, data } => Owned::Write(pages_of(runs, Some(data))),
-        Action::Decompress(_) | Action::ApplyDeltas(_) => panic!("this source encodes nothing"),
+        Action::Decompress(_) | Action::ApplyDeltas(_) | Action::ReadContent(_) => {
+            panic!("this source encodes nothing")
+        }
         Action::Zero { runs } => Owned::Write(pages_of(runs, None)),
         Action::Place { runs, data } => Owned::Place(pages_of(runs, Some(data)), listed(runs)),
         Action::PlaceZeros { runs } => Owned::Place(pages_of(runs, None), listed(runs)),

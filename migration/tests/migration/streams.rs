@@ -47,6 +47,65 @@ fn a_busy_guest_is_migrated_over_several_streams_encrypted_or_not() {
     }
 }
 
+/// A guest without zero pages, whose pages therefore travel as page lists.
+fn dense_vm() -> FakeVm {
+    let vm = filled_vm();
+    for page in 0..usize::try_from(PAGES).unwrap() {
+        vm.guest_writes(page, u8::try_from(page % 255 + 1).unwrap());
+    }
+    vm
+}
+
+fn uncompressed(streams: u32, plaintext: bool) -> source::Params {
+    let mut params = source_params(streams, plaintext);
+    params.options.set_compression(Compression::Off);
+    params
+}
+
+#[test]
+fn long_runs_are_read_into_the_guests_memory_in_place_if_it_allows_that() {
+    let cluster = Cluster::new();
+    for (plaintext, in_place) in [(false, true), (true, true), (false, false), (true, false)] {
+        let (source_vm, target_vm) = (dense_vm(), FakeVm::new(PAGES));
+        target_vm.lock().filled_pages = in_place.then_some(0);
+        let (outcome, received) = cluster.migrate(
+            (&source_vm, &target_vm),
+            &uncompressed(3, plaintext),
+            &target_params(plaintext),
+            |_| {},
+        );
+        assert_eq!(outcome, Outcome::AwaitOutcome);
+        assert_moved(&source_vm, &target_vm);
+        let filled = target_vm.lock().filled_pages;
+        assert!(filled.is_none_or(|pages| pages > PAGES / 2), "{filled:?}");
+        let receipt = received.unwrap().receipt;
+        assert!(receipt.bytes > receipt.pages * 4096, "{receipt:?}");
+        assert_eq!(receipt.encoding.unwrap().content_bytes, receipt.pages * 4096);
+    }
+}
+
+#[test]
+fn damaged_or_missing_content_of_a_page_list_ends_the_attempt() {
+    for trouble in [Trouble::CorruptAt(IN_BATCH), Trouble::CutAfter(IN_BATCH)] {
+        for in_place in [true, false] {
+            let (source_vm, target_vm) = (dense_vm(), FakeVm::new(PAGES));
+            target_vm.lock().filled_pages = in_place.then_some(0);
+            let vms = (&source_vm, &target_vm);
+            let (outcome, received) =
+                migrate_with_trouble(vms, Some(trouble), &quiet(), &uncompressed(3, true));
+            assert!(
+                matches!(outcome, Outcome::FailedRunning(_)),
+                "{trouble:?}: {outcome:?}"
+            );
+            let fault = received.unwrap_err();
+            match trouble {
+                Trouble::CorruptAt(_) => assert!(fault.message.contains("content of a PageList"), "{fault}"),
+                _ => assert!([Code::BadFrame, Code::LinkLost].contains(&fault.code), "{fault}"),
+            }
+        }
+    }
+}
+
 #[test]
 fn a_sparse_guest_is_sent_in_few_frames_and_writes_to_its_holes_are_not_lost() {
     let cluster = Cluster::new();

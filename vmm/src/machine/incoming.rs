@@ -67,6 +67,10 @@ impl TargetVm for Target<'_> {
         self.memory().write_pages(first, data)
     }
 
+    fn fill_pages(&self, first: u64, count: u64, fill: &mut dyn FnMut(&mut [u8])) -> bool {
+        self.memory().fill_received(first, count, fill)
+    }
+
     fn read_back(&self, first: u64, out: &mut [u8]) -> Result<(), ApiError> {
         self.memory().read_received(first, out)
     }

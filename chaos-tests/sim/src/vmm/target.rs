@@ -232,6 +232,7 @@ impl Driver<'_> {
                 return Some(marked.map_or_else(Event::VmFailed, |()| Event::MarkedReady));
             }
             Action::Decompress(_)
+            | Action::ReadContent(_)
             | Action::ApplyDeltas(_)
             | Action::Zero { .. }
             | Action::PlaceZeros { .. } => {
