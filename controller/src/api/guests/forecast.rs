@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
     Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationOptions, MigrationPhase,
-    PlanMigration, PreflightCheck, Reason,
+    PlanMigration, PreflightCheck, Reason, Receipt,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::preflight::{Preflight, preflight};
@@ -145,7 +145,6 @@ async fn ask_vmm(
 /// The bandwidth between two hosts in recent migrations without a limit, bytes per second.
 fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Option<u64> {
     let between = |from: &str, to: &str| (from == one && to == other) || (from == other && to == one);
-    let (mut bytes, mut took_us) = (0_u128, 0_u128);
     let receipts = state
         .migrations()
         .rev()
@@ -155,16 +154,69 @@ fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Opt
                 .is_some_and(|options| options.bandwidth_mib_s > 0);
             migration.phase() == MigrationPhase::Done && between(&migration.from, &migration.to) && !capped
         })
-        .filter_map(|migration| migration.receipt.as_ref())
-        .filter(|receipt| receipt.plaintext == plaintext && receipt.bytes >= RECEIPT_BYTES_MIN)
-        .take(RECEIPTS);
-    for receipt in receipts {
-        let blackout = receipt.blackout_us.unwrap_or_default();
-        let idle = blackout.total.saturating_sub(blackout.last_pages);
-        bytes += u128::from(receipt.bytes);
-        took_us += u128::from(receipt.total_ms) * 1_000;
-        took_us = took_us.saturating_sub(idle.into());
+        .filter_map(|migration| migration.receipt.as_ref());
+    bandwidth_of(&receipts.collect::<Vec<_>>(), plaintext)
+}
+
+/// The mean bandwidth of the newest receipts, which come first. Those with the other kind of encryption count only if there are no
+/// others.
+fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
+    let rates_with = |plaintext: bool| -> Vec<u64> {
+        let alike = receipts.iter().filter(|receipt| receipt.plaintext == plaintext);
+        alike
+            .filter_map(|receipt| rate_of(receipt))
+            .take(RECEIPTS)
+            .collect()
+    };
+    let mut rates = rates_with(plaintext);
+    if rates.is_empty() {
+        rates = rates_with(!plaintext);
     }
-    let rate = (bytes * 1_000_000).checked_div(took_us)?;
-    Some(u64::try_from(rate).unwrap_or(u64::MAX)).filter(|rate| *rate > 0)
+    // A rate that differs much from the newest is from before a change of the network or its load.
+    let newest = *rates.first()?;
+    rates.retain(|rate| rate.abs_diff(newest) <= newest / 2);
+    Some(rates.iter().map(|rate| rate / rates.len() as u64).sum())
+}
+
+/// Bytes per second while pages were sent, unless too few were.
+fn rate_of(receipt: &Receipt) -> Option<u64> {
+    let blackout = receipt.blackout_us.unwrap_or_default();
+    let idle_us = blackout.total.saturating_sub(blackout.last_pages);
+    let took_us = receipt.total_ms.saturating_mul(1_000).saturating_sub(idle_us);
+    let rate = (u128::from(receipt.bytes) * 1_000_000).checked_div(took_us.into())?;
+    (receipt.bytes >= RECEIPT_BYTES_MIN && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The bandwidth after migrations that each took a second, given as MiB and whether they were in plaintext.
+    fn mib_per_s(newest_first: &[(u64, bool)], plaintext: bool) -> Option<u64> {
+        let receipt = |&(mib, plaintext): &(u64, bool)| Receipt {
+            total_ms: 1_000,
+            bytes: mib << 20,
+            plaintext,
+            ..Receipt::default()
+        };
+        let receipts: Vec<Receipt> = newest_first.iter().map(receipt).collect();
+        let rate = bandwidth_of(&receipts.iter().collect::<Vec<_>>(), plaintext)?;
+        Some(rate.div_ceil(1 << 20))
+    }
+
+    #[test]
+    fn the_bandwidth_is_the_mean_of_the_newest_receipts_that_agree() {
+        let encrypted =
+            |mib: &[u64]| mib_per_s(&mib.iter().map(|mib| (*mib, false)).collect::<Vec<_>>(), false);
+        assert_eq!(encrypted(&[500, 1, 400, 600, 700]), Some(500));
+        assert_eq!(encrypted(&[110, 500, 500]), Some(110), "the link became slower");
+        assert_eq!(encrypted(&[500, 110, 110]), Some(500), "the link became faster");
+        assert_eq!(encrypted(&[1]), None);
+    }
+
+    #[test]
+    fn receipts_with_the_other_encryption_are_better_than_none() {
+        assert_eq!(mib_per_s(&[(500, false)], true), Some(500));
+        assert_eq!(mib_per_s(&[(500, false), (900, true)], true), Some(900));
+    }
 }
