@@ -247,6 +247,9 @@ fn the_log_of_a_larger_memory_begins_anew_everywhere() {
     // By the guest's own word: lines of its seconds may be due at once after a pause.
     let many_writes = || {
         let written = |text: &str| seconds(text, "written").last().copied().unwrap_or(0);
+        // The next line may count pages that were written before a pause.
+        let shown = written(&common::text(vm.console()));
+        await_console(vm.console(), "another line", |text| written(text) > shown);
         let before = written(&common::text(vm.console()));
         await_console(vm.console(), "20,000 more pages", |text| {
             written(text) > before + 20_000
