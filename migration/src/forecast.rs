@@ -4,6 +4,7 @@
 //!  sampling the running guest      W(t) = bytes of distinct pages that it writes within t, measured for a few t
 //!  round 1                         sends the populated memory, takes t1 = populated / B + R
 //!  round k                         sends D = W(t) of the round before; with throttle p, W((1 - p) t)
+//!                                  and less still where the page streams take processors from the vCPUs
 //!  after each round                decide() on the sample that the source would have: next round, throttle, switchover, abort
 //! ```
 //!
@@ -29,6 +30,8 @@ use crate::pages::PAGE_SIZE;
 
 /// Assumed bandwidth if no migration has measured it, bytes a second: 1 Gbit/s Ethernet without its frame overhead.
 pub const BANDWIDTH_DEFAULT: u64 = 110 << 20;
+/// A stream that sends this many bytes a second is assumed to keep a processor busy.
+const STREAM_BYTES_PER_S: u64 = 256 << 20;
 /// Assumed round trip, which is not measured before a connection exists.
 const ROUND_TRIP: Duration = Duration::from_micros(500);
 /// Longest blackout that is considered as a suggestion: the most a migration may ask for.
@@ -113,10 +116,35 @@ pub struct ForecastInput {
     pub populated: u64,
     /// What the guest writes.
     pub working_set: WorkingSet,
+    /// Who competes for the source's processors.
+    pub threads: Threads,
     /// Estimated bandwidth, bytes a second.
     pub bandwidth: u64,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
+}
+
+/// The processors of the source, and the threads that share them during a migration. By default the guest loses nothing to the streams.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Threads {
+    /// Processors that the VMM may use.
+    pub processors: u32,
+    /// The guest's vCPUs.
+    pub vcpus: u32,
+    /// Page streams.
+    pub streams: u32,
+}
+
+impl Threads {
+    /// The speed of a busy guest while the streams send `bandwidth` bytes a second, percent of its speed without them.
+    fn speed_percent(self, bandwidth: u64) -> u32 {
+        // In hundredths of a processor. Each busy thread gets a whole processor or an equal share of all.
+        let [processors, vcpus, streams] =
+            [self.processors.max(1), self.vcpus, self.streams].map(|count| u64::from(count) * 100);
+        let sending = streams.min(bandwidth / (STREAM_BYTES_PER_S / 100));
+        let percent = vcpus.max(processors) * 100 / (vcpus + sending).max(processors);
+        u32::try_from(percent).expect("at most 100")
+    }
 }
 
 /// How a migration would go.
@@ -185,11 +213,12 @@ pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
         let sample = simulation.sample(0, 0, ROUND_TRIP);
         return simulation.estimate(Err(fault), &sample);
     }
+    let speed_percent = input.threads.speed_percent(simulation.link);
     // Runs of zero pages take a negligible time.
     let (mut carried, mut content) = (input.memory, input.populated.min(input.memory));
     loop {
         let took = simulation.send(content);
-        let running = took.saturating_mul(100 - simulation.throttle) / 100;
+        let running = took.saturating_mul((100 - simulation.throttle) * speed_percent) / 10_000;
         // Whole pages, as the source counts them: at the edge of a rule a part of one would decide.
         let dirty = input.working_set.bytes_within(running) / PAGE * PAGE;
         let sample = simulation.sample(carried, dirty, took);
@@ -291,7 +320,9 @@ impl Simulation<'_> {
             post_copy: None,
         };
         if estimate.ended.is_ok() {
-            estimate.total = estimate.total.saturating_add(blackout);
+            // The rules add up to a quarter to be safe. A forecast is for the usual case.
+            estimate.blackout = blackout / 5 * 4;
+            estimate.total = estimate.total.saturating_add(estimate.blackout);
             estimate.bytes = estimate
                 .bytes
                 .saturating_add(sample.remaining)
@@ -427,6 +458,7 @@ mod tests {
             memory: 1024 * MIB,
             populated: 1024 * MIB,
             working_set: WorkingSet::new(&windows, 1024 * MIB),
+            threads: Threads::default(),
             bandwidth: 500 * MIB,
             costs: Costs::default(),
         }
@@ -495,6 +527,42 @@ mod tests {
     }
 
     #[test]
+    fn a_guest_that_shares_its_processors_with_the_streams_writes_less() {
+        let threads = |processors, vcpus, streams| Threads {
+            processors,
+            vcpus,
+            streams,
+        };
+        let fast_link = [
+            threads(32, 4, 4),
+            threads(2, 1, 2),
+            threads(2, 2, 2),
+            threads(4, 12, 4),
+        ];
+        assert_eq!(
+            fast_link.map(|threads| threads.speed_percent(2048 * MIB)),
+            [100, 66, 50, 75]
+        );
+        assert_eq!(
+            threads(2, 2, 2).speed_percent(16 * MIB),
+            97,
+            "streams that wait for a slow link"
+        );
+        let converges = |threads| {
+            simulate(
+                &ForecastInput {
+                    threads,
+                    ..hot(256, 600)
+                },
+                &Intent::default(),
+            )
+            .ended
+            .is_ok()
+        };
+        assert_eq!([threads(8, 2, 2), threads(2, 2, 2)].map(converges), [false, true]);
+    }
+
+    #[test]
     fn an_allowed_throttle_is_used_and_reported() {
         let input = hot(256, 3000);
         let intent = Intent {
@@ -530,6 +598,7 @@ mod tests {
             memory in any::<u64>(),
             populated in any::<u64>(),
             windows in proptest::collection::vec((any::<u32>(), any::<u64>()), 0..6),
+            (processors, vcpus, streams) in any::<(u32, u32, u32)>(),
             bandwidth in any::<u64>(),
             costs in (0u64..1_000_000, 0u64..1_000_000, any::<u64>(), 0u64..1_000_000, proptest::option::of(0u64..1_000_000)),
         ) -> ForecastInput {
@@ -541,6 +610,7 @@ mod tests {
                 memory,
                 populated,
                 working_set: WorkingSet::new(&windows, memory),
+                threads: Threads { processors, vcpus, streams },
                 bandwidth,
                 costs: Costs {
                     pause: Duration::from_micros(costs.0),

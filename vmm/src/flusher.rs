@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tracing::warn;
 
-use crate::devices::gate::IoGate;
+use crate::devices::gate::{IoGate, LimitHolder};
 
 /// Interval of flushes in the background.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,9 +28,8 @@ struct State {
     limited: bool,
     started: u64,
     done: u64,
-    /// Duration of the last flush, and of the shortest one.
+    /// Duration of the last flush.
     took: Duration,
-    shortest: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -58,7 +57,6 @@ impl Shared {
             let took = began.elapsed();
             let mut state = self.state();
             (state.done, state.took) = (state.started, took);
-            state.shortest = Some(state.shortest.map_or(took, |shortest| shortest.min(took)));
             self.changed.notify_all();
             let pause = if state.limited {
                 FLUSH_INTERVAL_LIMITED
@@ -77,11 +75,12 @@ impl Shared {
 pub struct Flusher {
     shared: Arc<Shared>,
     gate: Arc<IoGate>,
+    holder: LimitHolder,
 }
 
 impl Flusher {
     /// Starts the flusher.
-    pub fn begin(gate: Arc<IoGate>) -> Self {
+    pub fn begin(gate: Arc<IoGate>, holder: LimitHolder) -> Self {
         let shared = Arc::<Shared>::default();
         let (working, disks) = (shared.clone(), gate.clone());
         let thread = thread::Builder::new().name("flusher".to_owned());
@@ -90,7 +89,7 @@ impl Flusher {
             warn!(%error, "the guest's writes are only flushed while it is paused");
             shared.state().ended = true;
         }
-        Self { shared, gate }
+        Self { shared, gate, holder }
     }
 
     /// Limits unflushed writes from now on, and waits until a flush is short or does not get shorter, at most for a
@@ -99,7 +98,7 @@ impl Flusher {
     pub fn flush_until_short(&self) -> Option<Duration> {
         self.shared.state().limited = true;
         self.shared.changed.notify_all();
-        self.gate.limit_unflushed(true);
+        self.gate.limit_unflushed(self.holder, true);
         let began = Instant::now();
         let mut before = Duration::MAX;
         loop {
@@ -126,11 +125,6 @@ impl Flusher {
         (state.ended || state.done >= number).then_some(state.took)
     }
 
-    /// The shortest flush so far, if one has ended.
-    pub fn shortest(&self) -> Option<Duration> {
-        self.shared.state().shortest
-    }
-
     /// Stops flushing, and removes the limit for unflushed writes.
     pub fn end(&self) {
         let mut state = self.shared.state();
@@ -139,7 +133,7 @@ impl Flusher {
         drop(state);
         self.shared.changed.notify_all();
         if limited {
-            self.gate.limit_unflushed(false);
+            self.gate.limit_unflushed(self.holder, false);
         }
     }
 }
@@ -197,7 +191,7 @@ mod tests {
     #[test]
     fn disks_are_flushed_repeatedly_while_the_guest_runs() {
         let (gate, disk) = disk(0);
-        let flusher = Flusher::begin(gate);
+        let flusher = Flusher::begin(gate, LimitHolder::Migration);
         while disk.flushes.load(Ordering::SeqCst) < 3 {
             thread::yield_now();
         }
@@ -205,13 +199,13 @@ mod tests {
             !disk.limited.load(Ordering::SeqCst),
             "nothing is near its end yet"
         );
-        assert!(flusher.shortest().is_some());
+        drop(flusher);
     }
 
     #[test]
     fn a_backlog_is_flushed_before_the_pause_and_the_limit_is_removed() {
         let (gate, disk) = disk(64);
-        let flusher = Flusher::begin(gate);
+        let flusher = Flusher::begin(gate, LimitHolder::Migration);
         while flusher.flush_until_short().is_none() {}
         assert!(disk.limited.load(Ordering::SeqCst));
         assert!(
@@ -219,6 +213,19 @@ mod tests {
             "nothing was worked off"
         );
         drop(flusher);
+        assert!(!disk.limited.load(Ordering::SeqCst));
+    }
+
+    #[test]
+    fn a_dry_run_that_ends_leaves_the_limit_of_a_snapshot() {
+        let (gate, disk) = disk(0);
+        let [snapshot, dry_run] =
+            [LimitHolder::Snapshot, LimitHolder::DryRun].map(|holder| Flusher::begin(gate.clone(), holder));
+        snapshot.flush_until_short();
+        dry_run.flush_until_short();
+        drop(dry_run);
+        assert!(disk.limited.load(Ordering::SeqCst));
+        drop(snapshot);
         assert!(!disk.limited.load(Ordering::SeqCst));
     }
 }

@@ -1,14 +1,16 @@
 //! The VMM's part of a dry run: samples the running guest's writes, and applies the engine's rules to them.
 //!
-//! The guest keeps running, apart from the write faults that a migration would cause, too.
+//! The guest keeps running, apart from the write faults and the waits for flushes that a migration would cause, too.
 
 use std::time::Duration;
 
 use drover_migration::convergence::{Flush, Intent};
-use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, WorkingSet};
+use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Threads, WorkingSet};
+use drover_migration::source;
 use drover_proto::ApiError;
 use drover_proto::v1::{Forecast, ForecastRequest};
 
+use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
 use crate::machine::Machine;
 use crate::memory::Memory;
@@ -22,8 +24,8 @@ const SAMPLE_TIMES: [Duration; 5] = [
     Duration::from_millis(500),
     Duration::from_millis(1000),
 ];
-/// Duration of the last flush of a disk beyond its shortest one, since the guest writes a little between two.
-const LIMITED_FLUSH: Duration = Duration::from_millis(4);
+/// Each takes up to a second, and the agent waits for the answer for a few seconds only.
+const FLUSH_ATTEMPTS_MAX: usize = 2;
 /// A block of `st_blocks`, bytes (stat(2)).
 const BLOCK: u64 = 512;
 
@@ -50,13 +52,13 @@ fn populated(memory: &Memory) -> u64 {
 pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, ApiError> {
     let vm = machine.check_sampling_allowed()?;
     let mut costs = vm.switchover_costs();
-    // As in a migration, but without limiting unflushed writes.
-    let flusher = (costs.flush == Flush::Unknown).then(|| Flusher::begin(vm.io_gate()));
+    let flusher = (costs.flush == Flush::Unknown).then(|| Flusher::begin(vm.io_gate(), LimitHolder::DryRun));
     let windows = machine.dirty_log_owner().sample(vm, &SAMPLE_TIMES)?;
-    if let Some(flusher) = &flusher {
-        costs.flush = Flush::Takes(flusher.shortest().unwrap_or_default() + LIMITED_FLUSH);
+    if let Some(flusher) = flusher {
+        // As in a migration: without the limit for unflushed writes, the flushes of a busy disk take many times as long.
+        let flush = (0..FLUSH_ATTEMPTS_MAX).find_map(|_| flusher.flush_until_short());
+        costs.flush = flush.map_or(Flush::Unknown, Flush::Takes);
     }
-    drop(flusher);
     // If the guest was frozen or has ended in the meantime, the samples are not representative.
     machine.check_sampling_allowed()?;
     let (memory, options) = (vm.memory(), request.options.unwrap_or_default());
@@ -66,6 +68,11 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
         populated,
         // Everything that it wrote is populated by now; it is assumed not to allocate further memory.
         working_set: WorkingSet::new(&windows, populated),
+        threads: Threads {
+            processors: source::processors(),
+            vcpus: machine.config().vcpus,
+            streams: source::streams(&options).max(1),
+        },
         bandwidth: match request.bandwidth_bytes_per_s {
             0 => BANDWIDTH_DEFAULT,
             known => known,

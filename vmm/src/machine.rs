@@ -33,6 +33,7 @@ use tracing::{error, info};
 use self::migration::{Migration, migration_number};
 use crate::config::Config;
 use crate::devices::console::Console;
+use crate::devices::gate::LimitHolder;
 use crate::devices::virtio::vsock::streams::CloseReason;
 use crate::dirty_log_owner::DirtyLogOwner;
 use crate::guest_end::GuestEnd;
@@ -449,7 +450,9 @@ impl Machine {
             // The engine does the same, and stops the log, but it may still be waiting for its connection. A paused
             // VM is resumed first.
             self.built().throttle(0);
-            self.built().io_gate().limit_unflushed(false);
+            self.built()
+                .io_gate()
+                .limit_unflushed(LimitHolder::Migration, false);
             if core.permission.is_handed_over() {
                 core.permission.aborted();
                 self.apply_run_permission(&mut core);

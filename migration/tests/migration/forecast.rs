@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_migration::bandwidth::time;
 use drover_migration::codec::{Hello, HelloAck, Message, Run};
 use drover_migration::convergence::{Costs, Intent};
-use drover_migration::forecast::{ForecastInput, Window, WorkingSet, simulate};
+use drover_migration::forecast::{ForecastInput, Threads, Window, WorkingSet, simulate};
 use drover_migration::handshake::VERSIONS;
 use drover_migration::source::{Action, Config, Event, Outcome, Sent, SourceProtocol};
 use drover_migration::vm::{PAGE_SIZE, PageSet};
@@ -138,6 +138,7 @@ proptest! {
             memory: memory * MIB,
             populated: memory * MIB,
             working_set: WorkingSet::new(&windows, memory * MIB),
+            threads: Threads::default(),
             bandwidth: bandwidth * MIB,
             costs: Costs::default(),
         };

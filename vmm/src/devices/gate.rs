@@ -12,7 +12,7 @@
 //! are acquired on opening, and released once the gate is closed and no request is in progress.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -59,6 +59,17 @@ struct State {
     turned_away: bool,
 }
 
+/// Who limits unflushed writes. Several may at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LimitHolder {
+    /// The source of a migration.
+    Migration,
+    /// A snapshot.
+    Snapshot,
+    /// A migration's dry run.
+    DryRun,
+}
+
 /// The gate of all devices of a VM.
 #[derive(Default)]
 pub struct IoGate {
@@ -69,6 +80,7 @@ pub struct IoGate {
     until_ns: AtomicU64,
     changed: Condvar,
     resources: Mutex<Vec<Arc<dyn LeasedResource>>>,
+    limit_holders: Mutex<BTreeSet<LimitHolder>>,
     /// By the slot of the device.
     wake_events: Mutex<BTreeMap<usize, Vec<EventFd>>>,
 }
@@ -361,11 +373,17 @@ impl IoGate {
         }
     }
 
-    /// See [`LeasedResource::limit_unflushed`].
-    pub fn limit_unflushed(&self, limited: bool) {
+    /// See [`LeasedResource::limit_unflushed`]. The limit is on as long as any holder wants it.
+    pub fn limit_unflushed(&self, holder: LimitHolder, limited: bool) {
+        let mut holders = self.limit_holders.lock().expect("no holder of this lock panics");
+        if limited {
+            holders.insert(holder);
+        } else {
+            holders.remove(&holder);
+        }
         self.resources()
             .iter()
-            .for_each(|resource| resource.limit_unflushed(limited));
+            .for_each(|resource| resource.limit_unflushed(!holders.is_empty()));
     }
 
     /// Whether a closed gate has no request in progress.

@@ -22,6 +22,7 @@ use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::{info, warn};
 
 use super::Machine;
+use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
 use crate::sandbox::{self, Thread};
 
@@ -162,7 +163,8 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
         machine,
         migration: id,
         paused: AtomicBool::new(false),
-        flusher: (!is_local(request)).then(|| Flusher::begin(machine.built().io_gate())),
+        flusher: (!is_local(request))
+            .then(|| Flusher::begin(machine.built().io_gate(), LimitHolder::Migration)),
         flush_time: Mutex::default(),
     };
     let params = params(machine, request);

@@ -8,6 +8,7 @@ use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::Machine;
+use crate::devices::gate::LimitHolder;
 use crate::devices::virtio::blk::disk::ChangeObserver;
 use crate::flusher::Flusher;
 use crate::sandbox::{self, Thread};
@@ -193,7 +194,7 @@ fn capture<'a>(
     let vm = machine.built();
     copier.await_protected(queue)?;
     // The pause waits for requests in progress, and a write may first sync all that its disk has not flushed.
-    let flusher = Flusher::begin(vm.io_gate());
+    let flusher = Flusher::begin(vm.io_gate(), LimitHolder::Snapshot);
     for _ in 0..FLUSH_ATTEMPTS_MAX {
         queue.check()?;
         if flusher.flush_until_short().is_some() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_migration::convergence::{Flush, Intent};
-use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput};
+use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Threads};
 use drover_proto::v1::vmm_server::Vmm;
 use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse,
@@ -66,6 +66,7 @@ fn forecast_input(core: &mut Core, request: &ForecastRequest) -> Result<Forecast
         costs.flush = Flush::Takes(storage::latency());
     }
     Ok(ForecastInput {
+        threads: Threads::default(),
         memory: MEMORY_BYTES,
         populated: MEMORY_BYTES,
         working_set: core.running_guest()?.working_set(),
