@@ -18,6 +18,8 @@ pub struct Forecast {
     pub blackout_ms: Option<f64>,
     /// The bandwidth that the forecast assumed.
     pub mib_per_s: Option<f64>,
+    /// What the guest was seen to write: pairs of ms and MiB of distinct pages.
+    pub written: Vec<(f64, f64)>,
     /// Why there was no forecast, or why it predicted an abort.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -42,6 +44,11 @@ impl From<Result<MigrationForecast, ApiError>> for Forecast {
             total_ms: Some(forecast.total_ms as f64),
             blackout_ms: Some(forecast.blackout_us as f64 / 1000.0),
             mib_per_s: Some(forecast.bandwidth_bytes_per_s as f64 / 1_048_576.0),
+            written: forecast
+                .windows
+                .iter()
+                .map(|window| (window.us as f64 / 1000.0, window.bytes as f64 / 1_048_576.0))
+                .collect(),
             error: forecast.reason.map(|reason| reason.message),
             counted: false,
         }
@@ -83,7 +90,8 @@ impl Accuracy {
             let forecast = run.forecast.as_ref().filter(|forecast| forecast.counted)?;
             let measured = run.measures?;
             Some((
-                is_close(forecast.total_ms, measured.total_ms),
+                // A forecast is for the receipt's total time, which begins when the target's VMM has started.
+                is_close(forecast.total_ms, run.transfer_ms?),
                 is_close(forecast.blackout_ms, measured.blackout_ms),
             ))
         };
@@ -117,6 +125,7 @@ mod tests {
                 counted,
                 ..Forecast::default()
             }),
+            transfer_ms: Some(1000.0),
             ..Run::example(1, Side::Ours, 1000.0)
         }
     }

@@ -29,6 +29,40 @@ pub struct Host {
     pub load_1m: f64,
 }
 
+/// The time that the processors were busy since the machine started, and the time that they waited for its hypervisor; in ticks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CpuTimes {
+    busy: u64,
+    stolen: u64,
+}
+
+impl CpuTimes {
+    /// The present counters.
+    pub fn now() -> Self {
+        Self::parse(&read("/proc/stat"))
+    }
+
+    /// The first line has `cpu user nice system idle iowait irq softirq steal …` (proc_stat(5)).
+    fn parse(stat: &str) -> Self {
+        let words = stat.split_whitespace().skip(1).take(8);
+        let ticks: Vec<u64> = words.filter_map(|word| word.parse().ok()).collect();
+        match ticks[..] {
+            [user, nice, system, _, _, irq, softirq, stolen] => Self {
+                busy: user + nice + system + irq + softirq,
+                stolen,
+            },
+            _ => Self::default(),
+        }
+    }
+
+    /// Of the time since `earlier` in which the processors had work, the percentage that the hypervisor withheld.
+    pub fn stolen_percent_since(self, earlier: Self) -> f64 {
+        let stolen = self.stolen.saturating_sub(earlier.stolen);
+        let wanted = self.busy.saturating_sub(earlier.busy) + stolen;
+        100.0 * stolen as f64 / wanted.max(1) as f64
+    }
+}
+
 impl Host {
     /// This machine.
     pub fn here() -> Self {
@@ -81,4 +115,17 @@ pub fn qemu_version() -> String {
     let text = output.map(|output| output.stdout).unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();
     text.lines().next().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stolen_time_is_a_share_of_the_time_with_work() {
+        let earlier = CpuTimes::parse("cpu  100 0 50 9000 7 0 0 10 40 0\ncpu0 1 2 3");
+        let later = CpuTimes::parse("cpu  150 5 65 9900 9 2 3 35 60 0\ncpu0 1 2 3");
+        assert_eq!(later.stolen_percent_since(earlier), 25.0);
+        assert_eq!(CpuTimes::parse("").stolen_percent_since(earlier), 0.0);
+    }
 }

@@ -8,7 +8,7 @@ use drover_chaos_cluster::{Cluster, Settings, Setup};
 
 use crate::configuration::{self, Configuration};
 use crate::forecast::History;
-use crate::host::{self, Host};
+use crate::host::{self, CpuTimes, Host};
 use crate::interleave::Race;
 use crate::options::ClusterOptions;
 use crate::peer::Peer;
@@ -140,6 +140,11 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
         host_memory_mib: HOST_MEMORY_MIB,
         ..arguments.cluster.setup(settings())
     })?;
+    let began = CpuTimes::now();
+    let write_figures = |report: &mut Report| {
+        report.stolen_percent = CpuTimes::now().stolen_percent_since(began);
+        arguments.cluster.write_figures(report)
+    };
     let mut race = Race {
         cluster: &cluster,
         qemu: peer.map(|peer| Launcher {
@@ -164,7 +169,7 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
             write_picture(arguments, workload.name, &picture::draw(workload, &summary))?;
             report.add(summary);
         }
-        arguments.cluster.write_figures(&report)?;
+        write_figures(&mut report)?;
         if let Some(chart) = chart::draw(&report) {
             write_picture(arguments, "ratios", &chart)?;
         }
@@ -172,7 +177,7 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
     if let Some(count) = arguments.tail {
         eprintln!("tail: {count} migrations of {}", arguments.tail_workload.name);
         report.tail = Some(tail::run(&cluster, &arguments.tail_workload, count.into())?);
-        arguments.cluster.write_figures(&report)?;
+        write_figures(&mut report)?;
     }
     Ok(report)
 }

@@ -15,6 +15,8 @@ pub const SCALING: [&str; 2] = ["idle", "idle-8G"];
 pub struct Report {
     /// The machine.
     pub host: Host,
+    /// The share of processor time that the machine's own hypervisor withheld during the whole benchmark. It shows in the gaps.
+    pub stolen_percent: f64,
     /// One entry a workload, in the order in which they were run.
     pub workloads: Vec<Summary>,
     /// Workloads that this machine cannot run.
@@ -148,7 +150,7 @@ mod tests {
         };
         assert_eq!(
             keys(&json),
-            "forecasts geometric_mean host scaling skipped tail workloads"
+            "forecasts geometric_mean host scaling skipped stolen_percent tail workloads"
         );
         let first = &json["workloads"][0];
         assert_eq!(keys(first), "copy name ours pairs peer qemu ratio runs");
