@@ -349,10 +349,11 @@ impl Vm {
     }
 
     /// Estimates the blackout of a switchover without the last pages. The devices and the interrupt controllers are
-    /// saved once as a test, which the guest does not notice; that time counts four times, for save, transfer, checks
-    /// and restore, on processors that may be busier then. vCPUs cannot be saved while they run: each counts as 0.2
-    /// ms and 16 KiB, twice the measured values, and waking up the two hosts as 0.5 ms. If saving fails here, a slow
-    /// VM is assumed; the migration will report the error.
+    /// saved three times as a test, which the guest does not notice. The shortest time counts, since this thread may
+    /// be preempted during one. It counts four times, for save, transfer, checks and restore, on processors that may
+    /// be busier then. vCPUs cannot be saved while they run: each counts as 0.2 ms and 16 KiB, twice the measured
+    /// values, and waking up the two hosts as 0.5 ms. If saving fails here, a slow VM is assumed; the migration will
+    /// report the error.
     pub fn switchover_costs(&self) -> Costs {
         let vcpus = u32::try_from(self.cells.len()).expect("a VM has at most 32 vCPUs");
         let flush = if self.devices.manager.has_disks_to_flush() {
@@ -360,12 +361,13 @@ impl Vm {
         } else {
             Flush::Never
         };
-        let began = Instant::now();
-        let devices = state::save_clock(&self.fd)
-            .and_then(|clock| self.save_rest(Vec::new(), clock))
-            .map(|saved| save::encode(&saved).len());
-        let took = began.elapsed();
-        let Ok(bytes) = devices else {
+        let timed_save = |_| {
+            let began = Instant::now();
+            let saved = state::save_clock(&self.fd).and_then(|clock| self.save_rest(Vec::new(), clock));
+            let bytes = save::encode(&saved.ok()?).len();
+            Some((began.elapsed(), bytes))
+        };
+        let Some((took, bytes)) = (0..3).filter_map(timed_save).min() else {
             return Costs {
                 flush,
                 ..Costs::default()
