@@ -163,6 +163,14 @@ pub fn kvm_problem() -> Option<String> {
     Some(format!("/dev/kvm cannot be opened ({error}): {remedy}"))
 }
 
+/// The mirror from which this machine gets Debian, if apt knows one.
+pub fn debian_mirror() -> Option<String> {
+    let words = ["indextargets", "--format", "$(REPO_URI)", "Label: Debian"];
+    let mirrors = ask(&mut command("apt-get", &words)).ok()?;
+    let over_http = mirrors.lines().find(|uri| uri.starts_with("http"));
+    over_http.map(str::to_owned)
+}
+
 /// Whether we are root.
 pub fn is_root() -> bool {
     ask(&mut command("id", &["-u"])).is_ok_and(|id| id.trim() == "0")

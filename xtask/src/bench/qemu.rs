@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::Outcome;
 use crate::artifacts::target_dir;
+use crate::setup::debian_mirror;
 use crate::tool::{ask, command};
 
 const PROGRAM: &str = "qemu-system-x86_64";
@@ -124,17 +125,7 @@ fn mirror() -> Outcome<String> {
     {
         return Err("this system is not Debian 12".to_owned());
     }
-    let codename = format!("Codename: {RELEASE}");
-    let words = [
-        "indextargets",
-        "--format",
-        "$(REPO_URI)",
-        "Label: Debian",
-        &codename,
-    ];
-    let mirrors = ask(&mut command("apt-get", &words))?;
-    let first = mirrors.lines().next().map(str::to_owned);
-    first.ok_or_else(|| "apt knows no Debian mirror; run `apt-get update`".to_owned())
+    debian_mirror().ok_or_else(|| "apt knows no Debian mirror; run `apt-get update`".to_owned())
 }
 
 fn sources(mirror: &str) -> String {

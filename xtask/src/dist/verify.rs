@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::PROGRAMS;
 use crate::Outcome;
+use crate::setup::debian_mirror;
 use crate::tool::{ask, command, show};
 
 /// Debian 12 and 13.
@@ -27,7 +28,8 @@ pub fn run(out: &Path, packages: &[PathBuf]) -> Outcome<()> {
          apt-get purge -y drover-agent drover-controller drover-ctl; \
          for program in {programs}; do test ! -e /usr/bin/$program; done"
     );
-    let mirror = mirror();
+    // Without a mirror, mmdebstrap takes its default.
+    let mirror = debian_mirror();
     for release in RELEASES {
         let mut tool = command("mmdebstrap", &["--variant=minbase", "--format=null"]);
         tool.arg(format!("--customize-hook=copy-in {names} /tmp"))
@@ -39,14 +41,4 @@ pub fn run(out: &Path, packages: &[PathBuf]) -> Outcome<()> {
         eprintln!("{release}: installed, run and removed");
     }
     Ok(())
-}
-
-/// This machine's mirror of Debian; without one, mmdebstrap takes its default.
-fn mirror() -> Option<String> {
-    let words = ["indextargets", "--format", "$(REPO_URI)", "Label: Debian"];
-    let mirrors = ask(&mut command("apt-get", &words)).ok()?;
-    mirrors
-        .lines()
-        .find(|uri| uri.starts_with("http"))
-        .map(str::to_owned)
 }
