@@ -24,15 +24,12 @@ const CHUNK: usize = 1 << 20;
 /// No byte for so long: the link is gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most that is copied, MiB. A longer copy would show the same rate.
-const COPY_MIB_MAX: u64 = 1024;
-
-/// Copies what the workload's guest has written from host `from` to host `to`: at most [`COPY_MIB_MAX`], or about one second's worth
-/// over a limited link.
+/// Copies what the workload's guest has written from host `from` to host `to`; over a limited link only about one second's
+/// worth.
 pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, pair: usize) -> Result<Run> {
     let most = workload
         .link_mbit_s
-        .map_or(COPY_MIB_MAX, |rate| u64::from(rate) / 8);
+        .map_or(u64::MAX, |rate| u64::from(rate) / 8);
     let mib = workload.populated_mib.min(most);
     let chunks = usize::try_from(mib).context("a size that fits")?;
     let namespace = |host: usize| &cluster.network.endpoint(CONTROLLERS + host).namespace;
