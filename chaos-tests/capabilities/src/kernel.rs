@@ -94,6 +94,18 @@ pub fn huge_pages() -> Probe {
     Err("the kernel has no transparent huge pages".to_owned())
 }
 
+pub fn landlock() -> Probe {
+    const ASK_FOR_VERSION: libc::c_uint = 1;
+    // SAFETY: with this flag the call takes no attributes and creates no descriptor.
+    match unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0usize, 0usize, ASK_FOR_VERSION) } {
+        1.. => Ok(()),
+        _ => Err(format!(
+            "the kernel has no Landlock: {}",
+            std::io::Error::last_os_error()
+        )),
+    }
+}
+
 pub fn oom_protection() -> Probe {
     output(Command::new("/bin/sh").args(["-c", "echo -500 > /proc/self/oom_score_adj"]))
         .map(drop)

@@ -63,6 +63,8 @@ capabilities! {
     BridgeNetfilter = "bridge-netfilter",
     /// The kernel supports transparent huge pages.
     HugePages = "huge-pages",
+    /// The kernel has Landlock.
+    Landlock = "landlock",
     /// A process may lower its score for the out-of-memory killer.
     OomProtection = "oom-protection",
     /// A process may raise its limit of open files to 6,000.
@@ -148,6 +150,7 @@ impl Capability {
             Self::Vlan => kernel::vlan(),
             Self::BridgeNetfilter => kernel::bridge_netfilter(),
             Self::HugePages => kernel::huge_pages(),
+            Self::Landlock => kernel::landlock(),
             Self::OomProtection => kernel::oom_protection(),
             Self::ManyFiles => kernel::many_files(),
             Self::Cgroups => cgroups::limits(),

@@ -5,11 +5,15 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
 use crate::hosts::host_name;
-use crate::levels::IMAGE_PROBLEMS;
+use crate::levels::{CONVERTED_IMAGES, IMAGE_PROBLEMS};
 use crate::state::State;
 
 /// Kinds of compressed files. Kernels read such initial RAM disks, whatever their names end in.
 const COMPRESSED: [&str; 5] = ["gz", "xz", "zst", "lz4", "bz2"];
+/// Kinds of disk images that agents read themselves.
+const DISKS: [&str; 2] = ["disk", "qcow2"];
+/// Kinds of disk images of other hypervisors.
+const FOREIGN_DISKS: [&str; 5] = ["vmdk", "vhdx", "vhd", "vdi", "qed"];
 
 /// Why the image cannot be used, and the command that converts it.
 pub fn image_problem(image: &Image) -> String {
@@ -27,9 +31,15 @@ pub fn image_problem(image: &Image) -> String {
     format!("image {name} ({kind}) cannot be used: {problem}{remedy}")
 }
 
-/// Whether the image is a compressed file, which is a problem unless it is an initial RAM disk.
+/// Whether the image is a compressed file. It may serve as an initial RAM disk even if it has a problem.
 pub fn is_compressed(image: &Image) -> bool {
     COMPRESSED.contains(&image.kind.as_str())
+}
+
+/// Whether the image is of a kind that holds a disk, whether or not it can be used.
+pub fn is_disk_kind(image: &Image) -> bool {
+    let kind = image.kind.as_str();
+    DISKS.contains(&kind) || FOREIGN_DISKS.contains(&kind) || is_compressed(image)
 }
 
 /// Finds an image that can be booted, or loaded as an initial RAM disk.
@@ -57,7 +67,11 @@ fn usable_image<'a>(
     if has_problem && (is_kernel || !is_compressed(image)) {
         return Err(ApiError::new(Code::ImageInvalid, image_problem(image)));
     }
-    if is_kernel && ["initrd", "disk", "qcow2"].contains(&image.kind.as_str()) {
+    let is_disk = match state.feature_level() >= CONVERTED_IMAGES {
+        true => is_disk_kind(image),
+        false => DISKS.contains(&image.kind.as_str()),
+    };
+    if is_kernel && (is_disk || image.kind == "initrd") {
         let hint = if image.kind == "initrd" {
             ""
         } else {

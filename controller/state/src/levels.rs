@@ -164,3 +164,6 @@ fn uses_network_options(network: &Network) -> bool {
     };
     before != *network
 }
+
+/// Disk images of other hypervisors and compressed ones are refused as kernels, although they have no problem.
+pub const CONVERTED_IMAGES: u32 = 2;

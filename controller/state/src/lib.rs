@@ -65,7 +65,7 @@ pub use dependents::check_image_unused;
 pub use desired::{desired, grants};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use identity::{check_host_ids, check_takeover};
-pub use images::{image_problem, is_compressed};
+pub use images::{image_problem, is_compressed, is_disk_kind};
 pub use labels::changed_labels;
 pub use references::broken_references;
 pub use revision::{Revised, revision};

@@ -11,6 +11,8 @@ use rustix::io::Errno;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Blocks of this size that contain only zeros are not written.
 const PIECE_BYTES: usize = 64 << 10;
+/// Free space that an image must leave on its file system, which may also hold the agent's own folder.
+const RESERVE_BYTES: u64 = 512 << 20;
 
 /// Copies `from` to `to`, which must be empty and of the same size. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.
@@ -50,6 +52,16 @@ pub fn write_nonzero(to: &File, data: &[u8], at: u64) -> io::Result<()> {
             to.write_all_at(piece, at)?;
         }
         at += piece.len() as u64;
+    }
+    Ok(())
+}
+
+/// Fails if little space is left on the file system of `file`.
+pub fn check_space(file: &File) -> io::Result<()> {
+    let space = rustix::fs::fstatvfs(file)?;
+    if space.f_bavail.saturating_mul(space.f_frsize) < RESERVE_BYTES {
+        let message = format!("less than {} MiB would be left", RESERVE_BYTES >> 20);
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@
 //! after a power failure two blocks of the guest could share one place.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::os::unix::fs::FileExt;
 
 use imago::qcow2::Qcow2;
@@ -119,23 +119,16 @@ impl Disk {
     ///
     /// # Errors
     /// It is damaged, truncated, has an [`Obstacle`], or cannot be read.
-    pub fn open(mut file: File) -> io::Result<Self> {
-        let mut head = Vec::new();
-        file.seek(SeekFrom::Start(0))?;
-        (&file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
-        if !head.starts_with(&QCOW2_MAGIC) {
-            let (needed, has) = (raw_disk::needed_bytes(&file)?, file.metadata()?.len());
-            if needed > has {
-                return Err(shorter_than_content(needed, has));
-            }
+    pub fn open(file: File) -> io::Result<Self> {
+        if raw_disk::read_at(&file, 0, QCOW2_MAGIC.len() as u64)? != QCOW2_MAGIC {
+            check_content_fits(&file, file.metadata()?.len())?;
             return Ok(Self::Raw(file));
         }
         if let Some(obstacle) = Obstacle::find(&file)? {
             return Err(io::Error::other(format!("the image {}", obstacle.as_str())));
         }
-        let head = <[u8; HEAD_BYTES]>::try_from(head).map_err(|_| cut_short())?;
         let bytes = file.metadata()?.len();
-        let cluster = check_tables(&file, &head, bytes)?;
+        let cluster = check_tables(&file)?;
         let storage = imago::file::File::try_from(file)?;
         let image = Qcow2::<imago::file::File>::builder(storage).open(DenyImplicitOpenGate::default())?;
         Ok(Self::Qcow2 {
@@ -168,6 +161,17 @@ impl Disk {
     }
 }
 
+/// Checks that the partitions or the file system of the raw disk in `file` end within its first `has` bytes.
+///
+/// # Errors
+/// They do not, or the file cannot be read.
+pub(super) fn check_content_fits(file: &File, has: u64) -> io::Result<()> {
+    match raw_disk::needed_bytes(file)? {
+        needed if needed > has => Err(shorter_than_content(needed, has)),
+        _ => Ok(()),
+    }
+}
+
 /// The sizes are rounded away from each other, so that they differ even if one byte is missing.
 fn shorter_than_content(needed: u64, has: u64) -> io::Error {
     let (unit, name) = if has < 1 << 20 {
@@ -186,9 +190,12 @@ fn cut_short() -> io::Error {
     io::Error::other("the file is truncated or damaged")
 }
 
-/// Checks that all tables are inside the file, which has `bytes`, and returns the cluster size. The library reads zeros
+/// Checks that all tables of a qcow2 image are inside the file, and returns the cluster size. The library reads zeros
 /// beyond the end of a truncated file and would produce an empty disk.
-fn check_tables(file: &File, head: &[u8; HEAD_BYTES], bytes: u64) -> io::Result<u64> {
+pub(super) fn check_tables(file: &File) -> io::Result<u64> {
+    let head = raw_disk::read_at(file, 0, HEAD_BYTES as u64)?;
+    let head = <[u8; HEAD_BYTES]>::try_from(head).map_err(|_| cut_short())?;
+    let bytes = file.metadata()?.len();
     let u32_at = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("four bytes"));
     let cluster = 1u64
         .checked_shl(u32_at(CLUSTER_BITS_AT))

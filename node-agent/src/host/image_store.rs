@@ -16,13 +16,12 @@ use drover_proto::v1::ImportImageRequest;
 use drover_proto::{ApiError, Code};
 use tokio::sync::mpsc;
 
+use super::copy::check_space;
 use crate::inventory::digests::{self, Digests, Stamp};
 use crate::inventory::images::is_image_name;
 
 /// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
 const SYNC_BYTES: u64 = 64 << 20;
-/// Free space that an import leaves on the images' file system, which may also hold the agent's own folder.
-const RESERVE_BYTES: u64 = 512 << 20;
 /// How often an existing file is read again because it changed meanwhile.
 const READINGS_MAX: usize = 16;
 
@@ -114,7 +113,7 @@ pub fn store(
         );
         return Err(unusable(message).field("replace"));
     }
-    incoming.check_space().map_err(failed)?;
+    check_space(&incoming.file).map_err(failed)?;
     incoming.file.sync_all().map_err(failed)?;
     fs::rename(&incoming.path, &path).map_err(failed)?;
     incoming.has_final_name = true;
@@ -146,17 +145,7 @@ impl Incoming {
         if self.bytes - self.synced >= SYNC_BYTES {
             self.file.sync_data()?;
             self.synced = self.bytes;
-            self.check_space()?;
-        }
-        Ok(())
-    }
-
-    /// The agent's own files may be on the same file system.
-    fn check_space(&self) -> io::Result<()> {
-        let space = rustix::fs::fstatvfs(&self.file)?;
-        if space.f_bavail.saturating_mul(space.f_frsize) < RESERVE_BYTES {
-            let message = format!("less than {} MiB would be left", RESERVE_BYTES >> 20);
-            return Err(io::Error::new(ErrorKind::StorageFull, message));
+            check_space(&self.file)?;
         }
         Ok(())
     }

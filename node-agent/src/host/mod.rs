@@ -3,6 +3,7 @@
 
 pub mod capabilities;
 pub mod cgroup;
+pub mod convert;
 pub mod copy;
 pub mod image;
 pub mod image_store;

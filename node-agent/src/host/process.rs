@@ -72,7 +72,7 @@ pub fn spawn(program: &Path, folder: &Path, mut groups: CgroupFiles) -> io::Resu
 }
 
 /// Resets the OOM score: the kernel spares the agent when memory runs out, but must not spare its VMMs.
-fn reset_oom_score() {
+pub(super) fn reset_oom_score() {
     // SAFETY: system calls with constants and an own descriptor. If they fail, the VMM keeps the agent's OOM score, which
     // does no immediate harm.
     unsafe {

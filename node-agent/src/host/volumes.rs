@@ -24,9 +24,10 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
+use super::convert::confined::Confinement;
 use super::copy;
-use super::image::Disk;
 use super::pools::explained;
+use crate::inventory::image_disk::Opener;
 use crate::vmm_id::{VmmId, is_name};
 
 /// The file name of a volume's content. A content id is never reused, not even for a new volume of the same name.
@@ -210,7 +211,7 @@ pub fn import_image(
     pool: &Path,
     volume: &Volume,
     image: &Path,
-    host: &str,
+    (host, confinement): (&str, Confinement),
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
     let path = path(pool, volume);
@@ -229,7 +230,17 @@ pub fn import_image(
         let what = "it has changed since the volume was created; delete the volume and create it again";
         return Err(unusable_image(what.to_owned()));
     }
-    let disk = Disk::open(file).map_err(unreadable_image)?;
+    let opener = Opener {
+        confinement,
+        scratch: &[pool],
+        may_continue: &|| may_continue(0),
+    };
+    let disk = opener
+        .open(file, &volume.image)
+        .map_err(|error| match error.kind() {
+            ErrorKind::Interrupted => not_desired(),
+            _ => unreadable_image(error),
+        })?;
     let bytes = disk.bytes().map_err(unreadable_image)?;
     if bytes > volume.size_bytes {
         let what = format!(
@@ -466,6 +477,7 @@ fn create(
     let temp_name = folder.join(temp_name);
     remove(&temp_name)?; // Left by an agent that was killed.
     let file = OpenOptions::new()
+        .read(true)
         .write(true)
         .create_new(true)
         .mode(0o600)
@@ -599,8 +611,14 @@ mod tests {
         };
         let go_on = |_| true;
         let put = |volume: &Volume, may_continue: &dyn Fn(u64) -> bool| {
-            import_image(&pool, volume, &image, "host1", may_continue)
-                .map_err(|fault| (fault.code, fault.message))
+            import_image(
+                &pool,
+                volume,
+                &image,
+                ("host1", Confinement::default()),
+                may_continue,
+            )
+            .map_err(|fault| (fault.code, fault.message))
         };
         let left = || fs::read_dir(pool.join("data")).map_or(0, Iterator::count);
         let (code, said) = put(&of(b"another"), &go_on).unwrap_err();

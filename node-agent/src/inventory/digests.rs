@@ -1,5 +1,5 @@
-//! The digests of the images, kept in the agent's data folder with each file's size and times, so that only new and changed
-//! files are read.
+//! The digests of the images, and the sizes of disks that need a conversion. They are kept in the agent's data folder with
+//! each file's size and times, so that only new and changed files are read.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -45,6 +45,8 @@ impl Stamp {
 struct Digest {
     stamp: Stamp,
     blake3: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    disk_bytes: Option<u64>,
 }
 
 /// The known digests by the images' names.
@@ -81,6 +83,23 @@ impl Digests {
         Some(digest.blake3.clone())
     }
 
+    /// The size of the disk in the file with this name and stamp, if [`Digests::set_disk_bytes`] has stored it.
+    pub fn disk_bytes(&self, name: &str, stamp: Stamp) -> Option<u64> {
+        self.known()
+            .get(name)
+            .filter(|digest| digest.stamp == stamp)?
+            .disk_bytes
+    }
+
+    /// Stores the size of the disk in a file whose digest is known.
+    pub fn set_disk_bytes(&self, name: &str, stamp: Stamp, bytes: u64) {
+        let mut known = self.known();
+        if let Some(digest) = known.get_mut(name).filter(|digest| digest.stamp == stamp) {
+            digest.disk_bytes = Some(bytes);
+            self.store(&known);
+        }
+    }
+
     /// Adds digests and forgets the files that `exists` denies. Stores the result if it differs.
     pub fn update(&self, new: Vec<(String, Stamp, String)>, exists: impl Fn(&str) -> bool) {
         let mut known = self.known();
@@ -89,11 +108,22 @@ impl Digests {
         if new.is_empty() && known.len() == count {
             return;
         }
-        let digests = new
-            .into_iter()
-            .map(|(name, stamp, blake3)| (name, Digest { stamp, blake3 }));
+        let digests = new.into_iter().map(|(name, stamp, blake3)| {
+            (
+                name,
+                Digest {
+                    stamp,
+                    blake3,
+                    disk_bytes: None,
+                },
+            )
+        });
         known.extend(digests);
-        let text = serde_json::to_vec(&*known).map_err(io::Error::from);
+        self.store(&known);
+    }
+
+    fn store(&self, known: &BTreeMap<String, Digest>) {
+        let text = serde_json::to_vec(known).map_err(io::Error::from);
         if let Err(error) = text.and_then(|text| replace_private(&self.path, &text)) {
             tracing::warn!(
                 "cannot store the images' digests: {}: {error}",

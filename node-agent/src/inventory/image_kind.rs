@@ -1,4 +1,4 @@
-//! Detects what an image file is, whether VMs can use it, and if not, the command that converts it.
+//! Detects what an image file is and how its disk is read; for a file that cannot be used, the command that converts it.
 //!
 //! The first bytes decide: ELF, Linux bzImage, disk image, archive, or anything else, which may be an initial RAM disk. A
 //! compressed file is an initial RAM disk too, unless its name says that a disk image or an archive is in it. A raw disk needs
@@ -8,6 +8,9 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use crate::host::convert::Program;
+use crate::host::convert::foreign::QEMU_IMG;
+use crate::host::convert::unpack::{GZIP, XZ, ZSTD};
 use crate::host::image::{Disk, Obstacle, QCOW2_MAGIC};
 use crate::host::raw_disk::read_at;
 
@@ -46,14 +49,18 @@ const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 /// Signatures of disk images of other programs, with `qemu-img`'s name for each.
 const FOREIGN_DISKS: [(usize, &[u8], &str, &str); 8] = [
     (0, b"KDMV", "vmdk", "vmdk"),
-    (0, b"COWD", "vmdk", "vmdk"),
-    (0, b"# Disk DescriptorFile", "vmdk", "vmdk"),
+    (0, VMDK_PARTS[0], "vmdk", "vmdk"),
+    (0, VMDK_PARTS[1], "vmdk", "vmdk"),
     (0, b"vhdxfile", "vhdx", "vhdx"),
     (0, VHD_MAGIC, "vhd", "vpc"),
     (0x40, &[0x7f, 0x10, 0xda, 0xbe], "vdi", "vdi"),
     (0, b"QED\0", "qed", "qed"),
     (0, b"LUKS\xba\xbe", "luks", "luks"),
 ];
+/// Signatures of VMDK files that are no whole disk: the changes since a snapshot, and a list of other files.
+const VMDK_PARTS: [&[u8]; 2] = [b"COWD", b"# Disk DescriptorFile"];
+/// Offset of the descriptor's sector number in the header of a sparse VMDK.
+const VMDK_DESCRIPTOR_AT: usize = 28;
 /// A VHD of fixed size has this only in its last sector.
 const VHD_MAGIC: &[u8] = b"conectix";
 const SECTOR: u64 = 512;
@@ -64,28 +71,52 @@ const ARCHIVES: [(usize, &[u8], &str, &str); 3] = [
     (0, b"7z\xbc\xaf\x27\x1c", "7z", "7z x"),
 ];
 /// Signatures of compressed files: kind, the ending of their names, and the command that decompresses each.
-const COMPRESSED: [(&[u8], &str, &str, &str); 6] = [
+const COMPRESSED: [(&[u8], &str, &str, &str); 7] = [
     (&[0x1f, 0x8b], "gz", ".gz", "gzip -d"),
     (&[0xfd, b'7', b'z', b'X', b'Z', 0], "xz", ".xz", "xz -d"),
     (&[0x28, 0xb5, 0x2f, 0xfd], "zst", ".zst", "zstd -d"),
+    (&[0x50, 0x2a, 0x4d, 0x18], "zst", ".zst", "zstd -d"), // From pzstd.
     (&[0x02, 0x21, 0x4c, 0x18], "lz4", ".lz4", "lz4 -d"),
     (&[0x04, 0x22, 0x4d, 0x18], "lz4", ".lz4", "lz4 -d"),
     (b"BZh", "bz2", ".bz2", "bzip2 -d"),
 ];
+/// The kinds of compressed files that the agent unpacks itself.
+const UNPACKERS: [(&str, Program); 3] = [("gz", GZIP), ("xz", XZ), ("zst", ZSTD)];
 /// Endings of names, without that of the compression, that stand for disk images.
-const DISK_ENDINGS: [&str; 11] = [
-    ".raw", ".img", ".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi", ".iso", ".disk", ".dd",
+const DISK_ENDINGS: [&str; 12] = [
+    ".raw", ".img", ".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi", ".qed", ".iso", ".disk", ".dd",
 ];
 /// Those of them that promise a format with a signature.
 const FORMAT_ENDINGS: [&str; 6] = [".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi"];
+
+/// How another program reads the disk in an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conversion {
+    /// `qemu-img` reads it, as this format.
+    Foreign(&'static str),
+    /// This program unpacks it into another image.
+    Unpack(Program),
+}
+
+impl Conversion {
+    /// The program that must be installed.
+    pub fn program(self) -> Program {
+        match self {
+            Self::Foreign(_) => QEMU_IMG,
+            Self::Unpack(program) => program,
+        }
+    }
+}
 
 /// What a file is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageKind {
     /// See `Image.kind`.
     pub kind: &'static str,
-    /// The size of the disk that volumes get from it; 0 if it is not a usable disk image.
+    /// The size of the disk that volumes get from it; 0 if it is not a usable disk image, or needs a conversion.
     pub disk_bytes: u64,
+    /// Set if only another program can tell the size and the problems of its disk.
+    pub conversion: Option<Conversion>,
     /// Why it cannot be used; empty if it can.
     pub problem: String,
     /// The command that makes a usable image of it; empty if there is none.
@@ -97,6 +128,13 @@ impl ImageKind {
         Self {
             kind,
             ..Self::default()
+        }
+    }
+
+    fn converted(kind: &'static str, conversion: Conversion) -> Self {
+        Self {
+            conversion: Some(conversion),
+            ..Self::usable(kind)
         }
     }
 
@@ -127,7 +165,11 @@ pub fn detect(path: &Path, name: &str) -> ImageKind {
     detected.unwrap_or_else(|error| ImageKind::invalid(format!("cannot be read: {error}")))
 }
 
-fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
+/// Like [`detect`], for an open file.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     let head = read_at(&file, 0, HEAD_BYTES as u64)?;
     if head.starts_with(&ELF_MAGIC) {
         return elf(&file, &head).map(ImageKind::from);
@@ -221,9 +263,12 @@ fn disk(file: File, kind: &'static str) -> ImageKind {
 fn qcow2_with(obstacle: Obstacle, name: &str) -> ImageKind {
     let (from, to) = (quoted(name), quoted(&renamed(name, "-plain.qcow2")));
     let remedy = match obstacle {
+        Obstacle::Compression | Obstacle::ExtendedL2 => {
+            return ImageKind::converted("qcow2", Conversion::Foreign("qcow2"));
+        }
         Obstacle::Encrypted => decrypt("qcow2", "encrypt.key-secret", name, &to),
         Obstacle::Unclean => format!("qemu-img check -r all {from}"),
-        _ => format!("qemu-img convert -O qcow2 {from} {to}"),
+        Obstacle::BackingFile | Obstacle::DataFile => format!("qemu-img convert -O qcow2 {from} {to}"),
     };
     let place = match obstacle {
         Obstacle::BackingFile | Obstacle::DataFile => "; convert it where that file is",
@@ -250,10 +295,11 @@ fn foreign_disk(file: &File, head: &[u8], name: &str) -> io::Result<Option<Image
     let to = quoted(&renamed(name, ".qcow2"));
     let (problem, remedy) = match kind {
         "luks" => ("is encrypted", decrypt("luks", "key-secret", name, &to)),
-        _ => (
-            "a disk image of another format; convert it",
+        _ if is_part_of_vmdk(head) => (
+            "one of several files of a disk; use the -flat.vmdk if there is one, else convert the descriptor where all of them are",
             format!("qemu-img convert -f {format} -O qcow2 {} {to}", quoted(name)),
         ),
+        _ => return Ok(Some(ImageKind::converted(kind, Conversion::Foreign(format)))),
     };
     Ok(Some(ImageKind {
         kind,
@@ -261,6 +307,13 @@ fn foreign_disk(file: &File, head: &[u8], name: &str) -> io::Result<Option<Image
         remedy,
         ..ImageKind::default()
     }))
+}
+
+/// Whether a file is no whole VMDK. A sparse extent of a split disk has no descriptor in its second sector.
+fn is_part_of_vmdk(head: &[u8]) -> bool {
+    let lacks_descriptor =
+        u64_at(head, VMDK_DESCRIPTOR_AT).is_some_and(|sector| sector <= 1) && head.get(512) == Some(&0);
+    VMDK_PARTS.iter().any(|magic| head.starts_with(magic)) || (head.starts_with(b"KDMV") && lacks_descriptor)
 }
 
 /// The command that decrypts an image whose passphrase is in a file.
@@ -284,6 +337,9 @@ fn compressed_file((_, kind, ending, command): &(&[u8], &'static str, &str, &str
     let command = if inner.ends_with(".tar") || is_archive {
         "tar -xf"
     } else if is_named_like_disk(inner) {
+        if let Some((_, program)) = UNPACKERS.iter().find(|(unpacked, _)| unpacked == kind) {
+            return ImageKind::converted(kind, Conversion::Unpack(*program));
+        }
         command
     } else {
         return ImageKind::usable("initrd");
@@ -560,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_format_comes_with_the_command_that_converts_it() {
+    fn a_file_that_cannot_be_read_here_comes_with_the_command_that_converts_it() {
         let qcow2 = |at: usize, byte: u8| {
             let mut head = vec![0; 112];
             head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
@@ -568,43 +624,21 @@ mod tests {
             head
         };
         let plain = "qemu-img convert -O qcow2 a.qcow2 a-plain.qcow2";
-        let cases: [(&str, Vec<u8>, &str, &str); 14] = [
+        let cases: [(&str, Vec<u8>, &str, &str); 7] = [
             (
                 "a.vmdk",
-                b"KDMV".to_vec(),
+                b"# Disk DescriptorFile".to_vec(),
                 "vmdk",
                 "qemu-img convert -f vmdk -O qcow2 a.vmdk a.qcow2",
             ),
-            (
-                "a.vhdx",
-                b"vhdxfile".to_vec(),
-                "vhdx",
-                "qemu-img convert -f vhdx -O qcow2 a.vhdx a.qcow2",
-            ),
-            (
-                "a.vhd",
-                b"conectix".to_vec(),
-                "vhd",
-                "qemu-img convert -f vpc -O qcow2 a.vhd a.qcow2",
-            ),
-            (
-                "fixed.vhd",
-                marked(b"", (64 << 10) - 512, b"conectix"),
-                "vhd",
-                "qemu-img convert -f vpc -O qcow2 fixed.vhd fixed.qcow2",
-            ),
             ("a.ova", marked(b"a.ovf", 0x101, b"ustar"), "tar", "tar -xf a.ova"),
             ("a.tar.gz", b"\x1f\x8b".to_vec(), "gz", "tar -xf a.tar.gz"),
-            ("a.raw.xz", b"\xfd7zXZ\0".to_vec(), "xz", "xz -d a.raw.xz"),
-            ("a.img.gz", b"\x1f\x8b".to_vec(), "gz", "gzip -d a.img.gz"),
             (
-                "it's.qcow2.zst",
-                b"\x28\xb5\x2f\xfd".to_vec(),
-                "zst",
-                "zstd -d 'it'\\''s.qcow2.zst'",
+                "it's.qcow2.bz2",
+                b"BZh".to_vec(),
+                "bz2",
+                "bzip2 -d 'it'\\''s.qcow2.bz2'",
             ),
-            ("a.qcow2", qcow2(79, 1 << 4), "qcow2", plain),
-            ("a.qcow2", qcow2(104, 1), "qcow2", plain),
             ("a.qcow2", qcow2(15, 112), "qcow2", plain),
             ("a.qcow2", qcow2(79, 1), "qcow2", "qemu-img check -r all a.qcow2"),
             (

@@ -4,6 +4,9 @@
 //! them one after the other, and the next scan reports what has come. They are kept in the agent's data folder with each
 //! file's size and times, so that only new and changed files are read. An image without a digest is listed, but not as the
 //! content of a disk, because a volume must get the same bytes on every host.
+//!
+//! An image that needs a conversion is then checked and measured by another thread. Its digest is reported only afterwards,
+//! so that it is `pending` until it is known whether volumes can be created from it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,11 +14,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::Image;
 
 use super::digests::{self, Digests, Stamp};
+use super::image_disk::Opener;
 use super::image_kind::{ImageKind, detect, quoted};
+use crate::host::convert::confined::Confinement;
 
 /// Most images that are reported, in alphabetical order.
 const IMAGES_MAX: usize = 1024;
@@ -23,16 +29,25 @@ const IMAGES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;
 /// Longest command that converts an image, bytes. The controllers refuse a host that reports a longer one.
 const REMEDY_BYTES_MAX: usize = 1_024;
+/// Longest problem that another program has caused, characters. It fits into as many bytes as a command.
+const PROBLEM_CHARS_MAX: usize = REMEDY_BYTES_MAX / 4;
 /// A scan computes digests itself for files of up to this total size, so that small images are complete at once.
 const HASHED_AT_ONCE: u64 = 16 << 20;
+/// An image that could not be measured is tried again after this time, or after 20 times the attempt's duration if that is
+/// longer; each further failure doubles the time. The cause may be the host's, such as a full disk.
+const MEASURE_RETRY: Duration = Duration::from_secs(10);
+const MEASURE_RETRY_FACTOR: u32 = 20;
 
 /// An images folder and the result of its last scan.
 pub struct Images {
     dir: PathBuf,
+    data_dir: PathBuf,
+    confinement: Confinement,
     digests: Arc<Digests>,
     known: BTreeMap<String, Known>,
     listed: Vec<Image>,
-    hashing: Option<Hashing>,
+    hashing: Option<Task<String>>,
+    measuring: Option<Task<u64>>,
 }
 
 /// A file of the last scan.
@@ -41,24 +56,65 @@ struct Known {
     kind: ImageKind,
     /// Why no digest could be computed; tried again when the file changes.
     unreadable: Option<String>,
+    /// Why its disk could not be measured, and when that is tried again.
+    unmeasured: Option<(String, Instant)>,
+    /// The time between the last failed measurement and the next one.
+    retry_pause: Duration,
 }
 
-/// A digest that a thread computes.
-struct Hashing {
+/// What a thread finds out about a file.
+struct Task<T> {
     name: String,
     stamp: Stamp,
-    result: Receiver<io::Result<String>>,
+    began: Instant,
+    result: Receiver<io::Result<T>>,
+}
+
+impl<T: Send + 'static> Task<T> {
+    fn start(
+        name: String,
+        stamp: Stamp,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Option<Self> {
+        let (sender, result) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("image-reader".to_owned());
+        // Nobody waits for it when the agent ends.
+        if let Err(error) = thread.spawn(move || drop(sender.send(work()))) {
+            tracing::warn!("cannot start a thread to read image {name}: {error}");
+            return None;
+        }
+        Some(Self {
+            name,
+            stamp,
+            began: Instant::now(),
+            result,
+        })
+    }
+
+    /// Takes the task out of `slot` if it has ended.
+    fn finished(slot: &mut Option<Self>) -> Option<(Self, io::Result<T>)> {
+        let result = match slot.as_ref()?.result.try_recv() {
+            Ok(result) => result,
+            Err(TryRecvError::Disconnected) => Err(io::Error::other("the thread that reads it has failed")),
+            Err(TryRecvError::Empty) => return None,
+        };
+        Some((slot.take()?, result))
+    }
 }
 
 impl Images {
-    /// The images in the folder `dir`; reads nothing yet.
-    pub fn new(dir: &Path, digests: &Arc<Digests>) -> Self {
+    /// The images in the folder `dir`; reads nothing yet. Compressed images are unpacked there to be measured, or in
+    /// `data_dir` if the folder is read-only.
+    pub fn new(dir: &Path, data_dir: &Path, confinement: Confinement, digests: &Arc<Digests>) -> Self {
         Self {
             dir: dir.to_owned(),
+            data_dir: data_dir.to_owned(),
+            confinement,
             digests: digests.clone(),
             known: BTreeMap::new(),
             listed: Vec::new(),
             hashing: None,
+            measuring: None,
         }
     }
 
@@ -69,13 +125,24 @@ impl Images {
 
     fn current(&self) -> Vec<Image> {
         let image = |(name, known): (&String, &Known)| {
-            let blake3 = self.digests.get(name, known.stamp).unwrap_or_default();
+            let mut blake3 = self.digests.get(name, known.stamp).unwrap_or_default();
             let ImageKind {
                 kind,
-                disk_bytes,
-                problem,
+                mut disk_bytes,
+                conversion,
+                mut problem,
                 remedy,
             } = known.kind.clone();
+            if let Some(conversion) = conversion {
+                // A size may have been stored before the program was removed.
+                let missing = conversion.program().path().err().map(|error| error.to_string());
+                let failure = known.unmeasured.as_ref().map(|(why, _)| why.clone());
+                match (missing.or(failure), self.digests.disk_bytes(name, known.stamp)) {
+                    (Some(why), _) => problem = why,
+                    (None, Some(bytes)) => disk_bytes = bytes,
+                    (None, None) => blake3.clear(),
+                }
+            }
             let remedy = Some(remedy).filter(|command| command.len() <= REMEDY_BYTES_MAX);
             let (kind, problem) = match &known.unreadable {
                 Some(why) if problem.is_empty() => ("invalid", why.clone()),
@@ -108,12 +175,15 @@ impl Images {
                     stamp,
                     kind: inspect(&self.dir.join(&name), &name),
                     unreadable: None,
+                    unmeasured: None,
+                    retry_pause: Duration::ZERO,
                 },
             };
             known.insert(name, file);
         }
         self.known = known;
         self.update_digests();
+        self.update_disk_sizes();
         let current = self.current();
         let has_changed = current != self.listed;
         self.listed = current;
@@ -163,39 +233,68 @@ impl Images {
         let known = &self.known;
         self.digests.update(new, |name| known.contains_key(name));
         if let Some((name, stamp)) = next.filter(|_| self.hashing.is_none()) {
-            self.start_hashing(name, stamp);
+            let path = self.dir.join(&name);
+            self.hashing = Task::start(name, stamp, move || digests::compute(&path, stamp));
         }
     }
 
     /// The digest that the thread has computed, if the file is still the same.
     fn finished_hashing(&mut self) -> Option<(String, Stamp, String)> {
-        let hashing = self.hashing.take()?;
-        let result = match hashing.result.try_recv() {
-            Ok(result) => result,
-            Err(TryRecvError::Disconnected) => Err(io::Error::other("the thread for digests has failed")),
-            Err(TryRecvError::Empty) => {
-                self.hashing = Some(hashing);
-                return None;
-            }
-        };
+        let (hashing, result) = Task::finished(&mut self.hashing)?;
         let file = self.known.get_mut(&hashing.name);
         let file = file.filter(|file| file.stamp == hashing.stamp)?;
         file.take_result(&hashing.name, result)
     }
 
-    fn start_hashing(&mut self, name: String, stamp: Stamp) {
-        let (sender, result) = mpsc::channel();
-        let path = self.dir.join(&name);
-        let compute = move || {
-            // Nobody waits for it when the agent ends.
-            let _ = sender.send(digests::compute(&path, stamp));
-        };
-        match std::thread::Builder::new()
-            .name("image-digest".to_owned())
-            .spawn(compute)
+    /// Takes the thread's result, and starts it for the next image that needs a conversion.
+    fn update_disk_sizes(&mut self) {
+        if let Some((task, result)) = Task::finished(&mut self.measuring)
+            && let Some(file) = self.known.get_mut(&task.name)
+            && file.stamp == task.stamp
         {
-            Ok(_) => self.hashing = Some(Hashing { name, stamp, result }),
-            Err(error) => tracing::warn!("cannot start the thread for digests: {error}"),
+            file.unmeasured = None;
+            match result {
+                Ok(bytes) => self.digests.set_disk_bytes(&task.name, task.stamp, bytes),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => {
+                    let pause = MEASURE_RETRY.max(task.began.elapsed() * MEASURE_RETRY_FACTOR);
+                    file.retry_pause = pause.max(file.retry_pause * 2);
+                    let why = error.to_string().chars().take(PROBLEM_CHARS_MAX).collect();
+                    file.unmeasured = Some((why, Instant::now() + file.retry_pause));
+                }
+            }
+        }
+        let is_due = |(name, file): &(&String, &Known)| {
+            file.kind
+                .conversion
+                .is_some_and(|conversion| conversion.program().path().is_ok())
+                && file
+                    .unmeasured
+                    .as_ref()
+                    .is_none_or(|(_, retry)| Instant::now() >= *retry)
+                && self.digests.get(name, file.stamp).is_some()
+                && self.digests.disk_bytes(name, file.stamp).is_none()
+        };
+        // New images come before those that have failed.
+        let due = self.known.iter().filter(is_due);
+        let next = due.min_by_key(|(_, file)| file.unmeasured.as_ref().map(|(_, retry)| *retry));
+        if let Some((name, file)) = next.filter(|_| self.measuring.is_none()) {
+            let (name, stamp) = (name.clone(), file.stamp);
+            self.measuring = Task::start(name.clone(), stamp, self.measurement(name, stamp));
+        }
+    }
+
+    /// The work that finds the size of an image's disk. It is cancelled when the file changes or is removed.
+    fn measurement(&self, name: String, stamp: Stamp) -> impl FnOnce() -> io::Result<u64> + use<> {
+        let (dir, data_dir, confinement) = (self.dir.clone(), self.data_dir.clone(), self.confinement);
+        move || {
+            let path = dir.join(&name);
+            let opener = Opener {
+                confinement,
+                scratch: &[&dir, &data_dir],
+                may_continue: &|| fs::metadata(&path).is_ok_and(|now| Stamp::of(&now) == stamp),
+            };
+            opener.open(fs::File::open(&path)?, &name)?.bytes()
         }
     }
 }
@@ -232,6 +331,7 @@ fn inspect(path: &Path, name: &str) -> ImageKind {
         .collect();
     ImageKind {
         disk_bytes: 0,
+        conversion: None,
         problem: format!(
             "its name must have at most {NAME_BYTES_MAX} ASCII characters without blanks; rename it"
         ),
@@ -242,12 +342,12 @@ fn inspect(path: &Path, name: &str) -> ImageKind {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
-
     use super::*;
+    use crate::host::convert::confined::tests::confinement;
+    use crate::inventory::image_disk::tests::{DISK_BYTES, folder};
 
     fn images(dir: &Path, data: &Path) -> Images {
-        Images::new(dir, &Arc::new(Digests::load(data)))
+        Images::new(dir, data, confinement(), &Arc::new(Digests::load(data)))
     }
 
     #[test]
@@ -299,6 +399,40 @@ mod tests {
         file.set_len(HASHED_AT_ONCE + 2).unwrap();
         again.scan().unwrap();
         assert_eq!(again.list()[0].blake3, "");
+    }
+
+    #[test]
+    fn an_image_that_needs_a_conversion_is_pending_until_it_is_measured_and_its_size_is_kept() {
+        let script = "qemu-img convert -O vmdk disk.raw a.vmdk; head -c 1M a.vmdk > cut.vmdk; xz -0 disk.raw";
+        let Some(dir) = folder(script) else { return };
+        let data = tempfile::tempdir().unwrap();
+        let mut found = images(dir.path(), data.path());
+        found.scan().unwrap();
+        let is_pending = |image: &Image| image.blake3.is_empty();
+        assert!(found.list().iter().all(is_pending));
+        let until = Instant::now() + Duration::from_secs(60);
+        while found.list().iter().any(is_pending) {
+            assert!(Instant::now() < until, "{:?}", found.list());
+            std::thread::sleep(Duration::from_millis(5));
+            found.scan().unwrap();
+        }
+        let [whole, cut, packed] = found.list().try_into().unwrap();
+        assert_eq!(
+            (whole.kind.as_str(), whole.disk_bytes),
+            ("vmdk", DISK_BYTES as u64)
+        );
+        assert_eq!(
+            (packed.kind.as_str(), packed.disk_bytes),
+            ("xz", DISK_BYTES as u64)
+        );
+        assert!(
+            cut.disk_bytes == 0 && cut.problem.contains("truncated"),
+            "{cut:?}"
+        );
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
+        let mut again = images(dir.path(), data.path());
+        again.scan().unwrap();
+        assert_eq!((&again.list()[0], &again.list()[2]), (&whole, &packed));
     }
 
     #[test]

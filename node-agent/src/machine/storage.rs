@@ -16,11 +16,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{MayContinue, Storage};
 use crate::config::Config;
 use crate::error_logger::ErrorLogger;
+use crate::host::convert::confined::Confinement;
 use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::volumes::{self, Files};
 use crate::host::{image_store, snapshots};
 use crate::inventory::digests::Digests;
 use crate::inventory::images::Images;
+use crate::sandbox::{self, SandboxMode};
 use crate::vmm_id::VmmId;
 
 /// How often the images folder is scanned.
@@ -57,13 +59,26 @@ async fn remove_leftovers(config: Arc<Config>, cleaned: Arc<OnceCell<()>>) {
         .await;
 }
 
+/// Programs that read images are confined also if VMMs are not.
+fn confinement(config: &Config) -> Confinement {
+    Confinement {
+        user: sandbox::user(config.vmm_user.as_deref()).unwrap_or_default(),
+        needs_landlock: config.sandbox == SandboxMode::Required,
+    }
+}
+
 impl LinuxStorage {
     /// Starts to remove incomplete images. `pools` tells which pools are usable.
     pub fn start(config: &Config, pools: PoolMonitor) -> Self {
         let (config, images_cleaned) = (Arc::new(config.clone()), Arc::new(OnceCell::new()));
         tokio::spawn(remove_leftovers(config.clone(), images_cleaned.clone()));
         let digests = Arc::new(Digests::load(&config.data_dir));
-        let images = Images::new(&config.images_dir, &digests);
+        let images = Images::new(
+            &config.images_dir,
+            &config.data_dir,
+            confinement(&config),
+            &digests,
+        );
         Self {
             pools,
             images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
@@ -170,7 +185,13 @@ impl Storage for LinuxStorage {
                 pool.claim(Code::DiskUnusable)?,
                 config.images_dir.join(&volume.image),
             );
-            volumes::import_image(folder, &volume, &image, &config.name, &*may_continue)
+            volumes::import_image(
+                folder,
+                &volume,
+                &image,
+                (&config.name, confinement(&config)),
+                &*may_continue,
+            )
         })
         .await
     }

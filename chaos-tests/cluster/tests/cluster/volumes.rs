@@ -197,6 +197,48 @@ fn qemu_img(words: &[&str], files: [&Path; 2]) {
 }
 
 #[test]
+fn a_guest_finds_its_writes_in_a_volume_made_of_a_vmdk() {
+    let Some(cluster) = cluster_with(&[Capability::QemuUtils]) else {
+        return;
+    };
+    let client = &cluster.client;
+    client.create_volume("data", BYTES).expect("a volume is created");
+    client
+        .create_vm(&with_disk(VM, ""), true)
+        .expect("the VM is created");
+    client.await_running(VM);
+    let written = acknowledged(&cluster, &mut Console::new(VM), 2);
+    client.stop_vm(VM).expect("it runs");
+    client.await_vm(VM, "stopped", |vm| vm.state() == VmState::Stopped);
+
+    let scratch = cluster.scratch().join("a.vmdk");
+    let words = [
+        "convert",
+        "-f",
+        "raw",
+        "-O",
+        "vmdk",
+        "-o",
+        "subformat=streamOptimized",
+    ];
+    qemu_img(&words, [&cluster.volume_file("data"), &scratch]);
+    std::fs::rename(&scratch, cluster.images().join("a.vmdk")).expect("it is there");
+    await_image(&cluster, "a.vmdk", |image| {
+        image.kind == "vmdk" && image.disk_bytes == BYTES
+    });
+    client.create_volume_from("copy", "a.vmdk").expect("it fits");
+    client.await_volume("copy", "filled", |volume| !volume.importing);
+    client
+        .create_vm(&with_volume("vm2", "copy"), true)
+        .expect("the VM is created");
+    client.await_running("vm2");
+    let mut console = Console::new("vm2");
+    let now = acknowledged(&cluster, &mut console, 1);
+    let found = console.journal_found(written);
+    assert!(now > found.sequence, "{found:?}, {now} now");
+}
+
+#[test]
 fn a_volume_made_of_an_image_holds_it_whole_whoever_dies_meanwhile_and_goes_when_it_is_deleted() {
     let Some(mut cluster) = cluster_with(&[Capability::QemuUtils]) else {
         return;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use drover_node_agent::Config;
+use drover_node_agent::host::convert::confined::Confinement;
 use drover_node_agent::host::pools::PoolMonitor;
 use drover_node_agent::host::volumes::{self, Files};
 use drover_node_agent::inventory::digests::Digests;
@@ -46,7 +47,12 @@ impl Folders {
     }
 
     fn scan_images(&self) {
-        let mut images = Images::new(&self.images_dir, &self.digests);
+        let mut images = Images::new(
+            &self.images_dir,
+            &self.images_dir,
+            Confinement::default(),
+            &self.digests,
+        );
         images.scan().expect("the run's folder is readable");
         self.images.send_replace(images.list());
     }

@@ -25,7 +25,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::ACCESS;
-use drover_state::{State, check_image_name, check_image_unused, image_problem, is_compressed};
+use drover_state::{State, check_image_name, check_image_unused, image_problem, is_compressed, is_disk_kind};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -468,10 +468,9 @@ pub(crate) async fn wait_for_digest(call: &Call, volume: Option<&Volume>) -> Res
     loop {
         changed.borrow_and_update();
         let (problem, is_pending) = call.api.consensus.read(|state| {
-            let mut images = state.hosts().filter_map(|host| image_on(host, name)).peekable();
-            let is_disk = |image: &&Image| ["disk", "qcow2"].contains(&image.kind.as_str());
-            let is_pending =
-                images.peek().is_some() && images.all(|image| is_disk(&image) && image.blake3.is_empty());
+            let images = || state.hosts().filter_map(|host| image_on(host, name));
+            let is_pending = images().all(|image| image.disk_bytes == 0 || image.blake3.is_empty())
+                && images().any(|image| is_disk_kind(image) && image.blake3.is_empty());
             (unusable_image(state, name), is_pending)
         });
         if let Some(image) = problem {

@@ -4,7 +4,7 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CreateVm, HostSpec, Image, RaiseFeatureLevel, VmSpec};
-use drover_state::levels::IMAGE_PROBLEMS;
+use drover_state::levels::{CONVERTED_IMAGES, IMAGE_PROBLEMS};
 use drover_state::placement::explain;
 
 fn image(name: &str, kind: &str, problem: &str, remedy: &str) -> Image {
@@ -77,6 +77,25 @@ fn a_host_whose_image_has_a_problem_gets_no_vm_that_boots_it() {
     );
     assert_eq!(c.refused(place("vm1", "host1", 0)), Code::ImageInvalid);
     c.ok(place("vm1", "host3", 0));
+}
+
+#[test]
+fn a_usable_disk_image_of_any_format_is_no_kernel() {
+    for kind in ["qcow2", "vmdk", "xz"] {
+        let mut c = Cluster::new();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: CONVERTED_IMAGES,
+        }));
+        c.ok(with_images("host1", &[image("linux", kind, "", "")]));
+        let refusal = c.fault(Kind::CreateVm(CreateVm {
+            spec: Some(VmSpec {
+                kernel: "linux".into(),
+                ..vm_spec("vm1")
+            }),
+            start: true,
+        }));
+        assert!(refusal.message.contains("is not a kernel"), "{kind}: {refusal}");
+    }
 }
 
 #[test]
