@@ -27,9 +27,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Copies what the workload's guest has written from host `from` to host `to`; over a limited link only about one second's
 /// worth.
 pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, pair: usize) -> Result<Run> {
-    let most = workload
-        .link_mbit_s
-        .map_or(u64::MAX, |rate| u64::from(rate) / 8);
+    let most = workload.link_mbit_s.map_or(u64::MAX, |rate| u64::from(rate) / 8);
     let mib = workload.populated_mib.min(most);
     let chunks = usize::try_from(mib).context("a size that fits")?;
     let namespace = |host: usize| &cluster.network.endpoint(CONTROLLERS + host).namespace;

@@ -47,7 +47,7 @@ pub struct CreateVolumeArgs {
     /// write [default: size of the image]
     #[arg(long, value_parser = parse_mib, value_name = "SIZE", required_unless_present_any = ["image", "nbd"])]
     pub size: Option<u64>,
-    /// Import an image of kind `disk` or `qcow2` (see `ctl image list`)
+    /// Import a disk image, such as raw, qcow2 or VMDK (see `ctl image list`)
     #[arg(long)]
     pub image: Option<String>,
     /// Use an NBD export, nbd://HOST/NAME or nbd://HOST:PORT/NAME; its last 64 KiB are reserved

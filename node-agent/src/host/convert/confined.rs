@@ -74,8 +74,10 @@ const REFUSED_CALLS: [libc::c_long; 23] = [
 const FATAL_CALLS: [libc::c_long; 2] = [libc::SYS_tkill, libc::SYS_tgkill];
 /// Most memory that a program may allocate, bytes. `xz -9` needs 65 MiB, and each thread of `qemu-img` has a stack of 8 MiB.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// The beginning of a program's error output that is kept, bytes.
-const ERROR_BYTES_MAX: u64 = 200;
+/// The beginning of a program's error output that is read, bytes.
+const ERROR_BYTES_MAX: u64 = 1024;
+/// The part of it that is shown, characters.
+const REASON_CHARS_MAX: usize = 140;
 /// Interval at which a running program is checked for its end, its time limit and a cancel.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -129,8 +131,9 @@ impl Confinement {
         });
         let (status, message) = (status?, message.unwrap_or_default());
         if status.code().is_some_and(|code| code != 0) {
-            let message = message.strip_prefix(&format!("{name}: ")).unwrap_or(&message);
-            return Err(io::Error::other(format!("{name} cannot read it: {message}")));
+            return Err(io::Error::other(format!(
+                "{name} cannot read it: {message}; if the file is truncated or damaged, copy it again"
+            )));
         }
         // A reader that gives up closes the pipe, which ends the program by a signal.
         let read = read.map_err(|_| io::Error::other(format!("the reader of {name} has failed")))??;
@@ -287,7 +290,10 @@ fn error_message(mut stderr: impl Read) -> String {
     let _ = io::copy(&mut stderr, &mut io::sink());
     let words = bytes.split(|byte| !byte.is_ascii_graphic());
     let words = words.filter(|word| !word.is_empty()).map(String::from_utf8_lossy);
-    words.collect::<Vec<_>>().join(" ").replace(INPUT, "image")
+    let line = words.collect::<Vec<_>>().join(" ");
+    // `qemu-img` begins with "Could not open 'OPTIONS': ", once or twice.
+    let reason = line.rsplit("': ").next().unwrap_or_default();
+    reason.chars().take(REASON_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

@@ -30,6 +30,8 @@ pub const QEMU_IMG: Program = Program {
 
 /// Time limit for reading an image's header.
 const INFO_TIME_LIMIT: Duration = Duration::from_secs(60);
+/// The time limit for a pass over an image grows by a second for this many bytes of its disk.
+const EMPTY_BYTES_PER_SECOND_MIN: u64 = 512 << 20;
 /// Longest answer of `qemu-img info`, bytes.
 const INFO_BYTES_MAX: u64 = 1 << 20;
 /// Longest line of `qemu-img map` and of the progress, bytes.
@@ -123,7 +125,7 @@ impl ForeignDisk {
         ];
         let job = Job {
             output: Some(to),
-            ..self.job(&args, time_limit(&self.file)?)
+            ..self.job(&args, self.time_limit()?)
         };
         let done = AtomicU64::new(0);
         let read_progress = |output| {
@@ -138,16 +140,15 @@ impl ForeignDisk {
             to.set_permissions(Permissions::from_mode(0o666))?;
         }
         let may_continue_now = || may_continue(done.load(Ordering::Relaxed));
-        let converted = self.confinement.run(&job, &may_continue_now, read_progress);
-        converted.map_err(|error| match error.to_string() {
-            text if text.contains("while reading") => io::Error::other(format!(
-                "{text}; the image is truncated or damaged, copy it again"
-            )),
-            _ => error,
-        })?;
+        self.confinement.run(&job, &may_continue_now, read_progress)?;
         check_content_fits(to, self.bytes)?;
         may_continue(self.bytes);
         to.set_permissions(private)
+    }
+
+    /// Some formats make `qemu-img` read all of an empty disk, at about 2 GiB/s.
+    fn time_limit(&self) -> io::Result<Duration> {
+        Ok(time_limit(&self.file)? + Duration::from_secs(self.bytes / EMPTY_BYTES_PER_SECOND_MIN))
     }
 
     fn job<'a>(&'a self, args: &'a [&'a str], time_limit: Duration) -> Job<'a> {
@@ -178,7 +179,7 @@ impl ForeignDisk {
     /// The largest position in the file that the image's tables refer to.
     fn end_of_data(&self, may_continue: &dyn Fn() -> bool) -> io::Result<u64> {
         let args = ["map", "--output=json", "--image-opts", &self.source];
-        let job = self.job(&args, time_limit(&self.file)?);
+        let job = self.job(&args, self.time_limit()?);
         self.confinement.run(&job, may_continue, |output| {
             let mut end = 0;
             // The answer is an array with one entry in each line, and may have millions of them.
