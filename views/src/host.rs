@@ -95,7 +95,7 @@ pub struct HostImageView {
     /// Name of the image.
     pub name: String,
     /// Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
-    /// unsupported one such as `vmdk`.
+    /// other one such as `vmdk` or `xz`.
     pub kind: String,
     /// Size of the file, in bytes.
     pub bytes: u64,

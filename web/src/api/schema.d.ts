@@ -1833,7 +1833,7 @@ export interface components {
             disk_bytes: number | null;
             /**
              * @description Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
-             *     unsupported one such as `vmdk`.
+             *     other one such as `vmdk` or `xz`.
              */
             kind: string;
             /** @description Name of the image. */
