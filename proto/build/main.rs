@@ -16,6 +16,7 @@ fn main() -> Result<()> {
         "common",
         "controller",
         "fleet",
+        "screen",
         "vmm",
         "save",
         "state",

@@ -144,6 +144,14 @@ codes! {
     KernelInvalid = "kernel_invalid", Aborted;
     /// The VM is configured to boot from its disk, but the disk has nothing bootable.
     BootNotFound = "boot_not_found", Aborted;
+    /// The disk or CD of a VM that has not chosen how to boot needs UEFI. The cluster records that and starts the VM again.
+    UefiNeeded = "uefi_needed", Aborted;
+    /// The same for a BIOS.
+    BiosNeeded = "bios_needed", Aborted;
+    /// The same if either firmware would do.
+    FirmwareNeeded = "firmware_needed", Aborted;
+    /// The host lacks the VM's firmware, or its files cannot be used.
+    FirmwareUnusable = "firmware_unusable", FailedPrecondition;
     /// KVM lacks a capability that the VM requires.
     KvmUnusable = "kvm_unusable", Aborted;
     /// The connection between the two VMMs broke or stalled.

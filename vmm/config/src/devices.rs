@@ -185,6 +185,9 @@ pub struct DiskConfig {
     /// The fencing token; for a writable disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<FenceConfig>,
+    /// Whether it stores the UEFI variables, in at least 2 MiB. The guest finds nothing in its slot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uefi_variables: bool,
 }
 
 /// Keeps an earlier run from a disk that a later one has acquired.

@@ -8,6 +8,7 @@
 //! release is left out unless the VM needs it, and every key has a default.
 
 mod devices;
+mod firmware;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,12 +22,15 @@ pub use self::devices::{
     BalloonConfig, DeviceConfig, DiskConfig, FenceConfig, Mac, NicConfig, PAGES_A_MIB, SERIAL_BYTES_MAX,
     SlotConfig, balloon_pages, mac_text, parse_mac,
 };
+pub use self::firmware::{CdConfig, FirmwareConfig, FirmwareFiles};
 
 /// The device model of this version: what its devices offer to guests, and the saved state that it writes.
 ///
 /// A VM can move only to VMMs with its device model or a later one. What a later model adds must be offered only up to
 /// [`Config::offered_device_model`].
-pub const DEVICE_MODEL: u32 = 10;
+pub const DEVICE_MODEL: u32 = 11;
+/// The device model that added firmware, the screen and the CD-ROM drive.
+pub const DEVICE_MODEL_FIRMWARE: u32 = 11;
 /// The first device model that was released, which every VMM supports.
 pub const DEVICE_MODEL_FIRST: u32 = 10;
 /// Most vCPUs of a VM.
@@ -67,6 +71,16 @@ pub struct Config {
     /// `cmdline` is appended to the command line configured there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
+    /// The firmware, which boots the VM instead of a kernel. Such a VM has a screen, a keyboard and a pointer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<FirmwareConfig>,
+    /// Whether a VM without kernel and firmware that cannot be booted from its disk fails with the firmware that its disk
+    /// or CD needs: `uefi_needed`, `bios_needed` or `firmware_needed`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suggest_firmware: bool,
+    /// Its CD-ROM drive, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cd_drive: Option<CdConfig>,
     /// The initial RAM disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub initrd: Option<PathBuf>,
@@ -257,7 +271,12 @@ impl Config {
     /// The newest device model whose features the devices offer.
     pub fn offered_device_model(&self) -> u32 {
         let wanted = self.device_model.unwrap_or(DEVICE_MODEL);
-        wanted.clamp(DEVICE_MODEL_FIRST, DEVICE_MODEL)
+        let has_variables = self.disks.iter().any(|disk| disk.uefi_variables);
+        let least = match self.firmware.is_some() || self.cd_drive.is_some() || has_variables {
+            true => DEVICE_MODEL_FIRMWARE,
+            false => DEVICE_MODEL_FIRST,
+        };
+        wanted.clamp(least, DEVICE_MODEL)
     }
 
     /// Guest memory, bytes.
@@ -300,6 +319,8 @@ impl Config {
             ("console", self.console.slot()),
             ("vsock", self.vsock.slot()),
             ("rng", self.rng.slot()),
+            ("cd_drive", self.cd_drive.as_ref().map(|_| slots::CD_DRIVE)),
+            ("firmware", self.firmware.as_ref().map(|_| slots::TABLET)),
         ];
         for (field, slot) in disks.chain(nics).chain(balloon).chain(plain) {
             let Some(slot) = slot else { continue };
@@ -345,6 +366,10 @@ impl Config {
             let message =
                 "initrd is told without a kernel, must be null: it is of the disk that is booted from";
             return Err(invalid("initrd", message.to_owned()));
+        }
+        if self.kernel.is_some() && self.firmware.is_some() {
+            let message = "kernel and firmware are both set; a VM boots by one of them";
+            return Err(invalid("firmware", message.to_owned()));
         }
         if self.cmdline.len() > CMDLINE_BYTES_MAX || self.cmdline.contains('\0') {
             let message = format!("cmdline must be at most {CMDLINE_BYTES_MAX} bytes without a zero byte");
