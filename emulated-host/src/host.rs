@@ -14,7 +14,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use crate::image::{Copied, build};
+use crate::image::{Copied, Image, build};
 use crate::inside::READY;
 use crate::{Address, Error, Kernel, Token, Tools};
 
@@ -61,6 +61,7 @@ pub struct Host {
     lifetime: Lifetime,
     address: Address,
     log: PathBuf,
+    warning: Option<String>,
 }
 
 impl Host {
@@ -84,14 +85,14 @@ impl Host {
     /// Something that it is made of cannot be had.
     pub fn spawn(kernel: &Kernel, tools: &Tools, spec: &HostSpec, lifetime: Lifetime) -> Result<Self, Error> {
         let token = Token::random().map_err(Error::io("/dev/urandom"))?;
-        let image = build(kernel, tools, &spec.server, &token, &spec.copied)?;
+        let Image { bytes, warning } = build(kernel, tools, &spec.server, &token, &spec.copied)?;
         let control = free_port()?;
         // A file without a name, which is gone with QEMU.
         let mut initramfs = tempfile::tempfile().map_err(Error::io(std::env::temp_dir()))?;
         initramfs
-            .write_all(&image)
+            .write_all(&bytes)
             .map_err(Error::io("the host's initramfs"))?;
-        drop(image);
+        drop(bytes);
         let mut command = tools.command(kernel, Path::new("/proc/self/fd/0"), control, spec);
         // What an earlier host said there is no sign of this one.
         File::create(&spec.log).map_err(Error::io(&spec.log))?;
@@ -106,6 +107,7 @@ impl Host {
             lifetime,
             address: Address { port: control, token },
             log: spec.log.clone(),
+            warning,
         })
     }
 
@@ -113,6 +115,12 @@ impl Host {
     #[must_use]
     pub fn address(&self) -> &Address {
         &self.address
+    }
+
+    /// Why it cannot run UEFI firmware, if it cannot.
+    #[must_use]
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
     }
 
     /// QEMU's process id.

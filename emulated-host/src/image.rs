@@ -10,7 +10,7 @@ use crate::archive::Archive;
 use crate::command::text;
 use crate::inside::SERVE;
 use crate::packages::entries;
-use crate::{Error, Kernel, Module, Token, Tools};
+use crate::{Error, Kernel, Module, Token, Tools, cr8};
 
 /// What `/dev/kvm` of an SVM host needs, the way outside, disks, and all that hosts' networks are made of.
 const MODULES: [&str; 21] = [
@@ -36,6 +36,19 @@ const MODULES: [&str; 21] = [
     "nf_conntrack_bridge",
     "overlay",
 ];
+
+/// The firmware for guests, from Debian's packages ovmf and seabios. The host has those files that this machine has.
+const FIRMWARE: [&str; 4] = [
+    "/usr/share/OVMF/OVMF_CODE_4M.fd",
+    "/usr/share/OVMF/OVMF_VARS_4M.fd",
+    "/usr/share/seabios/bios-256k.bin",
+    "/usr/share/seabios/vgabios-ramfb.bin",
+];
+
+/// KVM's module as the distribution signed it, for a kernel that rejects the changed one.
+const SIGNED_KVM: &str = "modules/signed-kvm-amd.ko";
+/// The consequence of an unchanged module.
+const NO_UEFI: &str = "a VM with UEFI firmware will crash the emulated host";
 
 /// The first program. The initramfs itself cannot be left by pivot_root(2), as a VMM does that steps into its sandbox: all goes
 /// on in a mount of it.
@@ -102,6 +115,13 @@ impl Copied {
     }
 }
 
+/// A host's initramfs.
+pub(crate) struct Image {
+    pub bytes: Vec<u8>,
+    /// Why the host cannot run UEFI firmware, if it cannot.
+    pub warning: Option<String>,
+}
+
 /// The initramfs of a host that is served by `server`, a program that calls [`crate::inside::serve`].
 pub(crate) fn build(
     kernel: &Kernel,
@@ -109,9 +129,12 @@ pub(crate) fn build(
     server: &Path,
     token: &Token,
     copied: &[Copied],
-) -> Result<Vec<u8>, Error> {
+) -> Result<Image, Error> {
     let mut archive = Archive::new();
-    let begin = format!("{BEGIN}/bin/emulated-host-server {SERVE}\npoweroff -f\n");
+    let begin = format!(
+        "{BEGIN}test -c /dev/kvm || {{ insmod /{SIGNED_KVM} && echo 'warning: the kernel rejects the changed kvm-amd: {NO_UEFI}'; }}\n\
+         /bin/emulated-host-server {SERVE}\npoweroff -f\n"
+    );
     archive
         .file("init", INIT.as_bytes())
         .file("begin", begin.as_bytes())
@@ -121,14 +144,30 @@ pub(crate) fn build(
         .file("etc/hosts", HOSTS.as_bytes())
         .file("etc/resolv.conf", RESOLV_CONF.as_bytes())
         .link("bin/sh", "busybox");
-    add_modules(&mut archive, &kernel.modules(&MODULES)?);
+    let mut modules = kernel.modules(&MODULES)?;
+    let warning = intercept_cr8(&mut modules, &mut archive)
+        .err()
+        .map(|why| format!("cannot change the module kvm-amd ({why}): {NO_UEFI}"));
+    add_modules(&mut archive, &modules);
     let mut all = vec![
         Copied::new(&tools.busybox, "/bin/busybox"),
         Copied::new(server, "/bin/emulated-host-server"),
     ];
     all.extend_from_slice(copied);
+    let firmware = FIRMWARE.into_iter().filter(|file| Path::new(file).exists());
+    all.extend(firmware.map(Copied::same));
     add_programs(&mut archive, &all)?;
-    Ok(archive.finish())
+    let bytes = archive.finish();
+    Ok(Image { bytes, warning })
+}
+
+/// Changes KVM's module among `modules` as [`cr8`] describes, and adds the original to the archive.
+fn intercept_cr8(modules: &mut [Module], archive: &mut Archive) -> Result<(), String> {
+    let kvm = modules.iter_mut().find(|module| module.name == cr8::MODULE);
+    let kvm = kvm.ok_or("it is built into the kernel")?;
+    let changed = cr8::with_intercept(&kvm.content)?;
+    archive.file(SIGNED_KVM, &std::mem::replace(&mut kvm.content, changed));
+    Ok(())
 }
 
 /// Adds modules and the list that says in which order they are loaded.
@@ -235,6 +274,17 @@ mod tests {
             libraries_in("\tlibz.so.1 => not found\n").unwrap_err(),
             "libz.so.1 => not found"
         );
+    }
+
+    #[test]
+    fn a_kvm_module_that_cannot_be_changed_is_kept() {
+        let module = Module {
+            name: cr8::MODULE.to_owned(),
+            content: b"unknown format".to_vec(),
+        };
+        let mut modules = [module.clone()];
+        assert!(intercept_cr8(&mut modules, &mut Archive::new()).is_err());
+        assert_eq!(modules, [module]);
     }
 
     #[test]

@@ -13,11 +13,13 @@
 //! machine's speed and less; everything else is as on a real host, and so are the guests, which run under KVM.
 //!
 //! Nothing is installed here: kernel and, where there is none, QEMU come from the distribution's packages, unpacked into a
-//! cache folder. The same kernel also makes a small Linux guest: see [`guest`].
+//! cache folder. The same kernel also makes a small Linux guest: see [`guest`]. The host has this machine's firmware for guests,
+//! and `cr8` changes its KVM so that UEFI firmware runs.
 
 pub mod archive;
 pub mod command;
 mod connection;
+mod cr8;
 pub mod guest;
 mod host;
 mod image;

@@ -98,6 +98,9 @@ fn run(arguments: RunArguments) -> Result<ExitCode, Error> {
         &spec,
         Lifetime::Starter,
     )?;
+    if let Some(warning) = host.warning() {
+        eprintln!("warning: {warning}");
+    }
     let (ended, end) = channel();
     let address = host.address().clone();
     let mut program = arguments.program.into_iter();

@@ -117,6 +117,8 @@ impl<'a> EmulatedHosts<'a> {
         let cache = cache_dir().map_err(failed)?;
         let (kernel, tools) = (linux::kernel(out)?, Tools::get(&cache).map_err(failed)?);
         let nft = command::find(network::NFT).map(|nft| Copied::new(nft, "/usr/sbin/nft"));
+        // Agents import VMDK and other foreign disk formats with it.
+        let qemu_img = command::find("qemu-img").map(|program| Copied::new(program, "/usr/bin/qemu-img"));
         let copied = [
             Copied::new(programs.daemon(Kind::Agent)?, "/bin/drover-agent"),
             Copied::new(programs.vmm()?, VMM),
@@ -125,13 +127,16 @@ impl<'a> EmulatedHosts<'a> {
             counts_instructions: false,
             memory_mib: memory_mib()?,
             server: std::env::current_exe().map_err(|error| CliError::io("ctl", &error))?,
-            copied: copied.into_iter().chain(nft).collect(),
+            copied: copied.into_iter().chain(nft).chain(qemu_img).collect(),
             ports: self.folder.plan.hosts.iter().map(|node| node.port).collect(),
             disks: vec![(self.disk()?, false)],
             log: self.console(),
         };
         out.note("booting the emulated machine for the hosts");
         let host = Host::spawn(&kernel, &tools, &spec, Lifetime::Detached).map_err(failed)?;
+        if let Some(warning) = host.warning() {
+            out.note(&format!("warning: {warning}"));
+        }
         let process = i32::try_from(host.pid()).ok().and_then(ProcessId::from_pid);
         let running = Running {
             process: process.ok_or_else(|| dev("the emulated machine exited at once"))?,
