@@ -1,12 +1,14 @@
 """Clusters of real processes: that of `ctl dev up`, and a controller alone."""
 
 import json
+import os
 import shutil
 import subprocess
 import tempfile
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,7 @@ import requests
 
 from machine import PATIENCE_S, PORTS, TARGET, daemon, run, until
 
-CTL = TARGET / "chaos-bin/ctl"
+CTL = Path(os.environ.get("DROVER_CTL", TARGET / "chaos-bin/ctl")).absolute()
 USER = "ada"
 PASSWORD = "correct horse battery"
 # A guest that takes little of the machine.
@@ -38,13 +40,23 @@ class Cluster:
         self.certificate = str(folder / leader / "data/api/cert.pem")
         # A new cluster agrees on what its members can do some moments after it has a leader.
         create = ("user", "create", USER, "--role", "admin", "--password-file", "-")
-        until("the first user", lambda: self.ctl(*create, stdin=PASSWORD))
-        self.token: str = self.ctl("token", "create", "tests", "--user", USER)["text"]
+        until("the first user", lambda: self.has_user() or self.ctl(*create, stdin=PASSWORD))
+
+    def has_user(self) -> bool:
+        return any(user["name"] == USER for user in self.ctl("user", "list"))
+
+    @cached_property
+    def token(self) -> str:
+        """A token of USER."""
+        return str(self.ctl("token", "create", "tests", "--user", USER)["text"])
+
+    def command(self, *words: str | Path) -> list[str | Path]:
+        """The command line of `ctl` for this cluster."""
+        return [CTL, "--context", self.folder / "client.json", *words]
 
     def ctl(self, *words: str, stdin: str = "") -> Any:
         """What `ctl -o json` prints."""
-        context = self.folder / "client.json"
-        return json.loads(run(CTL, "--context", context, "-o", "json", *words, stdin=stdin))
+        return json.loads(run(*self.command("-o", "json", *words), stdin=stdin))
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         """The answer to a request that must succeed. It waits out an election."""
@@ -74,9 +86,14 @@ def issue(folder: Path, role: str, name: str) -> dict[str, str]:
     return {"ca": f"{out}/ca.pem", "cert": f"{out}/{name}.pem", "key": f"{out}/{name}.key"}
 
 
+def dev_up(folder: Path, *options: str) -> None:
+    """Starts the processes of a development cluster that do not run."""
+    run(CTL, "dev", "up", "--state-dir", folder, "--no-linux", "--timeout=5m", *options, patience_s=600)
+
+
 @contextmanager
-def development_cluster() -> Iterator[Cluster]:
-    """Three controllers and three hosts."""
+def development_cluster(*options: str) -> Iterator[Cluster]:
+    """Three controllers and three hosts. `options` are for `ctl dev up`."""
     parent = tempfile.mkdtemp(prefix="drover-")
     folder = Path(parent, "dev")
     # In a session of its own, where no signal to the tests reaches it.
@@ -88,7 +105,7 @@ def development_cluster() -> Iterator[Cluster]:
         start_new_session=True,
     )
     try:
-        run(CTL, "dev", "up", "--state-dir", folder, "--no-linux", "--image", f"probe={TARGET}/guest/probe")
+        dev_up(folder, "--image", f"probe={TARGET}/guest/probe", *options)
         yield Cluster(folder)
     finally:
         guard.communicate(b"\n")

@@ -6,7 +6,6 @@ one's network. After `cargo xtask test operators` has built everything, this run
     target/python/bin/pytest chaos-tests/operators -k NAME
 """
 
-import json
 import os
 import resource
 import subprocess
@@ -21,23 +20,6 @@ from machine import TARGET, find_prometheus, has_kvm, leave_network, skip
 
 os.environ["HYPOTHESIS_STORAGE_DIRECTORY"] = str(TARGET / "python/hypothesis")
 
-# Outcome and reason of each test, which xtask reads from the file $DROVER_RESULTS.
-RESULTS: dict[str, tuple[str, str]] = {}
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    if report.failed:
-        RESULTS[report.nodeid] = ("failed", f"in its {report.when}, see above")
-    elif isinstance(report.longrepr, tuple):
-        RESULTS.setdefault(report.nodeid, ("skipped", report.longrepr[2].removeprefix("Skipped: ")))
-    elif report.when == "call":
-        RESULTS.setdefault(report.nodeid, ("passed", ""))
-
-
-def pytest_sessionfinish() -> None:
-    if file := os.environ.get("DROVER_RESULTS"):
-        Path(file).write_text(json.dumps(RESULTS))
-
 
 @pytest.fixture(scope="session")
 def prometheus_or_problem() -> Path | Exception | None:
@@ -51,10 +33,7 @@ def prometheus_or_problem() -> Path | Exception | None:
 @pytest.fixture(scope="session", autouse=True)
 def own_network(prometheus_or_problem: Path | Exception | None) -> None:
     """Comes after the download, for which there is no network later."""
-    try:
-        leave_network()
-    except OSError as error:
-        skip("private-network", f"cannot create a network namespace ({error}); run the tests as root")
+    leave_network()
     # Controllers inherit it; on real machines their systemd unit raises it.
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65536), hard))
@@ -64,6 +43,8 @@ def own_network(prometheus_or_problem: Path | Exception | None) -> None:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster for the tests of one file. It has hosts only where there is KVM."""
     with development_cluster() if has_kvm() else single_controller(tmp_path_factory.mktemp("c")) as started:
+        # Created now, because some tests occupy all connections.
+        assert started.token
         yield started
 
 

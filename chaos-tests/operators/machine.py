@@ -41,6 +41,14 @@ def skip(capability: str, reason: str) -> NoReturn:
 
 
 def leave_network() -> None:
+    """Calls `unshare_network`, and skips the test if this machine forbids it."""
+    try:
+        unshare_network()
+    except OSError as error:
+        skip("private-network", f"cannot create a network namespace ({error}); run the tests as root")
+
+
+def unshare_network() -> None:
     """Moves this process, and what it starts, into a network namespace that has only loopback."""
     user, group = os.geteuid(), os.getegid()
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET | (CLONE_NEWUSER if user else 0)):
@@ -64,9 +72,9 @@ def has_kvm() -> bool:
     return True
 
 
-def run(*words: str | Path, stdin: str = "", cwd: Path | None = None) -> str:
+def run(*words: str | Path, stdin: str = "", cwd: Path | None = None, patience_s: int = PATIENCE_S) -> str:
     """The output of a command that must succeed."""
-    ended = subprocess.run(words, input=stdin, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE_S)
+    ended = subprocess.run(words, input=stdin, cwd=cwd, capture_output=True, text=True, timeout=patience_s)
     if ended.returncode:
         raise ChildProcessError(f"{' '.join(map(str, words))}: {ended.stdout}{ended.stderr}".strip())
     return ended.stdout
@@ -82,16 +90,18 @@ def daemon(*words: str | Path) -> Iterator[None]:
             process.kill()
 
 
-def until(what: str, look: Callable[[], T | None]) -> T:
+def until(
+    what: str, look: Callable[[], T | None], patience_s: int = PATIENCE_S, interval_s: float = 0.1
+) -> T:
     """The first true value of `look`. A server that does not answer yet is asked again."""
-    deadline, problem = time.monotonic() + PATIENCE_S, None
+    deadline, problem = time.monotonic() + patience_s, None
     while time.monotonic() < deadline:
         try:
             if found := look():
                 return found
         except OSError as error:
             problem = error
-        time.sleep(0.1)
+        time.sleep(interval_s)
     raise AssertionError(f"waited in vain for {what}") from problem
 
 
