@@ -67,12 +67,17 @@ const TO_TEST: [Package; 5] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 5] = [
+const TO_TEST_ALL: [Package; 10] = [
     DPKG_DEV,
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
     ["fdisk", "util-linux", "util-linux"],
     ["mmdebstrap", "", ""],
+    ["ovmf", "", ""],
+    ["seabios", "", ""],
+    ["mtools", "", ""],
+    ["xfsprogs", "", ""],
+    ["xorriso", "", ""],
 ];
 
 /// Compiles libFuzzer.

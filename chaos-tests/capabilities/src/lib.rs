@@ -127,6 +127,8 @@ capabilities! {
     Qemu = "qemu",
     /// QEMU, a static busybox and a kernel are installed or available through apt.
     EmulatedHost = "emulated-host",
+    /// Debian's firmware and the programs that build guests for it are installed, and apt has the guests' packages.
+    FirmwareGuests = "firmware-guests",
 }
 
 impl Capability {
@@ -182,6 +184,7 @@ impl Capability {
             Self::Prometheus => packages::prometheus(),
             Self::Qemu => packages::qemu(),
             Self::EmulatedHost => packages::emulated_host(),
+            Self::FirmwareGuests => packages::firmware_guests(),
         };
         probe.err().map(|reason| reason.replace('\n', " "))
     }

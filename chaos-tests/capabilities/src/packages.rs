@@ -75,3 +75,20 @@ pub fn emulated_host() -> Probe {
         &["linux-image-cloud-amd64", "linux-image-virtual"],
     )
 }
+
+pub fn firmware_guests() -> Probe {
+    for (file, package) in [
+        ("/usr/share/OVMF/OVMF_CODE_4M.fd", "ovmf"),
+        ("/usr/share/seabios/vgabios-ramfb.bin", "seabios"),
+        ("cpio", "cpio"),
+        ("mformat", "mtools"),
+        ("mkfs.xfs", "xfsprogs"),
+        ("qemu-img", "qemu-utils"),
+        ("sfdisk", "fdisk"),
+        ("xorrisofs", "xorriso"),
+    ] {
+        installed(&[file], package)?;
+    }
+    // An archive with this kernel is Debian's, and has the other packages too.
+    present_or_in_apt(false, &["linux-image-cloud-amd64"])
+}

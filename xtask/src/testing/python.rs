@@ -1,10 +1,11 @@
-//! What needs Python's packages: its lints, and the suite `operators` (`chaos-tests/operators`), which pytest runs.
+//! What needs Python's packages: its lints, and the suites `operators` and `firmware-*`, which pytest runs.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use drover_capabilities::Capability;
 
@@ -16,8 +17,8 @@ use super::summary::TestResult;
 use crate::tool::{ROOT, ask, command};
 use crate::{Outcome, web};
 
-const SUITE: &str = "operators";
-const TESTS: &str = "chaos-tests/operators";
+const OPERATORS: &str = "chaos-tests/operators";
+const FIRMWARE: &str = "chaos-tests/firmware";
 const SETTINGS: &str = "chaos-tests/operators/pyproject.toml";
 
 /// Each lint's name among the tests, and its module with arguments.
@@ -32,7 +33,7 @@ const LINTS: [(&str, &[&str]); 3] = [
     ),
     (
         "Python: types (mypy)",
-        &["mypy", "--config-file", SETTINGS, "deploy", TESTS],
+        &["mypy", "--config-file", SETTINGS, "deploy", OPERATORS, FIRMWARE],
     ),
 ];
 
@@ -51,7 +52,7 @@ impl Environment {
             home: target.join("python"),
             target: target.to_owned(),
         };
-        let list = Path::new(ROOT).join(TESTS).join("requirements.txt");
+        let list = Path::new(ROOT).join(OPERATORS).join("requirements.txt");
         let wanted = read(&list)?;
         let installed = environment.home.join("installed");
         let is_current = read(&installed).is_ok_and(|found| found == wanted);
@@ -91,24 +92,79 @@ pub fn lints(context: &Context) -> impl Iterator<Item = Job<'_>> {
 
 /// The suite `operators`, with the programs that have been built.
 pub fn operators(context: &Context) -> Vec<Job<'_>> {
-    let job = Job::of_several(SUITE, Load::Guest, |slot| {
-        pytest(context, slot).unwrap_or_else(|why| vec![(SUITE.to_owned(), TestResult::Failed(why))])
-    });
-    vec![job.needing(&[Capability::Python])]
+    let run = Pytest {
+        suite: "operators",
+        folder: OPERATORS,
+        selection: "",
+        timeout: minutes(30),
+    };
+    vec![run.job(context, Load::Guest).needing(&[Capability::Python])]
+}
+
+pub fn firmware_bios(context: &Context) -> Vec<Job<'_>> {
+    firmware(context, "firmware-bios", "test_bios.py", minutes(30))
+}
+
+pub fn firmware_installer(context: &Context) -> Vec<Job<'_>> {
+    firmware(context, "firmware-installer", "test_installer.py", minutes(120))
+}
+
+/// It takes all other files, so that no test is left out.
+pub fn firmware_uefi(context: &Context) -> Vec<Job<'_>> {
+    let others = "not test_bios.py and not test_installer.py";
+    firmware(context, "firmware-uefi", others, minutes(120))
+}
+
+fn firmware<'a>(
+    context: &'a Context,
+    suite: &'static str,
+    selection: &'static str,
+    timeout: Duration,
+) -> Vec<Job<'a>> {
+    let run = Pytest {
+        suite,
+        folder: FIRMWARE,
+        selection,
+        timeout,
+    };
+    let needs = &[
+        Capability::Python,
+        Capability::EmulatedHost,
+        Capability::FirmwareGuests,
+    ];
+    vec![run.job(context, Load::Processor).needing(needs)]
+}
+
+/// One run of pytest.
+struct Pytest {
+    suite: &'static str,
+    folder: &'static str,
+    /// The expression for pytest's option `-k`; empty: all tests of the folder.
+    selection: &'static str,
+    timeout: Duration,
+}
+
+impl Pytest {
+    fn job(self, context: &Context, load: Load) -> Job<'_> {
+        Job::of_several(self.suite, load, move |slot| {
+            pytest(&self, context, slot)
+                .unwrap_or_else(|why| vec![(self.suite.to_owned(), TestResult::Failed(why))])
+        })
+    }
 }
 
 /// An error is a failure that is no test's.
-fn pytest(context: &Context, slot: &Slot) -> Outcome<Results> {
+fn pytest(run: &Pytest, context: &Context, slot: &Slot) -> Outcome<Results> {
     let environment = Environment::prepare(&context.target)?;
     if Capability::NewNode.missing().is_none() {
         web::install_all()?;
     }
-    let file = environment.home.join("results.json");
+    let file = environment.home.join(format!("{}.json", run.suite));
     // Those of an earlier run must not count.
     fs::write(&file, "{}").map_err(|error| format!("{}: {error}", file.display()))?;
-    let mut pytest = environment.module(&["pytest", TESTS]);
+    let mut pytest = environment.module(&["pytest", run.folder, "-k", run.selection]);
     pytest.env("DROVER_RESULTS", &file);
-    let ended = slot.run(&pytest, minutes(30)).and_then(Exited::success);
+    let ended = slot.run(&pytest, run.timeout).and_then(Exited::success);
     let reported: BTreeMap<String, (String, String)> =
         serde_json::from_str(&read(&file)?).map_err(|error| format!("{}: {error}", file.display()))?;
     if reported.values().all(|(outcome, _)| outcome != "failed") {
@@ -120,7 +176,7 @@ fn pytest(context: &Context, slot: &Slot) -> Outcome<Results> {
             "skipped" => TestResult::of_skip(&why, |capability| capability.missing().is_some()),
             _ => TestResult::Failed(why),
         };
-        (format!("{SUITE} {test}"), result)
+        (format!("{} {test}", run.suite), result)
     });
     Ok(results.collect())
 }

@@ -370,6 +370,33 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "firmware-bios",
+        tier: Tier::Rotating,
+        minutes: 8,
+        paths: &[
+            "vmm/",
+            "node-agent/",
+            "ctl/",
+            "emulated-host/",
+            "chaos-tests/firmware/",
+        ],
+        content: Content::Jobs(python::firmware_bios),
+    },
+    Suite {
+        name: "firmware-uefi",
+        tier: Tier::All,
+        minutes: 25,
+        paths: &[],
+        content: Content::Jobs(python::firmware_uefi),
+    },
+    Suite {
+        name: "firmware-installer",
+        tier: Tier::All,
+        minutes: 25,
+        paths: &[],
+        content: Content::Jobs(python::firmware_installer),
+    },
+    Suite {
         name: "emulated-cluster",
         tier: Tier::All,
         minutes: 30,

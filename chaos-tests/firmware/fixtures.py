@@ -1,0 +1,59 @@
+"""The suites `firmware-*`: Debian's firmware, boot loaders and installer in a development cluster.
+
+The hosts are emulated unless this machine has hardware virtualization. After `cargo xtask test firmware`
+has built everything, this runs some tests again:
+
+    target/python/bin/pytest chaos-tests/firmware -k NAME
+
+    DROVER_DEV_DIR   the folder of a development cluster to use instead of a new one. It gains the guests'
+                     images and the administrator of cluster.py. One test kills and restarts an agent.
+    DROVER_KEEP      if set, the VM of a failed test stays in that cluster
+    DROVER_CTL       the program ctl, with the daemons beside it; by default that of target/chaos-bin
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from vncdotool import api
+
+from cluster import Cluster, dev_up, development_cluster
+from guest_images import guest
+from machine import has_kvm, leave_network, until
+
+pytest.register_assert_rewrite("grub", "vms")
+
+
+def runs_firmware_natively() -> bool:
+    """Whether KVM has VMX or SVM here. kvm_pvm has neither."""
+    return has_kvm() and not Path("/sys/module/kvm_pvm").exists()
+
+
+@pytest.fixture(scope="session")
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """A cluster whose hosts have the guests of all selected tests."""
+    markers = (marker for test in request.session.items for marker in test.iter_markers("guests"))
+    names = {name for marker in markers for name in marker.args}
+    images = [f"--image={name}={guest(name)}" for name in sorted(names)]
+    # Later there may be no network to download their packages.
+    for font in ("grub-font.h", "memtest.iso"):
+        guest(font)
+    with ExitStack() as stack:
+        stack.callback(api.shutdown)
+        if folder := os.environ.get("DROVER_DEV_DIR"):
+            dev_up(Path(folder), *images)
+            started = Cluster(Path(folder).absolute())
+        elif runs_firmware_natively():
+            # Native hosts create a bridge.
+            leave_network()
+            started = stack.enter_context(development_cluster(*images))
+        else:
+            started = stack.enter_context(development_cluster("--emulate", *images))
+        until(
+            "the hosts to check their images",
+            lambda: all(image["blake3"] for image in started.ctl("image", "list") if image["name"] in names),
+            interval_s=1,
+        )
+        yield started

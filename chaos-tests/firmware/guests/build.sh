@@ -1,0 +1,198 @@
+#!/bin/bash
+# Builds guests for the firmware tests from Debian's packages, and prints their paths. It needs no privileges.
+#
+#   usage: build.sh NAME...
+#
+#   grub.iso       GRUB's menu on screen and serial port, for UEFI and BIOS
+#   data.iso       a CD with the label OTHER_CD that does not boot
+#   memtest.iso    memtest86+ as Debian ships it
+#   debian.qcow2   Debian's kernel on an xfs /boot, for UEFI; see debian-init.sh
+#   installer.iso  Debian's graphical installer, for BIOS; it reports that it has no NIC, then asks for the hostname
+#   appliance.ova  a VM whose disk has GRUB for BIOS
+#   grub-font.h    the glyphs of GRUB's font
+#
+# Guests and unpacked packages stay in target/firmware-guests. A guest is built again when a file of this folder changes.
+set -euo pipefail
+shopt -s inherit_errexit
+export PATH=$PATH:/usr/sbin:/sbin LC_ALL=C
+sources=$(dirname "$(realpath "$0")")
+cache=$(realpath -m "${CARGO_TARGET_DIR:-$sources/../../../target}")/firmware-guests
+
+# Prints the direct dependencies of package $1 whose names match $2.
+dependencies() {
+  apt-cache depends --important "$1" | sed -n "s/^ *Depends: \($2.*\)/\1/p"
+}
+
+# Prints the folder that holds the files of the given packages. The first one names it.
+unpacked() {
+  local folder=$cache/packages/$1 archive
+  if ! test -d "$folder"; then
+    mkdir archives
+    (cd archives && apt-get -qq -o APT::Sandbox::User="$(id -un)" download "$@" >&2)
+    for archive in archives/*; do dpkg-deb -x "$archive" unpacked; done
+    rm -r archives
+    mv unpacked "$folder"
+  fi
+  echo "$folder"
+}
+
+grub_files() {
+  unpacked grub-common grub-pc-bin grub-efi-amd64-bin
+}
+
+# Writes GRUB in format $1 to $2, for a configuration in the folder $3. It includes its font and all modules, so it keeps
+# working without its CD.
+grub_image() {
+  local grub platform=${1%-eltorito} drivers="biosdisk vbe"
+  grub=$(grub_files)
+  test "$platform" = i386-pc || drivers=efi_gop
+  tar -cf memdisk.tar -C "$grub/usr/share/grub" ascii.pf2
+  "$grub/usr/bin/grub-mkimage" -d "$grub/usr/lib/grub/$platform" -O "$1" -o "$2" -m memdisk.tar -p "$3" $drivers \
+    echo fat gfxterm iso9660 linux memdisk normal part_gpt part_msdos probe search serial tar test xfs
+}
+
+# Writes a FAT file system of $2 MiB to $1, with the content of the folder $3.
+fat() {
+  mformat -C -i "$1" -T $(($2 * 2048)) -h 64 -s 32 ::
+  mcopy -s -i "$1" "$3"/* ::
+}
+
+# Copies the file $1 into disk.raw, at $2 MiB.
+place() {
+  dd if="$1" of=disk.raw bs=1M seek="$2" conv=notrunc,sparse status=none
+}
+
+# Packs the folder `root` as an initramfs.
+initramfs() {
+  (cd root && find . | cpio -o -H newc -R 0:0 --quiet) | gzip -1
+}
+
+# Packs the folder `cd` as an ISO with the label $1. Further arguments are options of mkisofs.
+iso() {
+  xorrisofs -quiet -o "$name" -r -V "$@" cd
+}
+
+# Like `iso`, with GRUB for BIOS and the configuration $1.
+bootable_iso() {
+  install -D -m 644 "$sources/$1" cd/grub/grub.cfg
+  grub_image i386-pc-eltorito cd/grub/bios.img /grub
+  iso "$2" -b grub/bios.img -no-emul-boot -boot-load-size 4 -boot-info-table "${@:3}"
+}
+
+build_grub() {
+  mkdir -p cd esp/EFI/BOOT
+  grub_image x86_64-efi esp/EFI/BOOT/BOOTX64.EFI /grub
+  fat cd/esp.img 1 esp
+  bootable_iso menu.cfg GRUB_CD -eltorito-alt-boot -e esp.img -no-emul-boot
+}
+
+build_data() {
+  mkdir cd
+  iso OTHER_CD
+}
+
+build_memtest() {
+  cp "$(unpacked memtest86+)/usr/lib/memtest86+/memtest86+x64.iso" "$name"
+}
+
+build_grub-font() {
+  cp "$(grub_files)/usr/share/grub/ascii.h" "$name"
+}
+
+# Adds the module $2 of the kernel in the folder $1 to `root`, after the modules that it needs.
+add_module() {
+  local file needed module=${2//-/_}
+  file=$(find "$1" -name "${module//_/[-_]}.ko*")
+  # Without a file it is built in.
+  if test -z "$file" || test -e "root/modules/$module.ko"; then return; fi
+  xz -dcf "$file" >"root/modules/$module.ko"
+  for needed in $(sed -zn 's/^depends=//p' "root/modules/$module.ko" | tr ',\0' '  '); do add_module "$1" "$needed"; done
+  echo "$module.ko" >>root/modules/order
+}
+
+build_debian() {
+  local kernel tools program module library
+  kernel=$(unpacked $(dependencies linux-image-cloud-amd64 linux-image-))
+  tools=$(unpacked efibootmgr busybox-static $(dependencies efibootmgr 'lib[ep]'))
+  mkdir -p root/{bin,modules} esp/EFI/{BOOT,debian}
+  install "$sources/debian-init.sh" root/init
+  for program in busybox efibootmgr; do cp "$(find "$tools" -type f -path "*bin/$program")" root/bin; done
+  for library in $(LD_LIBRARY_PATH=$tools/usr/lib/x86_64-linux-gnu ldd root/bin/efibootmgr | grep -o '/[^ ]*'); do
+    install -D "$library" "root${library#"$tools"}"
+  done
+  for module in virtio_pci virtio_blk efivarfs vfat nls_cp437 nls_ascii; do add_module "$kernel" $module; done
+  initramfs >initrd.img
+  cp "$kernel"/boot/vmlinuz-* vmlinuz
+  cp "$sources/debian.cfg" grub.cfg
+
+  # The prototype file of mkfs.xfs(8). The file system cannot be smaller.
+  printf '%s\n' unused '0 0' 'd--755 0 0' 'vmlinuz ---644 0 0 vmlinuz' 'initrd.img ---644 0 0 initrd.img' \
+    'grub d--755 0 0' 'grub.cfg ---644 0 0 grub.cfg' '$' '$' >prototype
+  truncate -s 300M boot.img
+  mkfs.xfs -q -p prototype boot.img
+  grub_image x86_64-efi esp/EFI/debian/grubx64.efi '(,gpt2)/grub'
+  cp esp/EFI/debian/grubx64.efi esp/EFI/BOOT/BOOTX64.EFI
+  fat esp.img 8 esp
+  truncate -s 310M disk.raw
+  printf '%s\n' 'label: gpt' 1MiB,8MiB,uefi 9MiB,300MiB,linux | sfdisk --quiet disk.raw
+  place esp.img 1
+  place boot.img 9
+  qemu-img convert -f raw -O qcow2 disk.raw "$name"
+}
+
+build_installer() {
+  local package images steps=root/var/lib/dpkg/info
+  package=$(apt-cache pkgnames debian-installer- | grep -- -netboot-amd64 | sort -V | tail -1)
+  images=$(echo "$(unpacked "$package")"/usr/lib/debian-installer/images/*/amd64/gtk/debian-installer/amd64)
+  mkdir cd root
+  gzip -dc "$images/initrd.gz" | cpio -idm --quiet -D root --nonmatching 'dev/*'
+  # Two thirds of it are drivers for other hardware, speech and translations.
+  find root -name '*.ko*' -path '*/modules/*' ! -path '*/drivers/virtio/*' ! -name 'evdev.ko*' -delete
+  rm -rf root/usr/share/locale/* root/usr/lib/*/espeak-ng-data
+  sed -zi -E 's/\n[A-Za-z]+-[^ :]+\.UTF-8:[^\n]*(\n [^\n]*)*//g' $steps/*.templates
+  # These steps precede the hostname, and take minutes in an emulated host.
+  rm -f $steps/{localechooser,brltty-udeb,espeakup-udeb,console-setup-udeb,ethdetect}.postinst
+  install "$sources/installer-hostname.sh" $steps/netcfg.postinst
+  initramfs >cd/initrd.gz
+  cp "$images/linux" cd
+  bootable_iso installer.cfg INSTALLER
+}
+
+build_appliance() {
+  install -D -m 644 "$sources/menu.cfg" files/grub/grub.cfg
+  fat boot.img 3 files
+  grub_image i386-pc core.img '(,msdos1)/grub'
+  cat "$(grub_files)/usr/lib/grub/i386-pc/boot.img" core.img >disk.raw
+  truncate -s 4M disk.raw
+  # boot.img has code for floppy disks in place of the partition table.
+  dd if=/dev/zero of=disk.raw bs=1 seek=446 count=64 conv=notrunc status=none
+  echo '1MiB,3MiB,1,*' | sfdisk --quiet --wipe never disk.raw
+  place boot.img 1
+  qemu-img convert -f raw -O vmdk -o subformat=streamOptimized disk.raw appliance-disk1.vmdk
+  sed "s/@SIZE@/$(stat -c %s appliance-disk1.vmdk)/" "$sources/appliance.ovf" >appliance.ovf
+  sha256sum appliance.ovf appliance-disk1.vmdk | sed -E 's/(\w+)  (.*)/SHA256(\2)= \1/' >appliance.mf
+  tar --format=ustar -cf "$name" appliance.ovf appliance.mf appliance-disk1.vmdk
+}
+
+mkdir -p "$cache/packages"
+# Suites run side by side.
+exec 9>"$cache/lock"
+flock 9
+trap 'rm -rf "$cache/work"' EXIT
+digest=$(cat "$sources"/* | sha256sum)
+for name in "$@"; do
+  if ! declare -F "build_${name%.*}" >/dev/null; then
+    echo "unknown guest \"$name\"; the head of $0 lists the guests" >&2
+    exit 2
+  fi
+  if ! test -e "$cache/$name" || test "$(cat "$cache/.$name.sources")" != "$digest"; then
+    rm -rf "$cache/work"
+    mkdir "$cache/work"
+    cd "$cache/work"
+    "build_${name%.*}"
+    mv "$name" "$cache"
+    cd "$cache"
+    echo "$digest" >"$cache/.$name.sources"
+  fi
+  echo "$cache/$name"
+done

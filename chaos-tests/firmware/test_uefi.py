@@ -1,0 +1,50 @@
+"""Guests of OVMF."""
+
+import pytest
+
+from cluster import Cluster
+from grub import check_grub_on_cd
+from vms import SLOW_PATIENCE_S, new_vm
+
+
+@pytest.mark.guests("grub.iso")
+def test_grub_boots_from_a_cd_by_uefi(cluster: Cluster) -> None:
+    check_grub_on_cd(cluster, "uefi", "efi")
+
+
+@pytest.mark.guests("memtest.iso")
+def test_memtest_runs_and_opens_its_menu(cluster: Cluster) -> None:
+    """Under BIOS it writes to VGA text memory, which the screen does not show."""
+    with new_vm(cluster, "memtest") as vm:
+        vm.create("--boot=uefi", "--cdrom=memtest.iso", "--memory=128MiB")
+        with vm.screen() as screen:
+            screen.wait_for("Status: Testing", SLOW_PATIENCE_S)
+            text = screen.text()
+            assert "Memtest86+" in text
+            assert "Errors: 0" in text
+            screen.press("f1")
+            screen.wait_for("Test selection", SLOW_PATIENCE_S)
+
+
+@pytest.mark.guests("debian.qcow2")
+def test_debian_boots_by_its_entry_after_a_migration_and_a_failover(cluster: Cluster) -> None:
+    """guests/debian-init.sh describes the guest's heartbeat."""
+    with new_vm(cluster, "debian") as vm:
+        vm.ctl("volume", "create", f"{vm.name}-root", "--image=debian.qcow2")
+        vm.create("--boot=auto", f"--disk={vm.name}-root", "--memory=256MiB", "--restart=on-failure")
+        boot, entry, entries = vm.wait_for_console(r"boot=(\w+) by=(\S*) entries=(\S*)\s").groups()
+        assert vm.show()["spec"]["boot"] == "uefi"
+        assert entry != "debian"
+        assert ",debian," in entries
+
+        # The same boot writes another variable on the target.
+        vm.migrate()
+        vm.ctl("vm", "send-keys", vm.name, "--text", "migrated")
+        vm.ctl("vm", "send-keys", vm.name, "enter")
+        vm.wait_for_console(rf"boot={boot} \S+ entries=\S*,migrated,")
+
+        with vm.host_lost() as lost:
+            entry, entries = vm.wait_for_console(rf"boot=(?!{boot})\w+ by=(\S*) entries=(\S*)\s").groups()
+            assert vm.host() != lost
+        assert entry == "debian"
+        assert ",migrated," in entries

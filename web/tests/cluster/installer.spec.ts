@@ -1,0 +1,81 @@
+// Debian's graphical installer on a VM's screen. chaos-tests/firmware/test_installer.py starts the VM, and checks the
+// hostname that the installer has received. With DROVER_SCREENSHOTS=1 this writes the picture of the screen for the docs.
+
+import { expect as expectSoon, type Locator, test } from "@playwright/test";
+
+import type { Vm } from "../../src/api/types";
+import { call, logIn } from "./session";
+
+const { DROVER_VM: vm = "", DROVER_TEXT_BEFORE: before = "", DROVER_TEXT_AFTER: after = "" } = process.env;
+
+/** A guest in an emulated host takes minutes to draw a page or to migrate. */
+const TIMEOUT_MS = 1_200_000;
+const expect = expectSoon.configure({ timeout: TIMEOUT_MS });
+
+/** Places in the installer's window of 1024 by 768 pixels. */
+const SCREEN_WIDTH = 1024;
+const ERROR_ICON = { x: 32, y: 152, width: 1, height: 1 };
+const CONTINUE = { x: 960, y: 742 };
+const FIELD = { x: 24, y: 221, width: 970, height: 14 };
+const FIELD_END = { x: 980, y: 228, width: 1, height: 1 };
+/** The narrowest average width of a character in the field, in pixels. */
+const CHARACTER_WIDTH = 6;
+
+test.use({ viewport: { width: 1300, height: 1050 } });
+
+/** Red, green, blue and alpha of each pixel in an area, row by row. */
+function pixels(canvas: Locator, area: typeof FIELD): Promise<number[]> {
+  return canvas.evaluate(
+    (element: HTMLCanvasElement, { x, y, width, height }) => [
+      ...(element.getContext("2d")?.getImageData(x, y, width, height).data ?? []),
+    ],
+    area,
+  );
+}
+
+/** The distance from the field's left edge to its last dark pixel. */
+async function textWidth(canvas: Locator): Promise<number> {
+  const reds = (await pixels(canvas, FIELD)).filter((_, index) => index % 4 === 0);
+  return Math.max(...reds.map((red, index) => (red < 128 ? index % FIELD.width : 0)));
+}
+
+async function clickContinue(canvas: Locator): Promise<void> {
+  const scale = (await canvas.evaluate((element) => element.clientWidth)) / SCREEN_WIDTH;
+  await canvas.click({ position: { x: CONTINUE.x * scale, y: CONTINUE.y * scale } });
+}
+
+test("the installer takes keys and clicks before and after a migration", async ({ page }) => {
+  test.setTimeout(3 * TIMEOUT_MS);
+  const canvas = page.locator("canvas");
+  const showsError = async () => {
+    const [red = 0, green = 0] = await pixels(canvas, ERROR_ICON);
+    return red > green + 40;
+  };
+  const showsField = async () => (await pixels(canvas, FIELD_END)).every((value) => value === 255);
+  const type = async (text: string, widthBefore: number) => {
+    await page.keyboard.type(text, { delay: 50 });
+    await expect.poll(() => textWidth(canvas)).toBeGreaterThan(widthBefore + text.length * CHARACTER_WIDTH);
+  };
+  const read = () => call<Vm>(page, `GET /vms/${vm}`);
+
+  await logIn(page, `/vms/${vm}`);
+  await page.getByRole("link", { name: "Screen" }).click();
+  await expect.poll(showsError, "the installer reports that it has no NIC").toBe(true);
+  await clickContinue(canvas);
+  await expect.poll(showsField, "the installer asks for the hostname").toBe(true);
+  // It replaces the default, which is selected.
+  await type(before, 0);
+
+  let reconnections = 0;
+  page.on("websocket", () => reconnections++);
+  const to = (await read()).placement.host === "host1" ? "host2" : "host1";
+  await call(page, "POST /migrations", { vm, to });
+  await expect.poll(read).toMatchObject({ migration: null });
+  expectSoon(await read()).toMatchObject({ state: "running", placement: { host: to } });
+
+  await type(after, await textWidth(canvas));
+  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: "../docs/images/screen.png" });
+  await clickContinue(canvas);
+  await expect.poll(showsField, "the installer leaves the question").toBe(false);
+  expect(reconnections).toBe(0);
+});
