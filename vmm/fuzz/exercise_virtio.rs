@@ -1,4 +1,4 @@
-//! What the fuzz targets `virtio`, `rng`, `nic`, `balloon`, `console` and `vsock` do with their bytes; the corpus test of the main workspace does the same.
+//! What the fuzz targets `virtio`, `rng`, `nic`, `balloon`, `console`, `vsock`, `cd` and `tablet` do with their bytes; the corpus test of the main workspace does the same.
 //!
 //! The first byte is a number of accesses, 12 bytes each: what kind, where (16 bits), how many bytes, and the bytes. What follows is the memory
 //! that the queues stand in, beginning with descriptors. A NIC gets before its driver's bytes those of a number of frames from outside: a byte that
@@ -15,16 +15,18 @@ mod port;
 #[path = "../tests/common/vsock.rs"]
 mod vsocked;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ballooned::{Ballooned, INFLATE};
-use driver::{DATA, DESCRIPTORS, Rig};
+use driver::{DATA, DESCRIPTORS, Rig, Ring};
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::virtio::Device;
 use drover_vmm::devices::virtio::blk::Blk;
 use drover_vmm::devices::virtio::blk::disk::Disk;
+use drover_vmm::devices::virtio::cd::{Cd, CdDrive};
 use drover_vmm::devices::virtio::rng::Rng;
+use drover_vmm::devices::virtio::tablet::Tablet;
 use drover_vmm::devices::virtio::vsock::packet::{Op, PortPair};
 use nic::Nic;
 use port::Ported;
@@ -38,8 +40,8 @@ pub const FRAMES_MAX: u8 = 16;
 /// Steps of the device after each access.
 const STEPS: usize = 16;
 
-/// A disk whose file is gone when it is closed.
-fn disk() -> Disk {
+/// Opens a file of zeroes that is gone when it is closed.
+fn temporary<T>(open: impl FnOnce(&Path) -> T) -> T {
     let name = format!(
         "drover-fuzz-{}-{:?}",
         std::process::id(),
@@ -49,9 +51,13 @@ fn disk() -> Disk {
     std::fs::File::create(&path)
         .and_then(|file| file.set_len(DISK_BYTES))
         .expect("a temporary file");
-    let disk = Disk::open(&path, false, "fuzz").expect("a disk");
+    let opened = open(&path);
     std::fs::remove_file(&path).expect("the file was there");
-    disk
+    opened
+}
+
+fn disk() -> Disk {
+    temporary(|path| Disk::open(path, false, "fuzz").expect("a disk"))
 }
 
 /// Lets the device work, and again after each of the accesses.
@@ -231,4 +237,50 @@ pub fn vsock(bytes: &[u8]) {
     made.goes(packet(pair, Op::Request, [0; 4]), &[]);
     let (header, _) = made.comes(100).expect("the device does not work after a reset");
     assert_eq!((header.op, header.pair), (Some(Op::Reset), pair));
+}
+
+/// The same of a CD-ROM drive, whose control queue and request queue get the same bytes.
+pub fn cd(bytes: &[u8]) {
+    let Some((&count, bytes)) = bytes.split_first() else {
+        return;
+    };
+    let accesses = ACCESSES_MAX.min(usize::from(count)) * ACCESS_BYTES;
+    let (accesses, memory) = bytes.split_at(accesses.min(bytes.len()));
+    let model = || {
+        Arc::new(CdDrive::new(
+            Some(temporary(|path| Cd::open(path).expect("a CD"))),
+            0,
+        ))
+    };
+    let (mut rig, mut requests) = (Rig::new(model()), Ring::new(2));
+    rig.start();
+    requests.set_up(&rig);
+    for at in [DESCRIPTORS, requests.at(0), DATA] {
+        rig.write(at, &memory[..memory.len().min(0x8000)]);
+    }
+    drive(&rig, accesses);
+    if let Err(what) = Rig::new(model()).device.restore(&rig.device.save()) {
+        panic!("a saved CD-ROM drive is refused: {what}");
+    }
+    rig.start();
+    requests.set_up(&rig);
+    requests.submit(&rig, 0, &[(DATA, 51, false), (DATA + 0x100, 108, true)]);
+    rig.run();
+    assert_eq!(
+        requests.used(&rig),
+        [(0, 108)],
+        "the drive does not work after a reset"
+    );
+}
+
+/// The same of a tablet.
+pub fn tablet(bytes: &[u8]) {
+    let tablet = Arc::new(Tablet::new().expect("a tablet"));
+    if let Some(mut rig) = of_one_queue(tablet.clone(), bytes) {
+        rig.submit(&[(DATA, 8, true)]);
+        rig.run();
+        tablet.report(Some((1, 2)), 0, 0);
+        rig.run();
+        assert_eq!(rig.used(), [(0, 8)], "the tablet does not work after a reset");
+    }
 }

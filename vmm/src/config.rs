@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, slots};
 pub use drover_vmm_config::*;
 
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs, Nic};
@@ -12,6 +12,7 @@ use crate::devices::virtio::blk::disk::Disk;
 use crate::devices::virtio::blk::fence::{Fence, FencingToken};
 use crate::devices::virtio::blk::file::FileDisk;
 use crate::devices::virtio::blk::nbd::{DiskOnExport, NbdDisk};
+use crate::devices::virtio::cd::Cd;
 use crate::devices::virtio::net;
 use crate::devices::virtio::net::tap::{EarlyOpen, Tap};
 
@@ -86,7 +87,11 @@ pub fn open_devices(config: &Config) -> Result<DeviceSpecs, ApiError> {
     specs.extend(plain(config.rng, DeviceSpec::Rng));
     for disk in &config.disks {
         let opened = open_disk(disk, config.epoch)?;
-        specs.push((disk.slot, DeviceSpec::Disk(opened, disk_queues(config))));
+        let spec = match disk.uefi_variables {
+            true => DeviceSpec::Variables(opened),
+            false => DeviceSpec::Disk(opened, disk_queues(config)),
+        };
+        specs.push((disk.slot, spec));
     }
     for nic in &config.nics {
         let tap = Tap::find(&nic.tap, early, nic_pairs(config))?;
@@ -104,6 +109,13 @@ pub fn open_devices(config: &Config) -> Result<DeviceSpecs, ApiError> {
     }
     specs.extend(plain(config.console, DeviceSpec::Console));
     specs.extend(plain(config.vsock, DeviceSpec::Vsock));
+    if let Some(drive) = &config.cd_drive {
+        let cd = drive.path.as_deref().map(Cd::open).transpose()?;
+        specs.push((Some(slots::CD_DRIVE), DeviceSpec::CdDrive(cd, drive.revision)));
+    }
+    if config.firmware.is_some() {
+        specs.push((Some(slots::TABLET), DeviceSpec::Tablet));
+    }
     let number = |slot| usize::try_from(slot).expect("a checked slot");
     let specs = specs.into_iter();
     Ok(specs.map(|(slot, spec)| (slot.map(number), spec)).collect())

@@ -9,15 +9,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::vmm_server::{Vmm, VmmServer};
 use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest, DestroyRequest,
     DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GrantRequest, OutcomeRequest,
-    PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ResizeDiskRequest, SetMemoryRequest,
-    StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest,
-    WriteConsoleRequest, WriteConsoleResponse,
+    PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse,
+    ResizeDiskRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest,
+    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::net::{UnixListener, UnixStream};
@@ -27,6 +28,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
+use crate::devices::screen::picture::Reading;
 use crate::machine::Machine;
 use crate::{connect, forecast};
 
@@ -169,6 +171,49 @@ impl Vmm for Service {
             Ok(WriteConsoleResponse { accepted })
         })
         .await
+    }
+
+    async fn read_screen(
+        &self,
+        request: Request<ReadScreenRequest>,
+    ) -> Result<Response<ReadScreenResponse>, Status> {
+        let request = request.into_inner();
+        self.check_names(&request.vm, request.epoch)?;
+        let until = Instant::now() + wait_of(request.wait_ms);
+        loop {
+            let request = request.clone();
+            match self
+                .blocking(move |machine| machine.read_screen(&request))
+                .await?
+                .into_inner()
+            {
+                Reading::Unchanged(_, next) if next <= until => tokio::time::sleep_until(next.into()).await,
+                Reading::Unchanged(response, _) => {
+                    tokio::time::sleep_until(until.into()).await;
+                    return Ok(Response::new(response));
+                }
+                Reading::Changed(response) => return Ok(Response::new(response)),
+            }
+        }
+    }
+
+    async fn write_screen(
+        &self,
+        request: Request<WriteScreenRequest>,
+    ) -> Result<Response<WriteScreenResponse>, Status> {
+        let request = request.into_inner();
+        self.check_names(&request.vm, request.epoch)?;
+        self.blocking(move |machine| {
+            machine
+                .write_screen(&request)
+                .map(|accepted| WriteScreenResponse { accepted })
+        })
+        .await
+    }
+
+    async fn set_cd(&self, request: Request<SetCdRequest>) -> Result<Response<VmmInfo>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |machine| machine.set_cd(&request)).await
     }
 
     async fn connect_port(

@@ -7,8 +7,8 @@
 //!                            incoming ─────┘          │        saved and restored together
 //!                                                     ├── memory · dirty · reclaim
 //!                                                     ├── cpu (profile, state, clock) · vcpu (threads)
-//!                                                     ├── boot (kernel images)
-//!                                                     └── devices (serial console, power ports, PCI with virtio)
+//!                                                     ├── boot (kernel images, firmware)
+//!                                                     └── devices (serial console, power ports, PCI with virtio, chipset)
 //! ```
 //!
 //! All of it runs in a [`sandbox`]: what it needs is opened before ([`opened`]), or passed by the agent.

@@ -14,6 +14,7 @@ mod hotplug;
 mod incoming;
 mod migration;
 mod outgoing;
+mod screen;
 mod snapshot_engine;
 mod snapshots;
 
@@ -44,7 +45,7 @@ use crate::time::{NS_PER_S, boottime_ns};
 use crate::vm::{Shape, Vm};
 use crate::{boot, fd, snapshot, version};
 
-/// Longest sleep of the watch thread, ms; only so that it notices when its machine is gone.
+/// Longest sleep of the watch thread, ms, after which it notices viewers that have gone, or that its machine has.
 const WATCH_PERIOD_MS: u16 = 1000;
 
 struct Core {
@@ -84,30 +85,24 @@ pub struct Machine {
     exit: watch::Sender<bool>,
 }
 
-fn shape(config: &Config) -> Shape {
-    Shape {
-        vcpus: config.vcpus,
-        memory_bytes: config.memory_bytes(),
-        huge_pages: config.huge_pages,
-        profile: config.cpu_profile,
-        device_model: config.offered_device_model(),
-    }
-}
-
 /// Builds the VM, or returns its resources if it will be built on passed memory.
 fn build(config: &Config, resources: VmResources) -> Result<(Option<Vm>, Option<VmResources>), ApiError> {
     let Some(memory) = &resources.memory else {
         return Ok((None, Some(resources)));
     };
-    let vm = Vm::build_with(shape(config), &resources.kvm, memory)?;
+    let vm = Vm::build_with(Shape::of(config), &resources.kvm, memory)?;
     let read = |images: &boot::Images| images.read(config, &resources.device_specs);
     let bootable = resources.images.as_ref().map(read).transpose()?;
-    vm.add_devices(resources.device_specs)?;
+    let variables = vm.add_devices(resources.device_specs)?;
     if let Some(files) = &resources.snapshot {
         snapshot::load::restore(&vm, config, files)?;
     } else if let Some(bootable) = bootable {
         let entry = boot::load(vm.memory(), &bootable, config.vcpus)?;
         vm.boot(&config.optional_cpu_features, entry)?;
+        vm.memory().forget_written();
+    } else if let (Some(firmware), Some(chipset)) = (&resources.firmware, &vm.devices().chipset) {
+        firmware.load(config, vm.memory(), chipset, variables.as_deref())?;
+        vm.boot(&config.optional_cpu_features, None)?;
         vm.memory().forget_written();
     }
     Ok((Some(vm), None))
@@ -348,6 +343,7 @@ impl Machine {
         if let Some(level) = self.vm().and_then(|vm| vm.devices().manager.balloon_level()) {
             core.balloon_report.update(Instant::now(), level);
         }
+        self.expire_viewers(&core);
         self.apply_run_permission(&mut core);
     }
 

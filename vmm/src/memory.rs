@@ -5,6 +5,8 @@
 //!   region 0              no memory                        region 1
 //! ```
 //!
+//! A VM with firmware has another region, the last 4 MiB of the hole, in addition to its memory.
+//!
 //! It is a shared file, so that another process can map the same pages. Every write of the VMM through `vm-memory`
 //! marks its page in a bitmap, because KVM's dirty log contains only writes of vCPUs and of the kernel. A page that
 //! was never written is a hole in the file, unless another page of the same huge page was written: then it is zero.
@@ -12,6 +14,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +32,7 @@ use vm_memory::{
 };
 
 use crate::backing::{self, PAGE};
+use crate::devices::pci;
 use crate::holes;
 
 pub mod slots;
@@ -38,6 +42,10 @@ mod userfault;
 pub const HOLE_START: u64 = 3 << 30;
 /// End of the hole, and start of the remaining memory.
 pub const HOLE_END: u64 = 4 << 30;
+/// The region of a firmware, which vCPUs can only read.
+pub const FIRMWARE: Range<u64> = HOLE_END - (4 << 20)..HOLE_END;
+/// KVM's own pages on Intel hosts without unrestricted guests: one for an identity map, then three for a task-state segment.
+pub const KVM_PAGES: Range<u64> = 0xfeff_c000..0xff00_0000;
 
 /// Largest piece that is mapped, and registered with KVM, as one. KVM returns the dirty log of a piece as a whole:
 /// for a large guest that would take tens of MiB.
@@ -80,6 +88,19 @@ pub fn layout(bytes: u64) -> Layout {
     regions
 }
 
+/// The regions of a guest with `bytes` of memory and a firmware.
+pub fn layout_with_firmware(bytes: u64) -> Layout {
+    let (mut regions, gpa) = (layout(bytes), FIRMWARE.start);
+    let len = FIRMWARE.end - gpa;
+    regions.insert(1, Region { gpa, len });
+    regions
+}
+
+/// The size of all regions, bytes.
+pub fn total_bytes(regions: &Layout) -> u64 {
+    regions.iter().map(|region| region.len).sum()
+}
+
 /// Splits regions so that no piece is larger than `most`.
 fn split_regions(regions: &Layout, most: u64) -> Layout {
     let pieces = |region: &Region| {
@@ -96,7 +117,7 @@ fn split_regions(regions: &Layout, most: u64) -> Layout {
 
 /// The ranges of pages `first .. first + count`: (piece, offset in it, length), bytes.
 fn ranges(pieces: &Layout, first: u64, count: u64) -> Result<Vec<(usize, u64, u64)>, ApiError> {
-    let total: u64 = pieces.iter().map(|region| region.len).sum();
+    let total = total_bytes(pieces);
     let end = first
         .checked_add(count)
         .and_then(|end| end.checked_mul(PAGE))
@@ -168,14 +189,14 @@ impl Memory {
             "guest memory is whole MiB"
         );
         let file = backing::create(bytes, huge_pages)?;
-        Self::map_file(&file, bytes, huge_pages)
+        Self::map_file(&file, layout(bytes), huge_pages)
     }
 
-    /// Maps `bytes` of another VMM's memory read-only: until [`Memory::open`] nothing in this process, nor KVM on its
+    /// Maps another VMM's memory read-only: until [`Memory::open`] nothing in this process, nor KVM on its
     /// behalf, can write to it.
-    pub fn adopt(file: &File, bytes: u64, huge_pages: bool) -> Result<Self, ApiError> {
-        check_adopted(file, bytes)?;
-        let memory = Self::map_file(file, bytes, huge_pages)?;
+    pub fn adopt(file: &File, layout: Layout, huge_pages: bool) -> Result<Self, ApiError> {
+        check_adopted(file, total_bytes(&layout))?;
+        let memory = Self::map_file(file, layout, huge_pages)?;
         memory.protect(ProtFlags::PROT_READ)?;
         Ok(memory)
     }
@@ -207,9 +228,9 @@ impl Memory {
             .file()
     }
 
-    /// Maps `file`, which is `bytes` long.
-    pub fn map_file(file: &File, bytes: u64, huge_pages: bool) -> Result<Self, ApiError> {
-        let layout = layout(bytes);
+    /// Maps `file`, which has the size of `layout`.
+    pub fn map_file(file: &File, layout: Layout, huge_pages: bool) -> Result<Self, ApiError> {
+        let bytes = total_bytes(&layout);
         let pieces = split_regions(&layout, PIECE_BYTES_MAX);
         let mut ranges = Vec::with_capacity(pieces.len());
         let mut offset = 0;
@@ -257,7 +278,22 @@ impl Memory {
         ranges(&self.pieces, first, count)
     }
 
-    /// All memory, bytes.
+    /// Whether it has the region of a firmware.
+    pub fn has_firmware(&self) -> bool {
+        self.layout.iter().any(|region| region.gpa == FIRMWARE.start)
+    }
+
+    /// The addresses to which the guest may map the registers of devices. Firmware chooses them by the size of the memory.
+    pub fn pci_window(&self) -> Range<u64> {
+        const LOWEST: u64 = 2 << 30;
+        match (self.has_firmware(), self.layout[0].len <= LOWEST) {
+            (false, _) => pci::MMIO,
+            (true, true) => LOWEST..pci::IO_APIC,
+            (true, false) => HOLE_START..pci::IO_APIC,
+        }
+    }
+
+    /// All regions, bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -574,7 +610,7 @@ mod tests {
         let first = Memory::new(bytes, true).unwrap();
         let last = first.pages() - 1;
         first.write_pages(last, &[5; PAGE_SIZE]).unwrap();
-        let second = Memory::adopt(first.file(), bytes, true).unwrap();
+        let second = Memory::adopt(first.file(), layout(bytes), true).unwrap();
         let mut page = [0; PAGE_SIZE];
         second.read_pages(last, &mut page).unwrap();
         assert_eq!(page, [5; PAGE_SIZE]);
@@ -598,7 +634,7 @@ mod tests {
     fn memory_of_the_wrong_size_or_read_only_is_not_adopted() {
         let memory = Memory::new(2 << 20, true).unwrap();
         for bytes in [1 << 20, 3 << 20] {
-            let fault = Memory::adopt(memory.file(), bytes, true).unwrap_err();
+            let fault = Memory::adopt(memory.file(), layout(bytes), true).unwrap_err();
             assert_eq!(fault.code, Code::BadState);
             assert!(fault.message.contains("2097152 bytes"), "{fault}");
         }
@@ -607,7 +643,7 @@ mod tests {
         std::fs::write(&path, vec![0; 1 << 20]).unwrap();
         for wrong in [File::open(&path).unwrap(), File::open(dir.path()).unwrap()] {
             assert_eq!(
-                Memory::adopt(&wrong, 1 << 20, true).unwrap_err().code,
+                Memory::adopt(&wrong, layout(1 << 20), true).unwrap_err().code,
                 Code::BadState
             );
         }
@@ -683,7 +719,7 @@ mod tests {
     fn scarce(bytes: u64) -> Memory {
         let file = backing::in_own_tmpfs("never", bytes).unwrap();
         file.set_len(1 << 20).unwrap();
-        Memory::map_file(&file, 1 << 20, false).unwrap()
+        Memory::map_file(&file, layout(1 << 20), false).unwrap()
     }
 
     #[test]
@@ -713,7 +749,7 @@ mod tests {
     fn pages_filled_in_place_count_as_received() {
         let file = backing::in_own_tmpfs("within_size", 2 << 20).unwrap();
         file.set_len(4 << 20).unwrap();
-        let memory = Memory::map_file(&file, 4 << 20, true).unwrap();
+        let memory = Memory::map_file(&file, layout(4 << 20), true).unwrap();
         assert!(memory.fill_received(3, 2, &mut |out| out.fill(9)));
         let mut read = [1; 3 * PAGE_SIZE];
         memory.read_received(3, &mut read).unwrap();
@@ -731,7 +767,7 @@ mod tests {
     fn an_exhausted_host_is_an_error_with_huge_pages_too() {
         let file = backing::in_own_tmpfs("within_size", 2 << 20).unwrap();
         file.set_len(4 << 20).unwrap();
-        let memory = Memory::map_file(&file, 4 << 20, true).unwrap();
+        let memory = Memory::map_file(&file, layout(4 << 20), true).unwrap();
         memory.write_pages(0, &vec![1; 2 << 20]).unwrap();
         assert!(!memory.fill_received(HUGE_PAGES, 1, &mut |_| panic!("a write would be fatal")));
         let fault = memory.write_pages(HUGE_PAGES, &[2; PAGE_SIZE]).unwrap_err();

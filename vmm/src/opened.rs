@@ -11,12 +11,13 @@ use drover_proto::{ApiError, Code};
 use kvm_ioctls::Kvm;
 
 use crate::backing;
-use crate::boot::Images;
+use crate::boot::{Images, firmware};
 use crate::caps;
 use crate::config::{self, Config, Incoming};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
 use crate::snapshot;
 use crate::uffd::Uffd;
+use crate::vm::Shape;
 
 /// The listener of a target, with its other resources.
 #[derive(Debug)]
@@ -70,6 +71,8 @@ pub struct VmResources {
     pub memory: Option<File>,
     /// The images to boot, unless it is received or restored.
     pub images: Option<Images>,
+    /// The firmware that boots it instead.
+    pub firmware: Option<firmware::Files>,
     /// The snapshot to restore.
     pub snapshot: Option<snapshot::load::Files>,
     /// Its devices.
@@ -80,17 +83,19 @@ impl VmResources {
     fn open(config: &Config) -> Result<Self, ApiError> {
         let local = config.incoming.as_ref().is_some_and(|incoming| incoming.local);
         let kvm = caps::kvm()?;
-        let memory = (!local).then(|| backing::create(config.memory_bytes(), config.huge_pages));
+        let memory = (!local).then(|| backing::create(Shape::of(config).file_bytes(), config.huge_pages));
         let memory = memory.transpose()?;
         let device_specs = config::open_devices(config)?;
         let restore = config.restore.as_ref();
         let snapshot = restore.map(|restore| snapshot::load::Files::open(&restore.folder));
         let is_cold_boot = config.incoming.is_none() && restore.is_none();
-        let images = is_cold_boot.then(|| Images::open(config));
+        let images = (is_cold_boot && config.firmware.is_none()).then(|| Images::open(config));
+        let firmware = config.firmware.as_ref().filter(|_| is_cold_boot);
         Ok(Self {
             kvm,
             memory,
             images: images.transpose()?,
+            firmware: firmware.map(firmware::Files::open).transpose()?,
             snapshot: snapshot.transpose()?,
             device_specs,
         })
@@ -105,7 +110,7 @@ impl VmResources {
     /// `disk_unusable`
     pub fn probe_disks(self) -> Result<Self, ApiError> {
         for (_, spec) in &self.device_specs {
-            if let DeviceSpec::Disk(disk, _) = spec {
+            if let DeviceSpec::Disk(disk, _) | DeviceSpec::Variables(disk) = spec {
                 disk.probe()?;
             }
         }

@@ -3,7 +3,7 @@
 //! Received states are untrusted: the size is limited before decoding, and all counts, ids and lengths are checked
 //! here, so that restoring can rely on them. Values inside KVM's structures are checked by KVM when they are set.
 
-use drover_proto::v1::{ClockSave, CpuidEntry, IrqchipSave, Msr, SerialSave, VcpuSave, VmSave};
+use drover_proto::v1::{ChipsetSave, ClockSave, CpuidEntry, IrqchipSave, Msr, SerialSave, VcpuSave, VmSave};
 use drover_proto::{ApiError, Code};
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_MAX_CPUID_ENTRIES,
@@ -42,6 +42,8 @@ pub struct Saved {
     pub pci: Option<SavedPci>,
     /// ACPI's events.
     pub acpi: Registers,
+    /// The chipset of a VM with firmware, which checks its state when it restores it.
+    pub chipset: Option<ChipsetSave>,
 }
 
 /// The state of one vCPU.
@@ -142,6 +144,7 @@ pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
         memory_bytes: save.memory_bytes,
         pci,
         acpi,
+        chipset: save.chipset,
     })
 }
 
@@ -290,6 +293,7 @@ pub fn encode(saved: &Saved) -> Vec<u8> {
         memory_bytes: saved.memory_bytes,
         pci: saved.pci.as_ref().map(saved::encode),
         acpi: Some(saved::encode_acpi(&saved.acpi)),
+        chipset: saved.chipset.clone(),
     };
     save.encode_to_vec()
 }
@@ -388,6 +392,7 @@ pub(crate) mod tests {
             memory_bytes: 64 << 20,
             pci: None,
             acpi: Registers::default(),
+            chipset: None,
         }
     }
 

@@ -342,6 +342,9 @@ pub fn run(context: &Context) {
     sandbox::apply_seccomp(Thread::Vcpu);
     while context.gate.enter(&context.cell, &mut timer) {
         let end = execute(context, &mut timer);
+        if end.is_some() {
+            context.devices.finish();
+        }
         context.gate.leave(end);
     }
 }

@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use drover_migration::convergence::{Costs, Flush};
-use drover_migration::vm::PageSet;
+use drover_migration::vm::{Layout, PageSet};
 use drover_proto::{ApiError, Code};
 use kvm_bindings::kvm_msr_entry;
 use kvm_ioctls::{Kvm, VmFd};
@@ -28,28 +28,25 @@ use vmm_sys_util::eventfd::EventFd;
 use crate::backing;
 use crate::boot::start::{self, Entry};
 use crate::caps::{self, Caps};
-use crate::config::CpuProfile;
+use crate::config::{Config, CpuProfile};
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
 use crate::cpu::{features, msrs, state, topology};
 use crate::devices::Devices;
 use crate::devices::acpi::{Acpi, Line, SCI_IRQ};
+use crate::devices::chipset::{Chipset, keyboard, rtc};
 use crate::devices::console::Console;
 use crate::devices::device_manager::{DeviceManager, DeviceSpecs};
 use crate::devices::gate::IoGate;
 use crate::devices::serial::{IRQ, SerialPort};
+use crate::devices::virtio::blk::disk::Disk;
 use crate::dirty::{Bitmap, DirtyTracker};
 use crate::guest_end::GuestEnd;
 use crate::irqchip;
-use crate::memory::Memory;
 use crate::memory::slots::set_slots;
+use crate::memory::{self, KVM_PAGES, Memory};
 use crate::save::{self, Saved, SavedClock, SavedVcpu, bad};
 use crate::vcpu::{self, Context, Gate, VcpuCell};
-
-/// Three pages for KVM's task-state segment on Intel hosts without unrestricted guests, within the 32-bit hole.
-const TSS_ADDRESS: usize = 0xfffb_d000;
-/// One page for its identity map.
-const IDENTITY_MAP_ADDRESS: u64 = 0xfffb_c000;
 
 /// The fixed cost of transferring a state: two hosts wake each other up.
 const VCPU_WAKE_TIME: Duration = Duration::from_micros(500);
@@ -78,6 +75,35 @@ pub struct Shape {
     pub profile: CpuProfile,
     /// Its devices offer no features of a later device model.
     pub device_model: u32,
+    /// Whether it has a firmware, with its region of memory and its chipset.
+    pub has_firmware: bool,
+}
+
+impl Shape {
+    /// The shape of the VM of `config`.
+    pub fn of(config: &Config) -> Self {
+        Self {
+            vcpus: config.vcpus,
+            memory_bytes: config.memory_bytes(),
+            huge_pages: config.huge_pages,
+            profile: config.cpu_profile,
+            device_model: config.offered_device_model(),
+            has_firmware: config.firmware.is_some(),
+        }
+    }
+
+    /// The regions of its memory.
+    pub fn layout(self) -> Layout {
+        match self.has_firmware {
+            true => memory::layout_with_firmware(self.memory_bytes),
+            false => memory::layout(self.memory_bytes),
+        }
+    }
+
+    /// The size of the file with all regions, bytes.
+    pub fn file_bytes(self) -> u64 {
+        memory::total_bytes(&self.layout())
+    }
 }
 
 /// A VM.
@@ -109,13 +135,13 @@ fn start_failed(what: &str, error: impl std::fmt::Display) -> ApiError {
 impl Vm {
     /// Builds a paused VM without a kernel; then call [`Vm::boot`] or [`Vm::restore`].
     pub fn build(shape: Shape) -> Result<Self, ApiError> {
-        let memory = backing::create(shape.memory_bytes, shape.huge_pages)?;
+        let memory = backing::create(shape.file_bytes(), shape.huge_pages)?;
         Self::build_with(shape, &caps::kvm()?, &memory)
     }
 
     /// [`Vm::build`] with an open KVM device and memory, a file of zeroes of the right length.
     pub fn build_with(shape: Shape, kvm: &Kvm, memory: &File) -> Result<Self, ApiError> {
-        let memory = || Memory::map_file(memory, shape.memory_bytes, shape.huge_pages);
+        let memory = || Memory::map_file(memory, shape.layout(), shape.huge_pages);
         Self::assemble(shape, kvm, memory, Arc::default())
     }
 
@@ -135,7 +161,7 @@ impl Vm {
         let vm = Self::assemble(
             shape,
             kvm,
-            || Memory::adopt(memory, shape.memory_bytes, shape.huge_pages),
+            || Memory::adopt(memory, shape.layout(), shape.huge_pages),
             console,
         )?;
         *vm.adopted_msrs() = Some(Vec::new());
@@ -154,10 +180,10 @@ impl Vm {
             .map_err(|error| start_failed("KVM creates no VM", error))?;
         caps.enable(&fd);
         debug!(?caps, "KVM");
-        fd.set_tss_address(TSS_ADDRESS)
+        fd.set_tss_address((KVM_PAGES.start + backing::PAGE) as usize)
             .map_err(|error| start_failed("task-state address", error))?;
         if caps.identity_map {
-            fd.set_identity_map_address(IDENTITY_MAP_ADDRESS)
+            fd.set_identity_map_address(KVM_PAGES.start)
                 .map_err(|error| start_failed("identity map", error))?;
         }
         // Before the interrupt controllers: after their creation KVM waits for a grace period (Linux 6.18), which
@@ -181,14 +207,21 @@ impl Vm {
                 let _ = gate.fail(fault, &cells, Duration::ZERO);
             }
         };
+        let irq_line = |irq| Box::new(IrqLine(fd.clone(), irq));
+        let chipset = || Chipset::new(&memory, &io, irq_line(keyboard::IRQ), irq_line(rtc::IRQ));
+        let mut msr_indices = msrs::msr_indices(kvm)?;
+        if shape.has_firmware {
+            msr_indices.extend(msrs::mtrr_indices());
+        }
         let devices = Arc::new(Devices::new(
             SerialPort::new(line, console.clone())?,
-            Acpi::new(Box::new(Sci(fd.clone()))),
+            Acpi::new(irq_line(SCI_IRQ)),
             DeviceManager::new(&fd, &memory, &io, &console, gone, Arc::new(lost)),
+            shape.has_firmware.then(chipset).transpose()?,
         ));
         let vm = Self {
             io,
-            msr_indices: msrs::msr_indices(kvm)?,
+            msr_indices,
             host_cpu: HostCpu::query(kvm)?,
             profile: shape.profile,
             cells,
@@ -208,12 +241,17 @@ impl Vm {
         Ok(vm)
     }
 
-    /// Adds the devices to the VM's bus. Called once, before it is booted or restored.
-    pub fn add_devices(&self, device_specs: DeviceSpecs) -> Result<(), ApiError> {
+    /// Adds the devices to the VM's bus. Called once, before it is booted or restored. Returns the disk with its UEFI
+    /// variables, if it has one.
+    pub fn add_devices(&self, device_specs: DeviceSpecs) -> Result<Option<Arc<Disk>>, ApiError> {
         if !device_specs.is_empty() {
             self.can_route()?;
         }
-        self.devices.manager.add_devices(device_specs)
+        let variables = self.devices.manager.add_devices(device_specs)?;
+        if let (Some(chipset), Some(disk)) = (&self.devices.chipset, &variables) {
+            chipset.store_variables_on(disk.clone())?;
+        }
+        Ok(variables)
     }
 
     /// Whether devices on the bus could interrupt.
@@ -230,9 +268,14 @@ impl Vm {
         &self.devices
     }
 
-    /// Prepares the vCPUs for the kernel that was loaded at `entry`. `optional_features`: names of what the guest may see
-    /// beyond its CPU profile, if this host has it.
-    pub fn boot(&self, optional_features: &[String], entry: Entry) -> Result<(), ApiError> {
+    /// Prepares the vCPUs for the kernel that was loaded at `entry`; without one they start at the firmware's reset vector.
+    /// `optional_features`: names of what the guest may see beyond its CPU profile, if this host has it.
+    pub fn boot(
+        &self,
+        optional_features: &[String],
+        entry: impl Into<Option<Entry>>,
+    ) -> Result<(), ApiError> {
+        let entry = entry.into();
         let count = u32::try_from(self.cells.len()).expect("a VM has at most 32 vCPUs");
         let guest = self.host_cpu.for_guest(self.profile, optional_features, count)?;
         for cell in &self.cells {
@@ -240,7 +283,7 @@ impl Vm {
             let cpuid = topology::for_vcpu(&guest.cpuid, cell.id);
             state::init(&fd, &cpuid, guest.arch_capabilities)?;
             *cell.cpuid() = cpuid;
-            if cell.id == 0 {
+            if let (0, Some(entry)) = (cell.id, entry) {
                 let reset = fd
                     .get_sregs()
                     .map_err(|error| start_failed("system registers", error))?;
@@ -465,6 +508,7 @@ impl Vm {
             memory_bytes: self.memory.bytes(),
             pci: Some(self.devices.manager.save()),
             acpi: self.devices.acpi.registers(),
+            chipset: self.devices.chipset.as_ref().map(Chipset::save),
         })
     }
 
@@ -501,6 +545,11 @@ impl Vm {
             None => self.devices.manager.clear(),
         }
         self.devices.acpi.restore(saved.acpi);
+        match (&self.devices.chipset, &saved.chipset) {
+            (Some(chipset), Some(saved)) => chipset.restore(saved, plan.elapsed_ns()).map_err(bad)?,
+            (None, None) => {}
+            _ => return Err(bad("only one of the saved VM and this one has a firmware")),
+        }
         self.device_model.fetch_max(saved.device_model, Ordering::Relaxed);
         Ok(())
     }
@@ -586,13 +635,13 @@ impl Drop for Vm {
     }
 }
 
-/// The interrupt line of ACPI events.
-struct Sci(Arc<VmFd>);
+/// An interrupt line, by its number.
+struct IrqLine(Arc<VmFd>, u8);
 
-impl Line for Sci {
+impl Line for IrqLine {
     fn set(&self, up: bool) {
-        if let Err(error) = self.0.set_irq_line(u32::from(SCI_IRQ), up) {
-            error!(%error, up, "KVM cannot set the interrupt line of ACPI events");
+        if let Err(error) = self.0.set_irq_line(u32::from(self.1), up) {
+            error!(%error, irq = self.1, up, "KVM cannot set an interrupt line");
         }
     }
 }

@@ -46,7 +46,7 @@ pub struct CdConfig {
     /// The ISO image in the drive, by its absolute path.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<PathBuf>,
-    /// The revision of the drive's content. A guest that was saved with another one is told that the CD has changed.
+    /// The revision of the drive's content.
     #[serde(default)]
     pub revision: u64,
 }

@@ -18,6 +18,8 @@
 //! `_STA`, because the configuration space shows whether a slot is occupied. The power button is the fixed one
 //! (4.8.2.2.1.1), which needs no device here.
 
+use std::ops::Range;
+
 use acpi_tables::aml::{
     AddressSpace, AddressSpaceCacheable, And, Device, EISAName, Field, FieldAccessType, FieldEntry,
     FieldLockRule, FieldUpdateRule, IO, If, Local, Method, MethodCall, Name, Notify, OpRegion, OpRegionSpace,
@@ -30,12 +32,14 @@ use crate::devices::acpi::{
     GPE_SLOTS, GPE0, GPE0_BYTES, PM1A_CONTROL, PM1A_EVENT, PM1A_EVENT_BYTES, SCI_IRQ, SLOT_REGISTER_BYTES,
     SLOT_REGISTERS,
 };
-use crate::devices::pci;
+use crate::devices::chipset::{PM_TIMER, fw_cfg, keyboard, rtc};
+use crate::devices::{pci, serial};
 
 const LOCAL_APIC: u32 = 0xfee0_0000;
-const IO_APIC: u32 = 0xfec0_0000;
 const HEADER_BYTES: usize = 36;
-const RSDP_BYTES: usize = 36;
+/// The offset of the checksum in a table.
+pub(super) const CHECKSUM_AT: usize = 9;
+pub(super) const RSDP_BYTES: usize = 36;
 const FADT_BYTES: usize = 276;
 const FACS_BYTES: usize = 64;
 
@@ -49,10 +53,18 @@ const SOFT_OFF: [u8; 12] = [0x08, b'_', b'S', b'5', b'_', 0x12, 0x06, 0x04, 0, 0
 /// I/O ports that PCI devices could use; none does.
 const PCI_PORTS: (u16, u16) = (0x1000, 0xffff);
 
+/// What differs between VMs with and without firmware.
+pub(super) struct Board {
+    /// Whether it has a keyboard, a real-time clock and ACPI's timer.
+    pub(super) has_chipset: bool,
+    /// Where the registers of devices may be mapped.
+    pub(super) pci_window: Range<u64>,
+}
+
 /// The PCI root bus (PCI Firmware Specification 3.3, 4.1), as the bytes of a definition block.
-fn pci_root() -> Vec<u8> {
+fn pci_root(window: &Range<u64>) -> Vec<u8> {
     let address = |gpa: u64| u32::try_from(gpa).expect("the window lies below 4 GiB");
-    let mmio = (address(pci::MMIO.start), address(pci::MMIO.end - 1));
+    let mmio = (address(window.start), address(window.end - 1));
     let resources = bytes_of(&ResourceTemplate::new(vec![
         &AddressSpace::new_bus_number(0u16, 0u16),
         &IO::new(pci::ADDRESS_PORT, pci::ADDRESS_PORT, 1, 8),
@@ -73,6 +85,38 @@ fn pci_root() -> Vec<u8> {
         ],
     ));
     Scope::raw("\\_SB_".into(), [root, slot_registers()].concat())
+}
+
+/// The devices at fixed ports in a VM with firmware. A guest that is told of some probes no others, such as a PS/2 mouse.
+fn isa_devices() -> Vec<u8> {
+    let device = |name: &str, id: &str, ports: &[(u16, u8)], irq: Option<u8>| {
+        let ports = ports
+            .iter()
+            .flat_map(|&(port, bytes)| bytes_of(&IO::new(port, port, 1, bytes)));
+        // The short descriptor of an ISA interrupt (6.4.2.1).
+        let irq = irq.map(|irq| [&[0x22], &(1u16 << irq).to_le_bytes()[..]].concat());
+        let resources = Raw(ports.chain(irq.unwrap_or_default()).collect());
+        bytes_of(&Device::new(
+            name.into(),
+            vec![
+                &Name::new("_HID".into(), &EISAName::new(id)),
+                &Name::new("_CRS".into(), &ResourceTemplate::new(vec![&resources])),
+            ],
+        ))
+    };
+    let fw_cfg_ports = (fw_cfg::SELECTOR, (fw_cfg::LAST - fw_cfg::SELECTOR + 1) as u8);
+    let devices = [
+        device(
+            "KBD_",
+            "PNP0303",
+            &[(keyboard::DATA, 1), (keyboard::COMMAND, 1)],
+            Some(keyboard::IRQ),
+        ),
+        device("RTC_", "PNP0B00", &[(rtc::INDEX, 2)], Some(rtc::IRQ)),
+        device("COM1", "PNP0501", &[(serial::BASE, 8)], Some(serial::IRQ as u8)),
+        device("FWCF", "PNP0C02", &[fw_cfg_ports], None),
+    ];
+    Scope::raw("\\_SB_".into(), devices.concat())
 }
 
 /// Notification values for a slot's driver (5.6.6): device check, eject request.
@@ -171,11 +215,16 @@ fn bytes_of(aml: &dyn Aml) -> Vec<u8> {
     bytes
 }
 
-fn dsdt() -> Vec<u8> {
-    table(b"DSDT", 2, &[SOFT_OFF.to_vec(), pci_root(), events()].concat())
+fn dsdt(board: &Board) -> Vec<u8> {
+    let isa = board.has_chipset.then(isa_devices).unwrap_or_default();
+    table(
+        b"DSDT",
+        2,
+        &[SOFT_OFF.to_vec(), pci_root(&board.pci_window), isa, events()].concat(),
+    )
 }
 
-fn sum(bytes: &[u8]) -> u8 {
+pub(super) fn sum(bytes: &[u8]) -> u8 {
     bytes.iter().fold(0u8, |sum, byte| sum.wrapping_add(*byte))
 }
 
@@ -194,7 +243,7 @@ fn table(signature: &[u8; 4], revision: u8, body: &[u8]) -> Vec<u8> {
     table.extend(b"DRVR");
     table.extend(1u32.to_le_bytes());
     table.extend(body);
-    table[9] = sum(&table).wrapping_neg();
+    table[CHECKSUM_AT] = sum(&table).wrapping_neg();
     table
 }
 
@@ -207,7 +256,7 @@ fn madt(vcpus: u8) -> Vec<u8> {
         body.extend([0, 8, id, id, 1, 0, 0, 0]);
     }
     body.extend([1, 12, 0, 0]);
-    body.extend(IO_APIC.to_le_bytes());
+    body.extend((pci::IO_APIC as u32).to_le_bytes());
     body.extend(0u32.to_le_bytes());
     // Interrupt 9 is active high and level-triggered. No entry moves the timer to pin 2: KVM routes every line to the pin of its number.
     body.extend([2, 10, 0, SCI_IRQ, SCI_IRQ, 0, 0, 0, 0x0d, 0]);
@@ -217,7 +266,7 @@ fn madt(vcpus: u8) -> Vec<u8> {
 }
 
 /// The fixed table (ACPI 6.4, table 5.9).
-fn fadt(facs: u32, dsdt: u32) -> Vec<u8> {
+fn fadt(facs: u32, dsdt: u32, board: &Board) -> Vec<u8> {
     // Serial port behind ISA; neither a keyboard controller to probe, nor VGA (bit 2), nor a CMOS clock (bit 5).
     const BOOT_ARCH: u16 = 1 | 1 << 2 | 1 << 5;
     // WBINVD works, C1 exists, a fixed power button (bit 4 is its absence) and no sleep button, no fixed RTC event, the reset register exists.
@@ -243,6 +292,12 @@ fn fadt(facs: u32, dsdt: u32) -> Vec<u8> {
     field(120, &u64::from(RESET_PORT).to_le_bytes());
     field(128, &[RESET_VALUE]);
     field(140, &u64::from(dsdt).to_le_bytes());
+    if board.has_chipset {
+        field(76, &u32::from(PM_TIMER).to_le_bytes());
+        field(91, &[4]);
+        // The century's register; ISA devices and a keyboard controller exist.
+        field(108, &[rtc::CENTURY as u8, 1 | 1 << 1, 0]);
+    }
     table(b"FACP", 6, &body)
 }
 
@@ -266,14 +321,36 @@ fn rsdp(xsdt: u32) -> Vec<u8> {
     rsdp
 }
 
-/// All tables for a guest with `vcpus` CPUs, contiguous, to be loaded at [`ACPI`]; the RSDP comes first.
+/// All tables, contiguous; the RSDP comes first.
+pub(super) struct Tables {
+    pub(super) bytes: Vec<u8>,
+    /// Offset and size of each address that a table other than the RSDP contains.
+    pub(super) pointers: [(usize, u8); 5],
+    /// The tables that contain those.
+    pub(super) pointing: [Range<usize>; 2],
+}
+
+/// The tables for a guest without firmware and with `vcpus` CPUs, to be loaded at [`ACPI`].
 pub fn build(vcpus: u32) -> Vec<u8> {
+    let board = Board {
+        has_chipset: false,
+        pci_window: pci::MMIO,
+    };
+    lay_out(
+        u32::try_from(ACPI).expect("the tables stand in low memory"),
+        vcpus,
+        &board,
+    )
+    .bytes
+}
+
+/// The tables as they are to be loaded at `base`.
+pub(super) fn lay_out(base: u32, vcpus: u32, board: &Board) -> Tables {
     let vcpus = u8::try_from(vcpus).expect("a VM has at most 32 vCPUs");
-    let base = u32::try_from(ACPI).expect("the tables stand in low memory");
     let at = |offset: usize| base + u32::try_from(offset).expect("the tables are a few KiB");
     // Only the FACS must be aligned, to 64 bytes. All addresses are assigned before any table refers to them.
     let facs_at = RSDP_BYTES.next_multiple_of(64);
-    let dsdt = dsdt();
+    let dsdt = dsdt(board);
     let dsdt_at = facs_at + FACS_BYTES;
     let fadt_at = (dsdt_at + dsdt.len()).next_multiple_of(8);
     let madt = madt(vcpus);
@@ -288,13 +365,24 @@ pub fn build(vcpus: u32) -> Vec<u8> {
         (0, rsdp(at(xsdt_at))),
         (facs_at, facs()),
         (dsdt_at, dsdt),
-        (fadt_at, fadt(at(facs_at), at(dsdt_at))),
+        (fadt_at, fadt(at(facs_at), at(dsdt_at), board)),
         (madt_at, madt),
         (xsdt_at, xsdt),
     ] {
         put(&mut bytes, offset, &part);
     }
-    bytes
+    let entries_at = xsdt_at + HEADER_BYTES;
+    Tables {
+        pointers: [
+            (fadt_at + 36, 4),
+            (fadt_at + 40, 4),
+            (fadt_at + 140, 8),
+            (entries_at, 8),
+            (entries_at + 8, 8),
+        ],
+        pointing: [fadt_at..fadt_at + FADT_BYTES, xsdt_at..bytes.len()],
+        bytes,
+    }
 }
 
 #[cfg(test)]

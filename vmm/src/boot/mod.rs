@@ -16,7 +16,8 @@
 //!                                   0x100000 first byte a kernel may use
 //! ```
 //!
-//! The files are images of the host's, or what the VM's first disk is configured to boot ([`disk`]).
+//! The files are images of the host's, or what the VM's first disk is configured to boot ([`disk`]). A VM with
+//! [`firmware`] needs none of this.
 //!
 //! A file that is not a kernel, or lies about itself, is refused as `kernel_invalid` with what is wrong; nothing in a file can
 //! make this code read or write outside the file and the guest.
@@ -25,6 +26,7 @@ pub mod acpi;
 pub mod bzimage;
 pub mod disk;
 pub mod elf;
+pub mod firmware;
 pub mod image;
 pub mod mptable;
 pub mod params;
@@ -39,12 +41,15 @@ use drover_migration::vm::Layout;
 use drover_proto::{ApiError, Code};
 use vm_memory::{Bytes, GuestAddress};
 
+use self::disk::firmware_needed;
+use self::disk::storage::Storage;
 use self::image::Kernel;
 use self::params::{BootInfo, Initrd};
 use self::start::Entry;
 use crate::backing::PAGE;
 use crate::config::{CMDLINE_BYTES_MAX, Config};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
+use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
 
 /// Address of the GDT.
@@ -152,7 +157,16 @@ impl Images {
                     from: None,
                 })
             }
-            Source::FirstDisk => read_disk(config, device_specs),
+            Source::FirstDisk => read_disk(config, device_specs).map_err(|fault| {
+                if !config.suggest_firmware || fault.code != Code::BootNotFound {
+                    return fault;
+                }
+                let cd = device_specs.iter().find_map(|(_, spec)| match spec {
+                    DeviceSpec::CdDrive(Some(cd), _) => Some(cd as &dyn Storage),
+                    _ => None,
+                });
+                firmware_needed::explain(first_disk(device_specs).map(|disk| disk as _), cd, &fault.message)
+            }),
         }
     }
 }
@@ -168,12 +182,15 @@ pub struct Bootable {
     from: Option<String>,
 }
 
-fn read_disk(config: &Config, device_specs: &DeviceSpecs) -> Result<Bootable, ApiError> {
-    let disks = device_specs.iter().filter_map(|(_, spec)| match spec {
+fn first_disk(device_specs: &DeviceSpecs) -> Option<&Disk> {
+    device_specs.iter().find_map(|(_, spec)| match spec {
         DeviceSpec::Disk(disk, _) => Some(disk),
         _ => None,
-    });
-    let Some(first) = disks.into_iter().next() else {
+    })
+}
+
+fn read_disk(config: &Config, device_specs: &DeviceSpecs) -> Result<Bootable, ApiError> {
+    let Some(first) = first_disk(device_specs) else {
         let message = "the VM has neither a kernel nor a disk to boot from";
         return Err(ApiError::new(Code::BootNotFound, message).field("disks"));
     };

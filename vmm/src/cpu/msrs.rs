@@ -43,6 +43,15 @@ pub fn msr_indices(kvm: &Kvm) -> Result<Vec<u32>, ApiError> {
     Ok(list.as_slice().to_vec())
 }
 
+/// The memory type range registers, which KVM does not list: 8 variable ranges, the fixed ranges, and the default type.
+/// Firmware sets them.
+pub fn mtrr_indices() -> impl Iterator<Item = u32> {
+    (0x200..=0x20f)
+        .chain([0x250, 0x258, 0x259])
+        .chain(0x268..=0x26f)
+        .chain([0x2ff])
+}
+
 /// Access to a vCPU's MSRs.
 pub trait MsrAccess {
     /// Reads the MSRs in `indices`; logs and skips each that is refused.

@@ -169,6 +169,11 @@ pub struct TscPlan {
 }
 
 impl TscPlan {
+    /// The guest's time since it was saved, nanoseconds.
+    pub fn elapsed_ns(&self) -> u64 {
+        self.elapsed_ns + u64::try_from(self.read_at.elapsed().as_nanos()).unwrap_or(0)
+    }
+
     /// The two instants at the guest's rate. `saved` and `here` are readings of the vCPU that is restored.
     fn at_guest_rate(
         &self,

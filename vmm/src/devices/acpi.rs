@@ -17,7 +17,7 @@
 //! none is lost in whichever order a guest reads, acknowledges and enables. A slot is released only after a request
 //! of the host: the guest cannot remove devices by itself. Pure; [`Acpi`] adds the lock and the interrupt line.
 //!
-//! The global lock event can be enabled but never occurs, because there is no firmware that could hold the lock. ACPICA
+//! The global lock event can be enabled but never occurs, because no firmware holds the lock. ACPICA
 //! enables it at boot, reads the bit back, and logs two errors if it is not set (`AcpiEnableEvent`).
 
 use std::sync::{Mutex, MutexGuard};

@@ -30,11 +30,13 @@ use super::virtio::balloon::{Balloon, Level, Target};
 use super::virtio::blk::backend::LostHandler;
 use super::virtio::blk::disk::Disk;
 use super::virtio::blk::{Blk, SECTOR};
+use super::virtio::cd::{Cd, CdDrive};
 use super::virtio::console::Port;
 use super::virtio::net::tap::Tap;
 use super::virtio::net::{Mac, Net, announce};
 use super::virtio::pci::{REGION_BYTES, VirtioPci, queue_groups, vectors};
 use super::virtio::rng::Rng;
+use super::virtio::tablet::Tablet;
 use super::virtio::vsock::Vsock;
 use super::virtio::vsock::connection::Connection;
 use super::virtio::vsock::streams::CloseReason;
@@ -49,6 +51,12 @@ pub enum DeviceSpec {
     Rng,
     /// A disk, with at most this many queues.
     Disk(Disk, usize),
+    /// The disk with the UEFI variables. It is locked, saved and copied like any other, but is not on the bus.
+    Variables(Disk),
+    /// A CD-ROM drive, with its CD and the revision of that.
+    CdDrive(Option<Cd>, u64),
+    /// An absolute pointer.
+    Tablet,
     /// A NIC.
     Nic(Nic),
     /// The balloon of a VM with this many pages.
@@ -82,13 +90,20 @@ enum Kind {
     Balloon(Arc<Balloon>),
     Console(Arc<Port>),
     Vsock(Arc<Vsock>),
+    CdDrive(Arc<CdDrive>),
+    Tablet(Arc<Tablet>),
 }
 
 impl Kind {
     /// The resource that it needs while the VM runs.
     fn resource(&self) -> Option<Arc<dyn LeasedResource>> {
         match self {
-            Self::Rng | Self::Balloon(_) | Self::Console(_) | Self::Vsock(_) => None,
+            Self::Rng
+            | Self::Balloon(_)
+            | Self::Console(_)
+            | Self::Vsock(_)
+            | Self::CdDrive(_)
+            | Self::Tablet(_) => None,
             Self::Disk(disk) => Some(disk.clone()),
             Self::Nic(_, tap) => Some(tap.clone()),
         }
@@ -115,6 +130,11 @@ impl Kind {
             Self::Balloon(_) => "balloon",
             Self::Console(_) => "console",
             Self::Vsock(_) => "vsock",
+            Self::CdDrive(drive) => {
+                device.path = drive.path().unwrap_or_default().to_string_lossy().into_owned();
+                "cdrom"
+            }
+            Self::Tablet(_) => "tablet",
         };
         kind.clone_into(&mut device.kind);
         device
@@ -127,16 +147,30 @@ pub struct PreparedDevice {
     model: Arc<dyn Device>,
     /// Its resource is already acquired.
     acquired: bool,
+    is_on_bus: bool,
 }
 
 impl PreparedDevice {
     /// Creates the device, for a VM with this console.
     pub fn new(spec: DeviceSpec, console: &Arc<Console>) -> Result<Self, ApiError> {
+        let is_on_bus = !matches!(spec, DeviceSpec::Variables(_));
         let (kind, model): (_, Arc<dyn Device>) = match spec {
             DeviceSpec::Rng => (Kind::Rng, Arc::new(Rng::new()?)),
             DeviceSpec::Disk(disk, queues) => {
                 let disk = Arc::new(disk);
                 (Kind::Disk(disk.clone()), Arc::new(Blk::new(disk, queues)))
+            }
+            DeviceSpec::Variables(disk) => {
+                let disk = Arc::new(disk);
+                (Kind::Disk(disk.clone()), Arc::new(Blk::new(disk, 1)))
+            }
+            DeviceSpec::CdDrive(cd, revision) => {
+                let drive = Arc::new(CdDrive::new(cd, revision));
+                (Kind::CdDrive(drive.clone()), drive)
+            }
+            DeviceSpec::Tablet => {
+                let tablet = Arc::new(Tablet::new()?);
+                (Kind::Tablet(tablet.clone()), tablet)
             }
             DeviceSpec::Nic(Nic { tap, mac, mtu }) => {
                 let tap = Arc::new(tap);
@@ -160,6 +194,7 @@ impl PreparedDevice {
             kind,
             model,
             acquired: false,
+            is_on_bus,
         })
     }
 
@@ -255,7 +290,11 @@ impl DeviceManager {
         on_lost: LostHandler,
     ) -> Self {
         Self {
-            bus: Bus::new(),
+            bus: if memory.has_firmware() {
+                Bus::for_firmware()
+            } else {
+                Bus::new()
+            },
             table: Arc::default(),
             router: IrqRouter::new(vm.clone()),
             memory: memory.clone(),
@@ -267,16 +306,37 @@ impl DeviceManager {
         }
     }
 
-    /// Adds the devices of a VM that has not run yet.
-    pub fn add_devices(&self, device_specs: DeviceSpecs) -> Result<(), ApiError> {
+    /// Adds the devices of a VM that has not run yet. Returns the disk with its UEFI variables, if it has one.
+    pub fn add_devices(&self, device_specs: DeviceSpecs) -> Result<Option<Arc<Disk>>, ApiError> {
+        let mut variables = None;
         let reserved: Vec<usize> = device_specs.iter().filter_map(|(slot, _)| *slot).collect();
         let mut free = (1..SLOTS).filter(|slot| !reserved.contains(slot));
         for (slot, spec) in device_specs {
             let slot = slot.or_else(|| free.next());
             let slot = slot.ok_or_else(|| ApiError::new(Code::InvalidArgument, "more devices than slots"))?;
+            let has_variables = matches!(spec, DeviceSpec::Variables(_));
             self.plug(slot, PreparedDevice::new(spec, &self.console)?)?;
+            if has_variables {
+                variables = self.disk(slot);
+            }
         }
-        Ok(())
+        Ok(variables)
+    }
+
+    /// The CD-ROM drive, if there is one.
+    pub fn cd_drive(&self) -> Option<Arc<CdDrive>> {
+        lock(&self.table).values().find_map(|at| match &at.kind {
+            Kind::CdDrive(drive) => Some(drive.clone()),
+            _ => None,
+        })
+    }
+
+    /// The absolute pointer, if there is one.
+    pub fn tablet(&self) -> Option<Arc<Tablet>> {
+        lock(&self.table).values().find_map(|at| match &at.kind {
+            Kind::Tablet(tablet) => Some(tablet.clone()),
+            _ => None,
+        })
     }
 
     /// The devices in all occupied slots. One that was removed from the bus, and is ending, is `Leaving`.
@@ -455,7 +515,9 @@ impl DeviceManager {
         }
         prepared.acquired = false;
         self.gate.add_wake_events(slot, gate_events);
-        self.bus.put(slot, Some(device));
+        if prepared.is_on_bus {
+            self.bus.put(slot, Some(device));
+        }
         table.insert(
             slot,
             Slot {

@@ -8,10 +8,13 @@
 //! | 0x64 | keyboard controller, only its reset line: writing 0xfe resets |
 //! | 0xcf8..=0xcff | PCI configuration: see [`pci`] |
 //!
+//! A VM with firmware also has a [`chipset`], which comes first, and a [`screen`].
+//!
 //! Other addresses read as all ones, like an empty bus, and ignore writes. Guests are never reset in place: a reset
 //! ends the VM with a reason, and the cluster starts it again.
 
 pub mod acpi;
+pub mod chipset;
 pub mod console;
 pub mod device_manager;
 pub mod event_fds;
@@ -19,6 +22,7 @@ pub mod gate;
 mod guest_log;
 pub mod pci;
 pub mod saved;
+pub mod screen;
 pub mod serial;
 pub mod virtio;
 
@@ -27,9 +31,11 @@ use std::sync::Mutex;
 use drover_proto::{ApiError, Code};
 
 use self::acpi::Acpi;
+use self::chipset::Chipset;
 use self::device_manager::DeviceManager;
 use self::serial::SerialPort;
 use crate::guest_end::GuestEnd;
+use crate::memory::FIRMWARE;
 
 const PM1_LAST: u16 = acpi::PM1A_EVENT + acpi::PM1A_EVENT_BYTES as u16 - 1;
 const GPE0_LAST: u16 = acpi::GPE0 + acpi::GPE0_BYTES as u16 - 1;
@@ -39,7 +45,6 @@ const POWER_OFF: u16 = 0x2000;
 const POWER_OFF_BITS: u16 = 0x3c00;
 /// PM1a control when read: SCI_EN, the machine is in ACPI mode.
 const POWER_STATE: u16 = 1;
-const KEYBOARD_COMMAND: u16 = 0x64;
 const KEYBOARD_RESET: u8 = 0xfe;
 
 fn powers_off(data: &[u8]) -> bool {
@@ -50,6 +55,10 @@ fn powers_off(data: &[u8]) -> bool {
     data.len() <= 4 && value & u32::from(POWER_OFF_BITS) == u32::from(POWER_OFF)
 }
 
+fn guest_reset() -> GuestEnd {
+    GuestEnd::Failed(ApiError::new(Code::GuestReset, "the guest restarted itself"))
+}
+
 /// The devices of one VM.
 pub struct Devices {
     serial: Mutex<SerialPort>,
@@ -57,15 +66,18 @@ pub struct Devices {
     pub acpi: Acpi,
     /// The bus and what is on it.
     pub manager: DeviceManager,
+    /// What a firmware needs, if the VM has one. Dropped after the manager, which ends all waits for disks.
+    pub chipset: Option<Chipset>,
 }
 
 impl Devices {
     /// The devices of a VM.
-    pub fn new(serial: SerialPort, acpi: Acpi, manager: DeviceManager) -> Self {
+    pub fn new(serial: SerialPort, acpi: Acpi, manager: DeviceManager, chipset: Option<Chipset>) -> Self {
         Self {
             serial: Mutex::new(serial),
             acpi,
             manager,
+            chipset,
         }
     }
 
@@ -78,13 +90,17 @@ impl Devices {
 
     /// The guest writes `data` to `port`. Returns the VM's end, if the guest requested it.
     pub fn port_write(&self, port: u16, data: &[u8]) -> Option<GuestEnd> {
+        if let Some(end) = self
+            .chipset
+            .as_ref()
+            .and_then(|chipset| chipset.port_write(port, data))
+        {
+            return end;
+        }
         match port {
             serial::BASE..=serial::LAST => self.serial().write(port, data),
             acpi::PM1A_CONTROL if powers_off(data) => return Some(GuestEnd::Exited),
-            KEYBOARD_COMMAND if data.first() == Some(&KEYBOARD_RESET) => {
-                let fault = ApiError::new(Code::GuestReset, "the guest restarted itself");
-                return Some(GuestEnd::Failed(fault));
-            }
+            chipset::keyboard::COMMAND if data.first() == Some(&KEYBOARD_RESET) => return Some(guest_reset()),
             acpi::PM1A_EVENT..=PM1_LAST
             | acpi::GPE0..=GPE0_LAST
             | acpi::SLOT_REGISTERS..=SLOT_REGISTERS_LAST => {
@@ -99,9 +115,16 @@ impl Devices {
 
     /// The guest reads from `port`.
     pub fn port_read(&self, port: u16, data: &mut [u8]) {
+        if self
+            .chipset
+            .as_ref()
+            .is_some_and(|chipset| chipset.port_read(port, data))
+        {
+            return;
+        }
         match port {
             serial::BASE..=serial::LAST => self.serial().read(port, data),
-            KEYBOARD_COMMAND => data.fill(0),
+            chipset::keyboard::COMMAND => data.fill(0),
             acpi::PM1A_EVENT..=PM1_LAST
             | acpi::GPE0..=GPE0_LAST
             | acpi::SLOT_REGISTERS..=SLOT_REGISTERS_LAST => self.acpi.registers().read(port, data),
@@ -123,6 +146,16 @@ impl Devices {
 
     /// The guest writes an address that is not memory.
     pub fn mmio_write(&self, gpa: u64, data: &[u8]) {
-        self.manager.bus.mmio_write(gpa, data);
+        match &self.chipset {
+            Some(chipset) if FIRMWARE.contains(&gpa) => chipset.flash().write(gpa, data),
+            _ => self.manager.bus.mmio_write(gpa, data),
+        }
+    }
+
+    /// The guest has ended: completes what it has left to do, before the end is reported.
+    pub fn finish(&self) {
+        if let Some(chipset) = &self.chipset {
+            chipset.flash().await_saved();
+        }
     }
 }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::virtio_save::Device;
 use drover_proto::v1::{
-    AcpiSave, PciSave, VirtioNetSave, VirtioQueueSave, VirtioRngSave, VirtioSave, VirtioVsockSave, VsockPair,
+    AcpiSave, PciSave, VirtioCdSave, VirtioNetSave, VirtioQueueSave, VirtioRngSave, VirtioSave,
+    VirtioTabletSave, VirtioVsockSave, VsockPair,
 };
 pub use drover_proto::v1::{
     VirtioBalloonSave as SavedBalloon, VirtioBlkSave as SavedBlk, VirtioConsoleSave as SavedConsole,
@@ -102,6 +103,10 @@ pub enum SavedDevice {
     Console(SavedConsole),
     /// A vsock device.
     Vsock(SavedVsock),
+    /// A CD-ROM drive, without its CD.
+    Cd(VirtioCdSave),
+    /// A tablet.
+    Tablet(VirtioTabletSave),
 }
 
 /// A vsock device. Its connections end with this VMM.
@@ -296,6 +301,8 @@ fn encode_device(saved: &SavedVirtio) -> VirtioSave {
             SavedDevice::Net(net) => Device::Net(encode_net(net)),
             SavedDevice::Balloon(balloon) => Device::Balloon(*balloon),
             SavedDevice::Console(console) => Device::Console(console.clone()),
+            SavedDevice::Cd(cd) => Device::Cd(cd.clone()),
+            SavedDevice::Tablet(tablet) => Device::Tablet(tablet.clone()),
             SavedDevice::Vsock(vsock) => Device::Vsock(VirtioVsockSave {
                 stale_connections: vsock.lost.iter().map(pair_save).collect(),
                 next_port: vsock.next_port,
@@ -345,7 +352,8 @@ pub fn decode(save: PciSave) -> Result<SavedPci, String> {
     })
 }
 
-fn narrow<T: TryFrom<u32>>(what: &str, value: u32) -> Result<T, String> {
+/// A saved number in the type of its register.
+pub(super) fn narrow<T: TryFrom<u32>>(what: &str, value: u32) -> Result<T, String> {
     T::try_from(value).map_err(|_| format!("{what} is {value}, which is too large"))
 }
 
@@ -376,6 +384,8 @@ fn decode_device(save: VirtioSave) -> Result<SavedVirtio, String> {
             return Err(format!("a console's input of {} bytes", console.input.len()));
         }
         Device::Console(console) => SavedDevice::Console(console),
+        Device::Cd(cd) => SavedDevice::Cd(cd),
+        Device::Tablet(tablet) => SavedDevice::Tablet(tablet),
         Device::Vsock(vsock) if vsock.stale_connections.len() > LOST_MAX => {
             return Err(format!(
                 "{} connections of a vsock device",

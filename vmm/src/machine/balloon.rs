@@ -47,12 +47,12 @@ impl BalloonReport {
 
 impl Machine {
     /// The report about the guest's memory, if it has a balloon.
-    pub(super) fn balloon_report(core: &Core, vm: &Vm) -> Option<VmMemory> {
+    pub(super) fn balloon_report(&self, core: &Core, vm: &Vm) -> Option<VmMemory> {
         let level = vm.devices().manager.balloon_level()?;
         // Before the first report: the state of a received VM.
         let told = &core.balloon_report;
         let actual = told.changed_at.map_or(level.actual, |_| told.actual);
-        let pages = vm.memory().bytes() / (1 << 20) * PAGES_A_MIB;
+        let pages = self.config.memory_mib * PAGES_A_MIB;
         let left = |pages_given: u32| pages.saturating_sub(u64::from(pages_given)) / PAGES_A_MIB;
         Some(VmMemory {
             target_mib: left(level.target.pages),

@@ -74,7 +74,8 @@ impl Machine {
             hotplug_ready: false,
             power_button_ready: false,
             device_model: vm.device_model(),
-            memory: Self::balloon_report(core, vm),
+            memory: self.balloon_report(core, vm),
+            cd_revision: vm.devices().manager.cd_drive().map(|drive| drive.revision()),
             supports_nic_hotplug: true,
             supports_nbd: true,
             nic_queues: u32::try_from(config::nic_pairs(&self.config)).expect("a NIC has few queues"),
@@ -229,6 +230,7 @@ impl Machine {
                 path: (!request.fence.is_empty()).then(|| PathBuf::from(&request.fence)),
                 writers: request.writer_generation,
             }),
+            uefi_variables: false,
         };
         disk.check()?;
         let matches = |at: &VmmDevice| is_disk(at, &request.path);

@@ -21,10 +21,11 @@ use crate::DEVICE_MODEL;
 use crate::backing::PAGE;
 use crate::config::Incoming;
 use crate::cpu::clock::Away;
-use crate::memory::{self, Memory};
+use crate::memory::Memory;
 use crate::opened::IncomingListener;
 use crate::sandbox::{self, Thread};
 use crate::uffd::Uffd;
+use crate::vm::Shape;
 
 /// Time limit for stopping the vCPUs for good. One that waits for a lost page, as a device may too, may need that
 /// page to be poisoned first.
@@ -51,7 +52,7 @@ impl Target<'_> {
 
 impl TargetVm for Target<'_> {
     fn layout(&self) -> Layout {
-        memory::layout(self.machine.config().memory_bytes())
+        Shape::of(self.machine.config()).layout()
     }
 
     fn adopt_memory(&self) -> Result<(), ApiError> {

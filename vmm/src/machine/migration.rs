@@ -13,11 +13,11 @@ use drover_proto::v1::{GrantRequest, MigrationPhase, Progress, Receipt, StartOut
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::{info, warn};
 
-use super::{Core, Machine, incoming, outgoing, shape, spawn, watch_loop};
+use super::{Core, Machine, incoming, outgoing, spawn, watch_loop};
 use crate::devices::device_manager::DeviceSpec;
 use crate::opened::IncomingListener;
 use crate::time::boottime_ns;
-use crate::vm::Vm;
+use crate::vm::{Shape, Vm};
 
 /// A migration of this VMM, as source or target.
 pub(super) struct Migration {
@@ -290,7 +290,12 @@ impl Machine {
             .take();
         let resources =
             resources.ok_or_else(|| ApiError::new(Code::Internal, "memory was handed over twice"))?;
-        let vm = Vm::build_on_with(shape(&self.config), &resources.kvm, memory, self.console.clone())?;
+        let vm = Vm::build_on_with(
+            Shape::of(&self.config),
+            &resources.kvm,
+            memory,
+            self.console.clone(),
+        )?;
         for (_, spec) in &resources.device_specs {
             if let DeviceSpec::Nic(nic) = spec {
                 nic.tap.open_if_free()?;

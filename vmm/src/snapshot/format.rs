@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{DISKS_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use crate::devices::pci::SLOTS;
+use crate::memory::FIRMWARE;
 use crate::save::SAVE_BYTES_MAX;
 
 /// Size of a block, the unit of copying and hashing.
@@ -240,7 +241,8 @@ impl Manifest {
     }
 
     fn check(&self) -> Result<(), ApiError> {
-        self.memory.check(MEMORY_MIB_MAX << 20)?;
+        self.memory
+            .check((MEMORY_MIB_MAX << 20) + (FIRMWARE.end - FIRMWARE.start))?;
         self.state.check(STATE_BYTES_MAX as u64)?;
         if self.memory.file != MEMORY || self.state.file != STATE || !(1..=VCPUS_MAX).contains(&self.vcpus) {
             let (memory, state) = (&self.memory.file, &self.state.file);

@@ -28,7 +28,7 @@ use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
 use crate::save;
-use crate::vm::Vm;
+use crate::vm::{Shape, Vm};
 
 /// Content that is verified.
 trait Content {
@@ -190,8 +190,9 @@ fn check(manifest: &Manifest, config: &Config) -> Result<(), ApiError> {
         let message = format!("the snapshot is of a VM with {what} {snapshot}, this one has {here}");
         Err(ApiError::new(Code::BadState, message).field("restore"))
     };
-    if manifest.memory.bytes != config.memory_bytes() {
-        return differs("memory_mib", &(manifest.memory.bytes >> 20), &config.memory_mib);
+    let bytes = Shape::of(config).file_bytes();
+    if manifest.memory.bytes != bytes {
+        return differs("memory_mib", &(manifest.memory.bytes >> 20), &(bytes >> 20));
     }
     if manifest.vcpus != config.vcpus {
         return differs("vcpus", &manifest.vcpus, &config.vcpus);

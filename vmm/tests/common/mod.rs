@@ -74,6 +74,7 @@ fn empty_vm_of(vcpus: u32, memory_mib: u64) -> Vm {
         huge_pages: true,
         profile: CpuProfile::Baseline,
         device_model: DEVICE_MODEL,
+        has_firmware: false,
     })
     .unwrap()
 }

@@ -1,8 +1,11 @@
 //! The fuzz targets' corpus: every test run replays it and mutates it a little. `DROVER_WRITE_CORPUS=1` writes it anew.
 
+mod chipset;
 mod drivers;
 #[path = "../../fuzz/exercise.rs"]
 mod exercise;
+#[path = "../../fuzz/exercise_chipset.rs"]
+mod exercise_chipset;
 #[path = "../../fuzz/exercise_virtio.rs"]
 mod exercise_virtio;
 #[path = "../common/ext2.rs"]
@@ -77,6 +80,7 @@ fn vm(vcpus: u32) -> VmSave {
         memory_bytes: 64 << 20,
         pci: None,
         acpi: None,
+        chipset: None,
     }
 }
 

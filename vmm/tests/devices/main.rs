@@ -8,6 +8,8 @@
 
 #[path = "../common/balloon.rs"]
 mod balloon;
+#[path = "../common/chipset.rs"]
+mod board;
 #[path = "../common/driver.rs"]
 mod driver;
 #[path = "../common/flaky.rs"]
@@ -21,11 +23,13 @@ mod port;
 #[path = "../common/vsock.rs"]
 mod vsock;
 
+mod chipset;
 mod corpus;
 mod full_storage;
 mod lost_flush;
 mod virtio;
 mod virtio_balloon;
+mod virtio_cd;
 mod virtio_console;
 mod virtio_net;
 mod virtio_notify;

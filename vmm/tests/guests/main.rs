@@ -29,6 +29,7 @@ mod console;
 mod disk;
 mod entry;
 mod exhausted;
+mod firmware;
 mod forecast;
 #[cfg(feature = "chaos")]
 mod hand_over_kills;

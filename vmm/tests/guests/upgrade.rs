@@ -181,6 +181,7 @@ fn until_it_may_the_next_vmm_cannot_write_a_byte_whatever_the_state_asks_for() {
         profile: CpuProfile::Baseline,
         huge_pages: true,
         device_model: drover_vmm::DEVICE_MODEL,
+        has_firmware: false,
     };
     old.resume(FOREVER);
     let text = await_console(old.console(), "first line", has_seconds(1));

@@ -13,16 +13,12 @@
 //! starts no other before. The disk's content is untrusted: nothing in it can make this code panic, read outside the
 //! disk, or loop forever.
 //!
-//! Not supported: firmware, so no EFI programs and no unified kernel images; file systems other than ext2, ext3 and
-//! ext4; LVM, RAID, encryption.
-//!
-//! Why not a firmware, which would read all of these inside the guest: none can be installed. Of EDK2, Debian packages
-//! the builds for QEMU, which need its flash and `fw_cfg`, and not the one for VMMs that start firmware by PVH. Rust
-//! Hypervisor Firmware is not packaged, and does not boot Ubuntu's images after 20.04
-//! (cloud-hypervisor/rust-hypervisor-firmware, issues 333 and 382). This reader goes once a distribution has a PVH build.
+//! Not supported: EFI programs and unified kernel images; file systems other than ext2, ext3 and ext4; LVM, RAID,
+//! encryption. Such disks need a firmware ([`firmware_needed`]), which takes longer to boot.
 
 pub mod entries;
 pub mod ext;
+pub mod firmware_needed;
 pub mod journal;
 pub mod partitions;
 pub mod storage;
@@ -107,7 +103,7 @@ impl<'a> Volume<'a> {
             Some(window) if ext::is_one(&window) => Ext::open(window)
                 .map(journal::applied)
                 .map_err(|error| format!("ext4, damaged or too new: {error}")),
-            Some(window) => Err(other(&window).to_owned()),
+            Some(window) => Err(other(&window).unwrap_or("no known file system").to_owned()),
         };
         Self { partition, ext }
     }
@@ -194,15 +190,12 @@ impl<'a> Volume<'a> {
 }
 
 /// Describes the content of `window`, if it is known.
-fn other(window: &Window<'_>) -> &'static str {
+fn other(window: &Window<'_>) -> Option<&'static str> {
     let is = |(at, magic, _): &&(u64, &[u8], &str)| {
         let mut found = vec![0; magic.len()];
         window.read_at(&mut found, *at).is_ok() && found == *magic
     };
-    OTHERS
-        .iter()
-        .find(is)
-        .map_or("no known file system", |(.., name)| name)
+    OTHERS.iter().find(is).map(|(.., name)| *name)
 }
 
 /// A method to find a kernel on one of the file systems.
@@ -311,7 +304,7 @@ pub fn find(disk: &dyn Storage, name: &str) -> Result<Found, ApiError> {
     why.dedup();
     let message = format!(
         "disk {name} has nothing to boot that can be read: {}; looked for on ext2, ext3 and ext4: loader/entries/*.conf, grub/grub.cfg, \
-         extlinux.conf, vmlinuz-*, also in boot/; else the VM needs a kernel from outside: --image, --initrd, --cmdline",
+         extlinux.conf, vmlinuz-*, also in boot/; else the VM needs firmware (--boot uefi or bios) or a kernel from outside: --image, --initrd, --cmdline",
         why.join("; ")
     );
     Err(ApiError::new(Code::BootNotFound, message).field("disks"))

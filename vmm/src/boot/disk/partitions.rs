@@ -20,6 +20,9 @@ const MBR_ENTRIES: usize = 4;
 const MBR_DISK_ID_AT: usize = 0x1b8;
 /// The type of the one partition in the MBR of a disk with a GPT.
 const MBR_PROTECTIVE: u8 = 0xee;
+/// The types of an EFI system partition.
+const MBR_EFI_SYSTEM: u8 = 0xef;
+const GPT_EFI_SYSTEM: &str = "c12a7328-f81f-11d2-ba4b-00a0c93ec93b";
 
 /// A partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +35,8 @@ pub struct Partition {
     pub bytes: u64,
     /// What Linux knows it by: `PARTUUID`.
     pub uuid: String,
+    /// Whether UEFI looks for boot loaders on it.
+    pub is_efi_system: bool,
 }
 
 /// The partitions of a disk by their numbers; none where it has no table.
@@ -70,6 +75,7 @@ fn gpt(disk: &Window<'_>, sector: u64) -> Option<Vec<Partition>> {
             start: first.checked_mul(SECTOR)?,
             bytes: sectors.checked_mul(SECTOR)?,
             uuid: guid(entry[16..32].first_chunk()?),
+            is_efi_system: guid(entry.first_chunk()?) == GPT_EFI_SYSTEM,
         })
     };
     Some(
@@ -105,6 +111,7 @@ fn mbr(disk: &Window<'_>) -> Option<Vec<Partition>> {
             start: start * SECTOR,
             bytes: sectors * SECTOR,
             uuid: format!("{disk_id:08x}-{number:02x}"),
+            is_efi_system: entry[4] == MBR_EFI_SYSTEM,
         })
     };
     sound.then(|| (1..).zip(entries).filter_map(partition).collect())

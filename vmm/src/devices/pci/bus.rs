@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use super::config::{ConfigSpace, Ident};
-use super::{ADDRESS_PORT, DATA_PORT, PciDevice, SLOTS};
+use super::{ADDRESS_PORT, DATA_PORT, PciDevice, SLOTS, i440fx};
 
 /// A generic host bridge: Red Hat's.
 const HOST_BRIDGE: Ident = Ident {
@@ -18,6 +18,7 @@ const ENABLE: u32 = 1 << 31;
 pub struct Bus {
     address: Mutex<u32>,
     bridge: Mutex<ConfigSpace>,
+    is_i440fx: bool,
     /// By slot; slot 0 belongs to the host bridge and stays empty. Never locked during an access to a register.
     devices: RwLock<[Option<Arc<dyn PciDevice>>; SLOTS]>,
 }
@@ -43,7 +44,17 @@ impl Bus {
         Self {
             address: Mutex::default(),
             bridge: Mutex::new(ConfigSpace::new(HOST_BRIDGE)),
+            is_i440fx: false,
             devices: RwLock::default(),
+        }
+    }
+
+    /// The same with the chipset that a firmware expects.
+    pub fn for_firmware() -> Self {
+        Self {
+            bridge: Mutex::new(i440fx::host_bridge()),
+            is_i440fx: true,
+            ..Self::new()
         }
     }
 
@@ -69,11 +80,12 @@ impl Bus {
         self.bridge.lock().expect("no holder of the bridge's lock panics")
     }
 
-    /// The selected slot and register. None: nothing is selected, or a bus or function that does not exist.
-    fn selected(&self) -> Option<(usize, usize)> {
+    /// The selected slot, function and register. None: nothing is selected, or a bus that does not exist.
+    fn selected(&self) -> Option<(usize, usize, usize)> {
         let address = *self.address();
-        let is_ours = address & ENABLE != 0 && address & 0x00ff_0700 == 0;
-        is_ours.then_some(((address >> 11 & 0x1f) as usize, (address & 0xfc) as usize))
+        let is_ours = address & ENABLE != 0 && address & 0x00ff_0000 == 0;
+        let address = address as usize;
+        is_ours.then_some((address >> 11 & 0x1f, address >> 8 & 7, address & 0xfc))
     }
 
     /// The guest reads one of the configuration ports.
@@ -86,11 +98,16 @@ impl Bus {
             return;
         }
         let within = usize::from(port - DATA_PORT);
-        let Some((slot, register)) = self.selected().filter(|_| within + data.len() <= 4) else {
+        let Some((slot, function, register)) = self.selected().filter(|_| within + data.len() <= 4) else {
             return;
         };
-        match slot {
-            0 => self.bridge().read(register + within, data),
+        match (slot, function) {
+            (0, 0) => self.bridge().read(register + within, data),
+            (_, 1..) => {
+                if let Some(function) = i440fx::function(slot, function).filter(|_| self.is_i440fx) {
+                    function.read(register + within, data);
+                }
+            }
             _ => {
                 if let Some(device) = self.device(slot) {
                     device.config_read(register + within, data);
@@ -110,11 +127,12 @@ impl Bus {
             return;
         }
         let within = usize::from(port - DATA_PORT);
-        let Some((slot, register)) = self.selected().filter(|_| within + data.len() <= 4) else {
+        let Some((slot, function, register)) = self.selected().filter(|_| within + data.len() <= 4) else {
             return;
         };
-        match slot {
-            0 => self.bridge().write(register + within, data),
+        match (slot, function) {
+            (0, 0) => self.bridge().write(register + within, data),
+            (_, 1..) => {}
             _ => {
                 if let Some(device) = self.device(slot) {
                     device.config_write(register + within, data);

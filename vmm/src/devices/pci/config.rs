@@ -4,6 +4,8 @@
 //! whatever the guest writes, at any width. The mask also makes sizing work: when all ones are written to a base
 //! address register, only its writable bits read back as ones.
 
+use std::ops::Range;
+
 use super::MMIO;
 
 /// Its size.
@@ -46,6 +48,7 @@ pub struct ConfigSpace {
     bar_bytes: [u32; BARS],
     last_capability: usize,
     free: usize,
+    window: Range<u64>,
 }
 
 impl ConfigSpace {
@@ -57,6 +60,7 @@ impl ConfigSpace {
             bar_bytes: [0; BARS],
             last_capability: CAPABILITIES,
             free: FIRST_CAPABILITY,
+            window: MMIO,
         };
         space.put(0x00, &ident.id.0.to_le_bytes());
         space.put(0x02, &ident.id.1.to_le_bytes());
@@ -111,6 +115,16 @@ impl ConfigSpace {
         self.put(at, bytes);
     }
 
+    /// Lets the guest change all bits of these bytes.
+    pub fn set_writable(&mut self, bytes: Range<usize>) {
+        self.writable[bytes].fill(0xff);
+    }
+
+    /// Decodes regions in `window` instead of [`MMIO`].
+    pub fn set_window(&mut self, window: Range<u64>) {
+        self.window = window;
+    }
+
     /// Reads from `offset` on; bytes beyond the end read as 0.
     pub fn read(&self, offset: usize, data: &mut [u8]) {
         for (at, byte) in (offset..).zip(data) {
@@ -135,11 +149,11 @@ impl ConfigSpace {
     }
 
     /// The address of region `bar`, if it is decoded: memory space is enabled, and the region is completely in
-    /// [`MMIO`].
+    /// the window.
     pub fn bar(&self, bar: usize) -> Option<u64> {
         let bytes = u64::from(*self.bar_bytes.get(bar)?);
         let gpa = u64::from(self.word(BAR_0 + 4 * bar)) & !0xf;
-        let placed = bytes > 0 && gpa >= MMIO.start && gpa + bytes <= MMIO.end;
+        let placed = bytes > 0 && gpa >= self.window.start && gpa + bytes <= self.window.end;
         (placed && self.bytes[COMMAND] & COMMAND_MEMORY != 0).then_some(gpa)
     }
 

@@ -14,12 +14,15 @@
 
 pub mod bus;
 pub mod config;
+mod i440fx;
 pub mod msix;
 
 use std::ops::Range;
 
 /// Addresses to which registers may be mapped: from above the highest memory below 4 GiB to well below the I/O APIC.
 pub const MMIO: Range<u64> = 0xc000_0000..0xe000_0000;
+/// The address of the I/O APIC. A firmware maps registers up to it: see [`crate::memory::Memory::pci_window`].
+pub const IO_APIC: u64 = 0xfec0_0000;
 /// Number of slots; slot 0 is the host bridge's.
 pub const SLOTS: usize = drover_proto::slots::LAST as usize + 1;
 /// The address port: selects a device and a register, 32 bits.

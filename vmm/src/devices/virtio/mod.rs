@@ -6,7 +6,7 @@
 //!               ├── active_queue   an enabled queue: pops and returns chains
 //!               │     ├── queue     chains of buffers in guest memory          (2.7)
 //!               │     └── notify    when to notify or interrupt the other side (2.7.7, 2.7.10; pure)
-//!               └── worker ──►  device: rng, blk, net, balloon, console, vsock (5; a folder each)
+//!               └── worker ──►  device: rng, blk, net, balloon, console, vsock, cd, tablet (5)
 //! ```
 //!
 //! Each device has a worker thread that pops chains, lets the device serve them, and returns them; if requests are
@@ -18,6 +18,7 @@ pub mod active_queue;
 pub mod balloon;
 pub mod blk;
 pub mod buffers;
+pub mod cd;
 pub mod console;
 pub mod net;
 pub mod notify;
@@ -25,6 +26,7 @@ pub mod pci;
 pub mod queue;
 pub mod rng;
 pub mod rx_event;
+pub mod tablet;
 pub mod transport;
 pub mod vsock;
 pub mod worker;
@@ -132,7 +134,7 @@ pub trait RxSource {
 pub const WAKE_EVENT: u64 = 1;
 
 /// Copies what `config` has from `offset` on into `data`, as [`Device::read_config`] is to.
-fn copy_config(config: &[u8], offset: usize, data: &mut [u8]) {
+pub(super) fn copy_config(config: &[u8], offset: usize, data: &mut [u8]) {
     for (to, from) in data.iter_mut().zip(config.iter().skip(offset)) {
         *to = *from;
     }

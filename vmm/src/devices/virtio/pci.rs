@@ -111,10 +111,12 @@ fn class_of(id: u16) -> [u8; 3] {
     match id {
         // A NIC.
         1 => [2, 0, 0],
-        // A disk.
-        2 => [1, 0, 0],
+        // A disk, a SCSI adapter.
+        2 | 8 => [1, 0, 0],
         // Communication: a console, a vsock device.
         3 | 19 => [7, 0x80, 0],
+        // An input device.
+        18 => [9, 0x80, 0],
         // PCI has no class for the others.
         _ => [0xff, 0, 0],
     }
@@ -154,6 +156,7 @@ impl VirtioPci {
             subsystem: (VENDOR, DEVICE_BASE),
         });
         config.add_bar(usize::from(BAR), REGION_BYTES, gpa);
+        config.set_window(memory.pci_window());
         let count = vectors(&*device);
         let msix = Msix::new(count);
         let [table, pending] = [TABLE, PENDING].map(|at| u32::try_from(at).expect("within the region"));

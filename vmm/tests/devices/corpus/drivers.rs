@@ -63,6 +63,20 @@ fn random_numbers() -> Vec<(&'static str, Vec<u8>)> {
     ])
 }
 
+/// A read of the CD's first block, whose request lies behind the descriptors.
+fn cds() -> Vec<(&'static str, Vec<u8>)> {
+    let request = [&[1, 0, 0x40, 0][..], &[0; 15], &[0x28, 0, 0, 0, 0, 0, 0, 0, 1]].concat();
+    drivers(&[
+        descriptor(0x10_0020, 51, 1, 1),
+        descriptor(0x12_0000, 4096, 2, 0),
+        request,
+    ])
+}
+
+fn tablets() -> Vec<(&'static str, Vec<u8>)> {
+    drivers(&[descriptor(0x11_0000, 8, 2, 0)])
+}
+
 /// Frames from outside before what a driver does.
 fn networks() -> Vec<(&'static str, Vec<u8>)> {
     let frame = |words: u8, flags: u8| {
@@ -248,12 +262,18 @@ fn the_corpus_of_networks_is_replayed() {
     check("nic", &networks(), exercise_virtio::nic);
 }
 
+#[test]
+fn the_corpora_of_cd_drives_and_tablets_are_replayed() {
+    check("cd", &cds(), exercise_virtio::cd);
+    check("tablet", &tablets(), exercise_virtio::tablet);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
     fn a_mutated_driver_breaks_nothing(
-        kind in 0..6,
+        kind in 0..8,
         pick in any::<prop::sample::Index>(),
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..12),
     ) {
@@ -263,6 +283,8 @@ proptest! {
             2 => (balloons(), exercise_virtio::balloon),
             3 => (consoles(), exercise_virtio::console),
             4 => (random_numbers(), exercise_virtio::rng),
+            5 => (cds(), exercise_virtio::cd),
+            6 => (tablets(), exercise_virtio::tablet),
             _ => (sockets(), exercise_virtio::vsock),
         };
         exercise_changed(&made, exercise, pick, changes);

@@ -1,0 +1,7 @@
+//! Bytes of a guest, as the driver of its CD-ROM drive and its request queue.
+#![no_main]
+
+#[path = "../exercise_virtio.rs"]
+mod exercise;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| exercise::cd(bytes));

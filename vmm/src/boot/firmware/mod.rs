@@ -1,0 +1,216 @@
+//! Loads a firmware from the host's packages, and describes the VM to it.
+//!
+//! ```text
+//!   UEFI   │ variables │ OVMF's code │ 4 GiB        the vCPU starts 16 bytes below 4 GiB
+//!   BIOS               │ SeaBIOS     │ 4 GiB        and a copy that ends at 1 MiB
+//! ```
+//!
+//! Everything else reaches the firmware as files of [`FwCfg`]. Only a boot reads the host's files: a VM that is received or
+//! restored has its firmware in its memory.
+
+mod smbios;
+mod table_loader;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use drover_migration::vm::Layout;
+use drover_proto::{ApiError, Code, slots};
+use drover_vmm_config::{Config, FirmwareConfig, FirmwareFiles};
+
+use super::{HIGH_START, put};
+use crate::devices::chipset::fw_cfg::FwCfg;
+use crate::devices::chipset::{Chipset, variables};
+use crate::devices::screen::{FRAMEBUFFER_FILE, SETTINGS_BYTES};
+use crate::devices::serial;
+use crate::devices::virtio::blk::disk::Disk;
+use crate::memory::{FIRMWARE, KVM_PAGES, Memory};
+
+const REGION_BYTES: usize = (FIRMWARE.end - FIRMWARE.start) as usize;
+/// The largest BIOS: it is copied to the 256 KiB below 1 MiB.
+const BIOS_BYTES_MAX: usize = 256 << 10;
+/// With less memory OVMF hangs without a message, MiB.
+const UEFI_MEMORY_MIB_MIN: u64 = 128;
+/// The signature in the header of a firmware volume, which both of OVMF's files begin with, and its offset.
+const VOLUME_SIGNATURE: (&[u8], usize) = (b"_FVH", 40);
+
+const E820_RAM: u32 = 1;
+const E820_RESERVED: u32 = 2;
+
+fn unusable(message: String) -> ApiError {
+    ApiError::new(Code::FirmwareUnusable, message).field("boot")
+}
+
+/// An opened file of a firmware, not read yet.
+#[derive(Debug)]
+struct Part {
+    file: File,
+    path: PathBuf,
+}
+
+impl Part {
+    fn fault(path: &Path, what: impl std::fmt::Display) -> ApiError {
+        let path = path.display();
+        unusable(format!(
+            "firmware {path}: {what}; install the package ovmf or seabios again"
+        ))
+    }
+
+    fn open(path: &Path) -> Result<Self, ApiError> {
+        let file = File::open(path).map_err(|error| Self::fault(path, error))?;
+        let path = path.to_owned();
+        Ok(Self { file, path })
+    }
+
+    /// Its content: at most `max` bytes in whole sectors, with a signature at an offset.
+    fn read(&self, max: usize, (signature, at): (&[u8], usize)) -> Result<Vec<u8>, ApiError> {
+        let mut bytes = Vec::new();
+        let read = (&self.file).take(max as u64 + 1).read_to_end(&mut bytes);
+        let length = read.map_err(|error| Self::fault(&self.path, error))?;
+        let is_signed = bytes.get(at..).is_some_and(|rest| rest.starts_with(signature));
+        if !is_signed || !(1..=max).contains(&length) || !length.is_multiple_of(512) {
+            return Err(Self::fault(
+                &self.path,
+                format!("not a firmware file of at most {max} bytes"),
+            ));
+        }
+        Ok(bytes)
+    }
+}
+
+/// The opened files of a firmware.
+#[derive(Debug)]
+pub struct Files {
+    is_uefi: bool,
+    code: Part,
+    /// The first variables, or the video BIOS.
+    second: Part,
+}
+
+impl Files {
+    /// Opens the files that `firmware` names.
+    pub fn open(firmware: &FirmwareConfig) -> Result<Self, ApiError> {
+        let (is_uefi, code, second) = match &firmware.files {
+            Some(FirmwareFiles::Uefi { code, variables }) => (true, code, variables),
+            Some(FirmwareFiles::Bios { code, video }) => (false, code, video),
+            None => {
+                return Err(unusable(
+                    "firmware.files is missing for a VM that boots".to_owned(),
+                ));
+            }
+        };
+        Ok(Self {
+            is_uefi,
+            code: Part::open(code)?,
+            second: Part::open(second)?,
+        })
+    }
+
+    /// The variables on `stored`, or those of a new VM.
+    fn variables(&self, stored: Option<&Disk>) -> Result<Vec<u8>, ApiError> {
+        let first = self
+            .second
+            .read(variables::VARIABLES_BYTES_MAX as usize, VOLUME_SIGNATURE)?;
+        let Some(disk) = stored else { return Ok(first) };
+        let path = disk.path().display();
+        let stored = variables::load(disk).map_err(|error| {
+            let message = format!(
+                "the UEFI variables in {path} cannot be read: {error}; restore a snapshot, or create the VM again on its disks"
+            );
+            ApiError::new(Code::DiskUnusable, message).field("disks")
+        })?;
+        match stored {
+            Some(stored) if stored.len() != first.len() => Err(unusable(format!(
+                "the VM's UEFI variables have {} bytes, but this host's OVMF is built for {} ({}); start the VM on a host with the OVMF of its first boot",
+                stored.len(),
+                first.len(),
+                self.second.path.display()
+            ))),
+            stored => Ok(stored.unwrap_or(first)),
+        }
+    }
+
+    /// Loads the firmware of the VM of `config`, whose variables are on `stored`.
+    pub fn load(
+        &self,
+        config: &Config,
+        memory: &Memory,
+        chipset: &Chipset,
+        stored: Option<&Disk>,
+    ) -> Result<(), ApiError> {
+        let mut files = description(config, memory);
+        let mut add = |name: &str, content: &[u8]| files.insert(name.to_owned(), content.to_vec());
+        let image = if self.is_uefi {
+            if config.memory_mib < UEFI_MEMORY_MIB_MIN {
+                let message = format!(
+                    "the VM has {} MiB of memory, but UEFI needs {UEFI_MEMORY_MIB_MIN}: give it more",
+                    config.memory_mib
+                );
+                return Err(ApiError::new(Code::InvalidArgument, message).field("memory_mib"));
+            }
+            let variables = self.variables(stored)?;
+            let code = self.code.read(REGION_BYTES - variables.len(), VOLUME_SIGNATURE)?;
+            let start = REGION_BYTES - variables.len() - code.len();
+            let flash = chipset.flash();
+            flash
+                .set_variables(start as u32, variables.len() as u32)
+                .map_err(unusable)?;
+            add("opt/org.tianocore/IPv4PXESupport", b"n");
+            add("opt/org.tianocore/IPv6PXESupport", b"n");
+            [variables, code].concat()
+        } else {
+            let code = self.code.read(BIOS_BYTES_MAX, (b"", 0))?;
+            put(memory, HIGH_START - code.len() as u64, &code)?;
+            add(
+                "vgaroms/vgabios.bin",
+                &self.second.read(64 << 10, (b"\x55\xaa", 0))?,
+            );
+            // The BIOS's text also goes to the serial port. With nothing to boot it waits, and does not reboot.
+            add("etc/sercon-port", &serial::BASE.to_le_bytes());
+            add("etc/boot-fail-wait", &u32::MAX.to_le_bytes());
+            code
+        };
+        put(memory, FIRMWARE.end - image.len() as u64, &image)?;
+        let cpus = u16::try_from(config.vcpus).expect("a VM has at most 32 vCPUs");
+        chipset.configure(FwCfg::new(cpus, files).map_err(unusable)?);
+        Ok(())
+    }
+}
+
+/// The files that describe the VM to either firmware.
+fn description(config: &Config, memory: &Memory) -> BTreeMap<String, Vec<u8>> {
+    let firmware = config.firmware.clone().unwrap_or_default();
+    let own = [
+        ("etc/e820", memory_map(memory.layout())),
+        ("bootorder", boot_order(&firmware.boot_slots)),
+        (FRAMEBUFFER_FILE, vec![0; SETTINGS_BYTES]),
+    ];
+    let tables = table_loader::files(config.vcpus, memory.pci_window());
+    let files = own
+        .into_iter()
+        .chain(tables)
+        .chain(smbios::files(&config.vm, &firmware.uuid));
+    files.map(|(name, content)| (name.to_owned(), content)).collect()
+}
+
+fn memory_map(layout: &Layout) -> Vec<u8> {
+    let ram = layout.iter().filter(|region| region.gpa != FIRMWARE.start);
+    let ram = ram.map(|region| (region.gpa, region.len, E820_RAM));
+    let entry = |(gpa, len, kind): (u64, u64, u32)| {
+        [&gpa.to_le_bytes()[..], &len.to_le_bytes(), &kind.to_le_bytes()].concat()
+    };
+    let reserved = (KVM_PAGES.start, KVM_PAGES.end - KVM_PAGES.start, E820_RESERVED);
+    ram.chain([reserved]).flat_map(entry).collect()
+}
+
+/// The devices by their paths in Open Firmware, as QEMU names them. `HALT` excludes all others.
+fn boot_order(boot_slots: &[u32]) -> Vec<u8> {
+    let path = |&slot: &u32| match slot {
+        slots::CD_DRIVE => format!("/pci@i0cf8/scsi@{slot:x}/channel@0/disk@0,0\n"),
+        _ => format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0\n"),
+    };
+    let paths: String = boot_slots.iter().map(path).collect();
+    format!("{paths}HALT\0").into_bytes()
+}
