@@ -40,6 +40,8 @@ pub struct HostView {
     pub vmm: Option<VmmView>,
     /// Newest device model that the host supports. The host cannot run a VM with a higher one.
     pub device_model: u32,
+    /// Firmware with which VMs can boot on the host: `bios`, `uefi`.
+    pub firmware: Vec<String>,
     /// Boot ID of the host's kernel; changes with each reboot.
     pub boot_id: String,
     /// Time at which the agent's certificate expires, in Unix seconds; null if unknown.
@@ -94,8 +96,8 @@ pub struct HostView {
 pub struct HostImageView {
     /// Name of the image.
     pub name: String,
-    /// Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
-    /// other one such as `vmdk` or `xz`.
+    /// Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `iso`, `initrd`, `invalid`, or
+    /// another one such as `vmdk` or `xz`.
     pub kind: String,
     /// Size of the file, in bytes.
     pub bytes: u64,
@@ -140,6 +142,7 @@ impl From<v1::Host> for HostView {
             version: spec.version,
             vmm: spec.vmm.map(VmmView::from),
             device_model: spec.device_model,
+            firmware: spec.firmware,
             boot_id: spec.boot_id,
             certificate_until_s: some(spec.certificate_until_s),
             images: spec.images.into_iter().map(HostImageView::from).collect(),

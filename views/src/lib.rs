@@ -4,6 +4,7 @@
 //! A missing thing is `null`, never an empty string: `migration`, `reason`, `receipt`, `initrd`, `host`.
 
 mod access;
+mod boot;
 mod cluster;
 mod drain;
 mod enums;
@@ -30,6 +31,7 @@ pub use access::{
     AuditView, CreatedJoinTokenView, CreatedTokenView, JoinTokenView, Role, RoleView, TokenView, UserView,
     WhoAmIView, role_word,
 };
+pub use boot::{BootDevice, BootMode};
 pub use cluster::{ClusterView, MemberRole, MemberView, PolicyView, SettingsView};
 pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
 pub use event::EventView;

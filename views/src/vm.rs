@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::boot::{BootDevice, BootMode};
 use crate::enums::view_enum;
 use crate::placement::PlacementRuleView;
 use crate::reason::ReasonView;
@@ -32,6 +33,8 @@ pub struct VmView {
     pub upgrade_due: Option<bool>,
     /// Status of the memory balloon; null if the VM is neither running nor paused, or has no balloon.
     pub memory: Option<MemoryView>,
+    /// Reason why the drive of a running VM has not taken the CD in `spec.cdrom`; null if there is no problem.
+    pub cdrom_problem: Option<ReasonView>,
     /// ID of the migration in progress; null if there is none.
     pub migration: Option<String>,
     /// ID of the snapshot that is being taken; null if there is none.
@@ -135,6 +138,18 @@ pub struct SpecView {
     pub vcpus: u32,
     /// Memory size, in MiB.
     pub memory_mib: u64,
+    /// Boot mode.
+    pub boot: BootMode,
+    /// Devices that the firmware tries, in this order. A direct boot ignores it.
+    pub boot_order: Vec<BootDevice>,
+    /// Device that the firmware tries first at the next boot only; null if there is none.
+    pub boot_once: Option<BootDevice>,
+    /// Whether the VM has a CD-ROM drive: it has firmware, or was given a CD while it was stopped.
+    pub cd_drive: bool,
+    /// Name of the ISO image in the CD-ROM drive; null if there is none.
+    pub cdrom: Option<String>,
+    /// Name of the volume that stores the UEFI variables, which is deleted with the VM; null if there is none.
+    pub uefi_variables: Option<String>,
     /// Name of the kernel image; null if the VM boots from its first disk.
     pub kernel: Option<String>,
     /// Name of the initrd image; null if there is none, or the VM boots from its disk.
@@ -177,6 +192,9 @@ pub struct SpecView {
 impl From<v1::VmSpec> for SpecView {
     fn from(spec: v1::VmSpec) -> Self {
         let (restart, priority, balloon) = (spec.restart(), spec.priority(), spec.balloon());
+        let (boot, boot_once, boot_order) = (spec.boot(), spec.boot_once(), spec.boot_devices());
+        let uefi_variables = spec.variables_volume().map(str::to_owned);
+        let disks = spec.guest_disks().cloned().map(DiskView::from).collect();
         let v1::VmSpec {
             name: _,
             uuid: _,
@@ -191,7 +209,7 @@ impl From<v1::VmSpec> for SpecView {
             host,
             rules,
             labels,
-            disks,
+            disks: _,
             nics,
             devices_revision: _,
             balloon: _,
@@ -203,11 +221,26 @@ impl From<v1::VmSpec> for SpecView {
             cloud_init,
             cloud_init_revision: _,
             cloud_init_instance: _,
+            boot: _,
+            boot_order: _,
+            boot_once: _,
+            cd_drive,
+            cdrom,
+            cdrom_revision: _,
         } = spec;
         let rules: Vec<_> = rules.into_iter().map(PlacementRuleView::from).collect();
         Self {
             vcpus,
             memory_mib,
+            boot: boot.into(),
+            boot_order: boot_order
+                .into_iter()
+                .filter_map(BootDevice::from_proto)
+                .collect(),
+            boot_once: BootDevice::from_proto(boot_once),
+            cd_drive,
+            cdrom: some(cdrom),
+            uefi_variables,
             kernel: some(kernel),
             initrd: some(initrd),
             cmdline,
@@ -218,7 +251,7 @@ impl From<v1::VmSpec> for SpecView {
             rules: rules.iter().map(ToString::to_string).collect(),
             placement_rules: rules,
             labels,
-            disks: disks.into_iter().map(DiskView::from).collect(),
+            disks,
             nics: nics.into_iter().map(NicView::from).collect(),
             balloon: balloon == v1::Balloon::On,
             memory_target_mib: some(memory_target_mib).unwrap_or(memory_mib),
@@ -427,6 +460,7 @@ impl From<v1::Vm> for VmView {
             vmm: vm.vmm.filter(|_| runs).map(VmmView::from),
             upgrade_due: None,
             memory: devices.memory.map(MemoryView::from),
+            cdrom_problem: ReasonView::from_proto(devices.cdrom_problem),
             migration: some(vm.migration),
             snapshot: some(vm.snapshot),
             restoring: vm.restore.and_then(|restore| some(restore.snapshot)),
@@ -478,14 +512,40 @@ impl VmView {
         line
     }
 
-    /// The kernel's image, or the boot disk as `disk:root`.
+    /// The kernel's image, the boot disk as `disk:root`, or the firmware as `(uefi)`.
     pub fn boot_source(&self) -> Option<String> {
+        if matches!(self.spec.boot, BootMode::Uefi | BootMode::Bios) {
+            return Some(format!("({})", self.spec.boot));
+        }
         let disk = self
             .spec
             .disks
             .first()
             .map(|disk| format!("disk:{}", disk.volume));
         self.spec.kernel.clone().or(disk)
+    }
+
+    /// How it boots in a line: `uefi, order disk,cdrom, next boot from cdrom, variables in volume vm1-efivars`.
+    fn boot_line(&self) -> String {
+        let spec = &self.spec;
+        let order: Vec<&str> = spec.boot_order.iter().map(|device| device.as_str()).collect();
+        let parts = [
+            Some(spec.boot.to_string()),
+            (spec.boot != BootMode::Direct).then(|| format!("order {}", order.join(","))),
+            spec.boot_once.map(|device| format!("next boot from {device}")),
+            (spec.uefi_variables.as_ref()).map(|volume| format!("variables in volume {volume}")),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    }
+
+    /// Its CD-ROM drive in a line.
+    fn cdrom_line(&self) -> String {
+        match (&self.spec.cdrom, &self.cdrom_problem) {
+            _ if !self.spec.cd_drive => "no drive".to_owned(),
+            (None, _) => "empty".to_owned(),
+            (Some(image), None) => image.clone(),
+            (Some(image), Some(problem)) => format!("{image} (not in the drive: {})", problem.line()),
+        }
     }
 
     /// The rows of `ctl vm show` for the configuration: label and value, which is `-` for none.
@@ -506,6 +566,7 @@ impl VmView {
         let mut rows = vec![
             ("vcpus", spec.vcpus.to_string()),
             ("memory", self.memory_line()),
+            ("boot", self.boot_line()),
             ("kernel", dash(self.boot_source())),
             ("initrd", dash(spec.initrd.clone())),
             ("cmdline", spec.cmdline.clone()),
@@ -515,6 +576,7 @@ impl VmView {
             ("priority", spec.priority.to_string()),
             ("lease", lease.to_owned()),
             ("disks", list(&disks, ", ")),
+            ("cdrom", self.cdrom_line()),
             ("nics", list(&nics, ", ")),
             ("cloud-init", dash(cloud_init)),
             ("console", format!("serial port{virtio}")),
@@ -654,6 +716,39 @@ mod tests {
             json!({"target_mib": 128, "actual_mib": 200, "driver": true})
         );
         assert_eq!(json["spec"]["memory_target_mib"], 128);
+    }
+
+    #[test]
+    fn an_older_vm_boots_directly_and_uefi_variables_are_no_disk() {
+        let row = |view: &VmView, label| view.spec_rows().into_iter().find(|row| row.0 == label).unwrap().1;
+        let older = VmView::from(running());
+        assert_eq!(
+            [row(&older, "boot"), row(&older, "cdrom")],
+            ["direct", "no drive"]
+        );
+
+        let disk = |volume: &str, uefi_variables| v1::VmDisk {
+            volume: volume.to_owned(),
+            uefi_variables,
+            ..Default::default()
+        };
+        let spec = v1::VmSpec {
+            boot: v1::BootMode::Uefi.into(),
+            boot_once: v1::BootDevice::Cdrom.into(),
+            cd_drive: true,
+            cdrom: "setup.iso".to_owned(),
+            disks: vec![disk("root", false), disk("vm1-efivars", true)],
+            ..Default::default()
+        };
+        let view = VmView::from(v1::Vm {
+            spec: Some(spec),
+            ..running()
+        });
+        assert_eq!(
+            row(&view, "boot"),
+            "uefi, order disk,cdrom, next boot from cdrom, variables in volume vm1-efivars"
+        );
+        assert_eq!([row(&view, "disks"), row(&view, "cdrom")], ["root", "setup.iso"]);
     }
 
     #[test]

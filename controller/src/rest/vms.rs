@@ -105,8 +105,9 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
 
 /// Change a VM
 ///
-/// All changes are applied, or none. Until all controllers are upgraded, CPU profile, kernel, initrd, command line and
-/// cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards the first.
+/// All changes are applied, or none. Until all controllers are upgraded, CPU profile, boot options, CD, kernel, initrd,
+/// command line and cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards
+/// the first.
 #[utoipa::path(patch, path = "/vms/{vm}", request_body = VmChange, responses((status = 200, body = VmView)))]
 async fn change_vm(call: Call, At(name): At<String>, Input(change): Input<VmChange>) -> Answer<VmView> {
     let field = rules_field(change.placement_rules.is_some());

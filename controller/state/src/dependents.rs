@@ -64,16 +64,20 @@ pub(crate) fn check_network_unused(state: &State, name: &str) -> Result<(), ApiE
     refuse_if_used(Code::NetworkInUse, &format!("network {name}"), &found, remedy)
 }
 
-/// Refuses an image that a VM boots from, or a snapshot's guest at its next start, or that is being imported into a
-/// volume.
+/// Refuses an image that a VM boots from or has in its CD-ROM drive, that a snapshot's guest needs in the same way, or that
+/// is being imported into a volume.
 ///
 /// # Errors
 /// `vm_state`; `volume_not_ready` if only imports need it.
 pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
-    let boots = |spec: &VmSpec| spec.kernel == name || spec.initrd == name;
+    let boots = |spec: &VmSpec| spec.kernel == name || spec.initrd == name || spec.cdrom == name;
     let mut found = users(state, boots, |snapshot| boots(snapshot_spec(snapshot)));
     let (code, remedy) = match found.is_empty() {
         true => (Code::VolumeNotReady, "wait until the import is complete"),
+        false if state.vms().any(|vm| spec_of(vm).cdrom == name) => (
+            Code::VmState,
+            "remove the CD with `ctl vm eject VM`, or delete them first",
+        ),
         false => (Code::VmState, "delete them first"),
     };
     let imports = state
@@ -150,7 +154,7 @@ pub(crate) fn left_behind(state: &State, vm: &Vm) -> Option<LeftBehind> {
             .as_ref()
             .is_none_or(|restore| restore.number != volume.content_id)
     };
-    let disks = specs_of(vm).flat_map(|spec| &spec.disks);
+    let disks = specs_of(vm).flat_map(VmSpec::guest_disks);
     let volumes = disks.filter_map(|disk| state.volume(&disk.volume)).filter(stays);
     let volumes: BTreeSet<String> = volumes.map(|volume| volume.name.clone()).collect();
     let snapshots = state.snapshots_of(&spec_of(vm).name);

@@ -130,11 +130,13 @@ fn is_active(vm: &Vm) -> bool {
     )
 }
 
-/// The specification without the cloud-init options; the host gets the generated seed files instead.
+/// The specification without the cloud-init options; the host gets the generated seed files instead. Its
+/// `boot_once` is that of this run: one that was set later is for the next run.
 fn spec_for_agent(state: &State, vm: &Vm, host: &str) -> VmSpec {
     VmSpec {
         cpu_profile: crate::cpu::profile_for_agent(state, host, &spec_of(vm).cpu_profile).to_owned(),
         cloud_init: None,
+        boot_once: vm.run_boot_once,
         ..spec_of(vm).clone()
     }
 }

@@ -3,6 +3,7 @@
 use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};
 
+use crate::fields::quoted;
 use crate::state::State;
 
 /// The host's name.
@@ -14,6 +15,17 @@ pub(crate) fn host_name(host: &Host) -> &str {
 pub(crate) fn has_pool(host: &Host, pool: &str) -> bool {
     let pools = host.spec.as_ref().map(|spec| spec.pools.as_slice());
     pools.unwrap_or_default().iter().any(|has| has == pool)
+}
+
+/// [`has_pool`] for a volume that is still to be created. The message continues after the host's name.
+pub(crate) fn check_pool(host: &Host, pool: &str) -> Result<(), ApiError> {
+    if has_pool(host, pool) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::PoolNotFound,
+        format!("pool {} missing", quoted(pool)),
+    ))
 }
 
 /// Whether the host offers the network.

@@ -1,5 +1,6 @@
 //! Which hosts have a usable copy of the images that a VM boots.
 
+use drover_proto::boot::ISO_KIND;
 use drover_proto::v1::{Host, Image, VmSpec};
 use drover_proto::{ApiError, Code};
 
@@ -36,10 +37,15 @@ pub fn is_compressed(image: &Image) -> bool {
     COMPRESSED.contains(&image.kind.as_str())
 }
 
-/// Whether the image is of a kind that holds a disk, whether or not it can be used.
+/// Whether the image is of a kind that holds a disk or a CD, whether or not it can be used.
 pub fn is_disk_kind(image: &Image) -> bool {
     let kind = image.kind.as_str();
-    DISKS.contains(&kind) || FOREIGN_DISKS.contains(&kind) || is_compressed(image)
+    DISKS.contains(&kind) || FOREIGN_DISKS.contains(&kind) || kind == ISO_KIND || is_compressed(image)
+}
+
+/// The host's image of this name.
+pub(crate) fn image_of<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
+    host.spec.as_ref()?.images.iter().find(|image| image.name == name)
 }
 
 /// Finds an image that can be booted, or loaded as an initial RAM disk.
@@ -49,8 +55,7 @@ fn usable_image<'a>(
     name: &str,
     is_kernel: bool,
 ) -> Result<&'a Image, ApiError> {
-    let images = host.spec.as_ref().map_or(&[][..], |spec| &spec.images);
-    let Some(image) = images.iter().find(|image| image.name == name) else {
+    let Some(image) = image_of(host, name) else {
         return Err(ApiError::new(
             Code::ImageNotFound,
             format!("image {} missing", quoted(name)),
@@ -72,10 +77,10 @@ fn usable_image<'a>(
         false => DISKS.contains(&image.kind.as_str()),
     };
     if is_kernel && (is_disk || image.kind == "initrd") {
-        let hint = if image.kind == "initrd" {
-            ""
-        } else {
-            "; to boot from a disk image, create a volume from it and omit the kernel"
+        let hint = match image.kind.as_str() {
+            "initrd" => "",
+            ISO_KIND => "; to boot from an ISO image, insert it as a CD (`--cdrom`) and omit the kernel",
+            _ => "; to boot from a disk image, create a volume from it and omit the kernel",
         };
         let message = format!("image {} is not a kernel (ELF or bzImage){hint}", quoted(name));
         return Err(ApiError::new(Code::ImageInvalid, message));

@@ -8,8 +8,8 @@
 //! written only after all controllers support them, and a member that finds one anyway stops.
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::v1::Network;
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Network, VmSpec};
 
 /// The level that this version supports.
 pub const FEATURE_LEVEL: u32 = 2;
@@ -97,6 +97,9 @@ pub const NAT_DEFAULTS: u32 = 2;
 /// its restore needs.
 pub const IDENTITIES: u32 = 2;
 
+/// Boot modes, the UEFI variables, the boot order and the CD-ROM drive.
+pub const FIRMWARE: u32 = drover_proto::boot::FEATURE_LEVEL;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -104,6 +107,8 @@ const LABELS_WITH_BMC: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::uses_boot_options) => FIRMWARE,
+        Kind::RegisterHost(spec) if !spec.firmware.is_empty() => FIRMWARE,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
         {

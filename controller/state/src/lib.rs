@@ -22,6 +22,7 @@ pub mod admission;
 mod affinity;
 mod apply;
 pub mod balance;
+mod boot;
 mod cloud;
 pub mod cloud_input;
 mod cpu;

@@ -98,6 +98,12 @@ pub const DISKS_MAX: usize = 24;
 pub const SLOTS_MAX: u32 = slots::LAST;
 /// The device model that added the RNG device. An agent of 3565a7c reports 8 until its VMM has answered.
 pub const MODEL_RNG: u32 = 10;
+/// The device model that added firmware, its variables and the CD-ROM drive.
+pub const MODEL_FIRMWARE: u32 = 11;
+/// Bytes of the volume for a VM's UEFI variables. OVMF's largest store has 528 KiB.
+pub const UEFI_VARIABLES_BYTES: u64 = 2 << 20;
+/// Kinds of firmware that one host may report.
+pub const HOST_FIRMWARE_MAX: usize = 16;
 /// Bytes of a disk's serial number: what virtio's `GET_ID` carries.
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Volume sizes are multiples of this, bytes.
@@ -161,7 +167,7 @@ pub const CLOUD_CLUSTER_BYTES_MAX: usize = 64 << 20;
 
 /// The last slot for a disk or NIC of this VM.
 pub fn assignable_slots(spec: &VmSpec) -> u32 {
-    slots::last_assignable(spec.rng, spec.vsock)
+    slots::last_assignable(spec.cd_drive, spec.rng, spec.vsock)
 }
 
 /// Users of the cluster.

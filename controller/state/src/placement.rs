@@ -21,7 +21,7 @@ use crate::images::check_images;
 use crate::limits::{HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX};
 pub use crate::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
-use crate::{networks, snapshots, volumes};
+use crate::{boot, networks, snapshots, volumes};
 
 /// The score of a suitable host; the highest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +123,9 @@ pub(crate) fn check_feasible(
             .and_then(|()| networks::check_networks(state, spec, host))
             .and_then(|()| snapshots::check_restore(purpose, host))
             .and_then(|()| match purpose {
-                Purpose::Restore { .. } => check_cpu(state, spec, purpose, host),
+                // The CD cannot be ejected before the restore.
+                Purpose::Restore { .. } => check_cpu(state, spec, purpose, host)
+                    .and_then(|()| boot::check_cd(state, spec, purpose, host)),
                 // A booting guest adapts to its host's CPU.
                 _ => Ok(()),
             })
@@ -190,6 +192,7 @@ fn evaluate_host(
     networks::check_networks(state, spec, host)?;
     check_cpu(state, spec, purpose, host)?;
     check_device_model(state, spec, purpose, host)?;
+    boot::check_cd(state, spec, purpose, host)?;
     snapshots::check_restore(purpose, host)?;
     Ok(score)
 }
@@ -339,6 +342,13 @@ pub(crate) fn target_checks(
             has_pools.map(|()| "has the pools of all volumes".to_owned()),
         ));
     }
+    if !spec.cdrom.is_empty() {
+        let has_cd = boot::check_cd(state, spec, purpose, host);
+        checks.push((
+            "cdrom",
+            has_cd.map(|()| format!("has the same image {}", spec.cdrom)),
+        ));
+    }
     if !spec.nics.is_empty() {
         let has_networks = networks::check_networks(state, spec, host);
         checks.push((
@@ -419,7 +429,7 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
     state.hosts().map(fit).collect()
 }
 
-/// A host supports device models up to its own version.
+/// A host supports device models up to its own version, and the firmware that is installed on it.
 fn check_device_model(
     state: &State,
     spec: &VmSpec,
@@ -436,6 +446,7 @@ fn check_device_model(
             format!("supports device model {knows}, but an RNG device needs {MODEL_RNG}; upgrade it first");
         return Err(ApiError::new(Code::NoHostFits, message));
     }
+    boot::check_firmware(spec, purpose, host)?;
     let from = match purpose {
         Purpose::Start => return Ok(()),
         Purpose::Migrate { from } => from,

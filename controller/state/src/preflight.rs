@@ -21,8 +21,8 @@ const POST_COPY: &str = "post_copy";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreflightCheck {
     /// Its stable name: `options`, `migration`, `state`, `target`, `other_host`, `host_up`, `memory`, `vcpus`,
-    /// `images`, `cpu`, `device_model`, `post_copy`; `pools` if the VM has disks, `networks` if it has NICs, `snapshot`
-    /// if one is being taken; for upgrades also `installed` and `running`.
+    /// `images`, `cpu`, `device_model`, `post_copy`; `pools` if the VM has disks, `cdrom` if it has a CD, `networks`
+    /// if it has NICs, `snapshot` if one is being taken; for upgrades also `installed` and `running`.
     pub check: &'static str,
     /// What was found, or why the migration is refused.
     pub outcome: Result<String, ApiError>,

@@ -11,6 +11,7 @@
 //! | drain → VM | removed | |
 //! | `retired`, agents' reports, leader's freezes, forecasts, shutdown timers → VM | stays | by epoch, which continues |
 //! | VM → volume, network, image, its host, its pin, the snapshot to restore | refused | |
+//! | volume of UEFI variables → VM | removed, with its content | |
 //! | VM → the snapshot being taken | removed | ids are never reused |
 //! | snapshot → network, image, unchanged read-only volume | refused | |
 //! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
-    Balloon, Compression, HostSpec, Image, MigrationOptions, RestartPolicy, Settings, VmSpec, VmmBuild,
-    Volume,
+    Balloon, BootMode, Compression, HostSpec, Image, MigrationOptions, RestartPolicy, Settings, VmSpec,
+    VmmBuild, Volume,
 };
 use drover_proto::{ApiError, Code};
 
@@ -14,12 +14,12 @@ use crate::fields::{image_name, invalid, memory_mib, name, priority, quoted, vcp
 use crate::levels::CLUSTER_CPUS;
 use crate::limits::{
     BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, CPU_EXTENSIONS_MAX, DEADLINE_MS_MAX, DISKS_MAX,
-    HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, MAX_DOWNTIME_MS_MAX, NAME_BYTES_MAX,
-    OPTIONAL_CPU_FEATURES_MAX, POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES, SERIAL_BYTES_MAX,
-    STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
+    HOST_FIRMWARE_MAX, HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, MAX_DOWNTIME_MS_MAX,
+    NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX, POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES,
+    SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
 };
 use crate::state::default_settings;
-use crate::{addresses, affinity, cloud, fields, labels, networks};
+use crate::{addresses, affinity, boot, cloud, fields, labels, networks};
 
 /// CPU profiles by name; the first that a cluster knows is its default.
 const CPU_PROFILES: [&str; 5] = [CLUSTER_PROFILE, "baseline", "x86-64-v2", "x86-64-v3", "host"];
@@ -46,6 +46,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     name("spec.name", &spec.name)?;
     vcpus("spec.vcpus", spec.vcpus)?;
     memory_mib("spec.memory_mib", spec.memory_mib)?;
+    boot::check_kernel_options(&spec)?;
     images(&spec)?;
     if spec.cmdline.contains('\0') {
         let message = "spec.cmdline contains a NUL character; remove it";
@@ -107,11 +108,13 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     Ok(spec)
 }
 
-/// Checks the names of the boot images. A VM needs a kernel or a disk to boot from.
+/// Checks the names of the boot images. A VM needs a kernel or a disk to boot from, unless it has firmware or may get one
+/// for its CD.
 fn images(spec: &VmSpec) -> Result<(), ApiError> {
+    let needs_no_disk = spec.firmware().is_some() || spec.boot() == BootMode::Auto && !spec.cdrom.is_empty();
     if !spec.kernel.is_empty() {
         image_name("spec.kernel", &spec.kernel)?;
-    } else if spec.disks.is_empty() {
+    } else if spec.guest_disks().next().is_none() && !needs_no_disk {
         let message = "spec.kernel is empty and there is no disk; a VM needs a kernel or a disk to boot from";
         return Err(invalid("spec.kernel", message.to_owned()));
     } else if !spec.initrd.is_empty() {
@@ -142,7 +145,10 @@ fn check_slots(spec: &VmSpec) -> Result<(), ApiError> {
     let message = format!(
         "spec has {disks} disks and {nics} NICs, at most {given} together are allowed with these devices"
     );
-    Err(invalid("spec.vsock", message))
+    Err(invalid(
+        if spec.cd_drive { "spec.disks" } else { "spec.vsock" },
+        message,
+    ))
 }
 
 /// Checks the format of a spec's disks. References are checked elsewhere.
@@ -281,12 +287,13 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     spec.exports = spec.exports.chars().take(POST_COPY_CHARS_MAX).collect();
     spec.cpu_features.sort_unstable();
     spec.cpu_features.dedup();
-    spec.optional_cpu_features = cpu_features(
+    spec.optional_cpu_features = sorted_names(
         "spec.optional_cpu_features",
         &spec.optional_cpu_features,
         OPTIONAL_CPU_FEATURES_MAX,
     )?;
-    spec.cpu_extensions = cpu_features("spec.cpu_extensions", &spec.cpu_extensions, CPU_EXTENSIONS_MAX)?;
+    spec.cpu_extensions = sorted_names("spec.cpu_extensions", &spec.cpu_extensions, CPU_EXTENSIONS_MAX)?;
+    spec.firmware = sorted_names("spec.firmware", &spec.firmware, HOST_FIRMWARE_MAX)?;
     spec.kvm_caps.sort_unstable();
     spec.kvm_caps.dedup();
     spec.pools.sort_unstable();
@@ -296,8 +303,8 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     Ok(spec)
 }
 
-/// Names of optional CPU features, sorted. They are few, and each VM may have them: see [`crate::cpu`].
-pub(crate) fn cpu_features(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
+/// A short list of names, sorted. Each VM may have a copy of those of optional CPU features: see [`crate::cpu`].
+pub(crate) fn sorted_names(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
     if names.len() > most || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let message = format!(
             "{field} has {} names, at most {most} of {NAME_BYTES_MAX} bytes are allowed",

@@ -100,6 +100,7 @@ impl Detailed for HostView {
             ("vxlan", dash(self.vxlan.as_deref())),
             ("networking", dash(self.networking.as_deref())),
             ("nat", dash(self.nat.as_deref())),
+            ("firmware", joined(&self.firmware, ", ")),
             ("sandbox", dash(self.sandbox.as_deref())),
             ("exports", dash(self.exports.as_deref())),
             ("kvm", self.kvm_caps.join(" ")),

@@ -33,6 +33,8 @@ pub struct State {
     pub after_deletion: Option<v1::Vm>,
     /// Calls that this controller is too old for.
     pub unknown_calls: Vec<&'static str>,
+    /// The feature level that it tells.
+    pub feature_level: u32,
     /// Updates of VMs.
     pub updates: Vec<v1::UpdateVmRequest>,
     /// Restarts of VMs.
@@ -366,6 +368,10 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
     }
     if let Some(kernel) = request.kernel {
         spec.kernel = kernel;
+    }
+    if let Some(cdrom) = request.cdrom {
+        (spec.cd_drive, spec.cdrom) = (true, cdrom);
+        spec.cdrom_revision += 1;
     }
     spec.rules.extend(request.rules);
     let vm = vm.clone();
@@ -1188,7 +1194,7 @@ impl Controller for Service {
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Answer<v1::WhoAmI> {
-        drop(self.enter("who_am_i", "")?);
+        let feature_level = self.enter("who_am_i", "")?.feature_level;
         let shown = request.metadata().get("authorization");
         let token = shown.map(|shown| v1::Token {
             id: shown.to_str().unwrap().to_owned(),
@@ -1197,6 +1203,7 @@ impl Controller for Service {
         Ok(Response::new(v1::WhoAmI {
             caller: "user/ada".into(),
             token,
+            feature_level,
             ..Default::default()
         }))
     }

@@ -5,6 +5,7 @@
 
 mod access;
 mod aliases;
+mod boot;
 mod cluster;
 mod connect;
 mod console;

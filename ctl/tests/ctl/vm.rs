@@ -4,7 +4,7 @@ use drover_proto::v1::{self, VmState};
 
 use crate::fake::{Fake, vm};
 
-fn with_vm1(vm1: v1::Vm) -> Fake {
+pub fn with_vm1(vm1: v1::Vm) -> Fake {
     let fake = Fake::start();
     fake.state().vms.insert("vm1".into(), (vm1, vec![]));
     fake

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::rules::placement_rules;
 use super::{NewPlacementRule, invalid};
-use crate::{Priority, RestartPolicy};
+use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 
 /// A new VM.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -21,7 +21,16 @@ pub struct NewVm {
     /// Memory size, in MiB; 16 to 1048576. Default: 256.
     #[serde(default = "NewVm::default_memory_mib")]
     pub memory_mib: u64,
-    /// Name of the kernel image. If absent, the VM boots from its first disk.
+    /// Boot mode. Default: `auto`, which is `direct` with a kernel, and until all controllers support firmware.
+    pub boot: Option<BootMode>,
+    /// Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`.
+    #[serde(default)]
+    pub boot_order: Vec<BootDevice>,
+    /// Device that the firmware tries first at the first boot only.
+    pub boot_once: Option<BootDevice>,
+    /// Name of the ISO image to put into the CD-ROM drive.
+    pub cdrom: Option<String>,
+    /// Name of the kernel image. If absent, the VM boots from its disk or CD.
     pub kernel: Option<String>,
     /// Name of the initrd image. Requires `kernel`.
     pub initrd: Option<String>,
@@ -59,8 +68,8 @@ pub struct NewVm {
     /// Add a vsock device, through which users can connect to ports of the guest.
     #[serde(default)]
     pub vsock: bool,
-    /// Configuration for cloud-init. If absent, a VM that boots from its disk gets a seed disk with its name and
-    /// addresses.
+    /// Configuration for cloud-init. If absent, a VM without a kernel and without a CD gets a seed disk with its name
+    /// and addresses.
     pub cloud_init: Option<NewCloudInit>,
     /// Create no seed disk for cloud-init, for a guest that is already configured. Cannot be combined with
     /// `cloud_init`.
@@ -91,6 +100,10 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             name,
             vcpus,
             memory_mib,
+            boot,
+            boot_order,
+            boot_once,
+            cdrom,
             kernel,
             initrd,
             cmdline,
@@ -114,9 +127,16 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             let message = "no_cloud_init is true, but cloud_init is given; leave one of them out";
             return Err(invalid("no_cloud_init", message));
         }
-        let kernel = kernel.unwrap_or_default();
-        // Without a seed disk a cloud image has no network.
-        let default_seed = (kernel.is_empty() && !no_cloud_init).then(NewCloudInit::default);
+        let (kernel, cdrom) = (kernel.unwrap_or_default(), cdrom.unwrap_or_default());
+        let boot = match boot.unwrap_or(BootMode::Auto) {
+            // Unspecified means the same here, and older controllers accept it.
+            BootMode::Auto if cdrom.is_empty() => v1::BootMode::Unspecified,
+            BootMode::Direct if !kernel.is_empty() => v1::BootMode::Unspecified,
+            mode => mode.into(),
+        };
+        // Without a seed disk a cloud image has no network. An installer would offer to install onto it.
+        let default_seed =
+            (kernel.is_empty() && cdrom.is_empty() && !no_cloud_init).then(NewCloudInit::default);
         let balloon = match balloon {
             None | Some(true) => v1::Balloon::On,
             Some(false) => v1::Balloon::Off,
@@ -125,6 +145,10 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             name,
             vcpus,
             memory_mib,
+            boot: boot.into(),
+            boot_order: BootDevice::numbers(boot_order),
+            boot_once: BootDevice::number(boot_once),
+            cdrom,
             kernel,
             initrd: initrd.unwrap_or_default(),
             cmdline: cmdline.unwrap_or_default(),
@@ -147,6 +171,8 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             memory_target_mib: 0,
             memory_revision: 0,
             rng: false,
+            cd_drive: false,
+            cdrom_revision: 0,
             uuid: String::new(),
         };
         Ok(Self {
@@ -186,6 +212,7 @@ impl From<NewDisk> for v1::VmDisk {
             slot: 0,
             attach_revision: 0,
             detach_revision: 0,
+            uefi_variables: false,
         }
     }
 }
@@ -275,12 +302,32 @@ mod tests {
             (json!({"name": "web"}), true),
             (json!({"name": "web", "kernel": "linux"}), false),
             (json!({"name": "web", "no_cloud_init": true}), false),
+            (json!({"name": "web", "cdrom": "setup.iso"}), false),
         ] {
             let request = v1::CreateVmRequest::try_from(from_value::<NewVm>(body).unwrap());
             let spec = request.unwrap().spec.unwrap();
             assert_eq!((spec.vcpus, spec.memory_mib), (1, 256));
             assert_eq!(spec.balloon(), v1::Balloon::On);
             assert_eq!(spec.cloud_init.is_some(), has_seed);
+        }
+    }
+
+    #[test]
+    fn only_a_request_that_older_controllers_would_misread_has_boot_options() {
+        for (body, has_options) in [
+            (json!({"name": "web", "boot": "auto"}), false),
+            (json!({"name": "web", "boot": "direct", "kernel": "linux"}), false),
+            (json!({"name": "web", "boot": "direct"}), true),
+            (json!({"name": "web", "boot": "bios"}), true),
+            (json!({"name": "web", "cdrom": "setup.iso"}), true),
+            (json!({"name": "web", "boot_once": "cdrom"}), true),
+        ] {
+            let request = v1::CreateVmRequest::try_from(from_value::<NewVm>(body.clone()).unwrap());
+            assert_eq!(
+                request.unwrap().spec.unwrap().uses_boot_options(),
+                has_options,
+                "{body}"
+            );
         }
     }
 

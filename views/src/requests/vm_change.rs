@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::rules::placement_rules;
 use super::{LabelChange, NewPlacementRule, invalid, present};
-use crate::{Priority, RestartPolicy};
+use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 
 /// Changes to a VM. Absent fields stay unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -20,6 +20,19 @@ pub struct VmChange {
     /// CPU profile: `cluster`, `baseline`, `x86-64-v2`, `x86-64-v3` or `host`. Can be changed only while the VM is
     /// stopped.
     pub cpu_profile: Option<String>,
+    /// Boot mode. Can be changed only while the VM is stopped.
+    pub boot: Option<BootMode>,
+    /// Devices that the firmware tries, in this order, from the next boot on; null or an empty list selects `disk`, then
+    /// `cdrom`.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub boot_order: Option<Vec<BootDevice>>,
+    /// Device that the firmware tries first at the next boot only; null withdraws it.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<BootDevice>)]
+    pub boot_once: Option<Option<BootDevice>>,
+    /// Name of the ISO image to insert; null ejects the CD. A running VM must have a CD-ROM drive; a stopped one gets it.
+    #[serde(default, deserialize_with = "null_as_empty")]
+    pub cdrom: Option<String>,
     /// Name of the kernel image; null boots the VM from its first disk. Can be changed only while the VM is stopped.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub kernel: Option<String>,
@@ -64,6 +77,10 @@ impl VmChange {
             vcpus,
             memory_mib,
             cpu_profile,
+            boot,
+            boot_order,
+            boot_once,
+            cdrom,
             kernel,
             initrd,
             cmdline,
@@ -92,12 +109,21 @@ impl VmChange {
         }
         let rules = placement_rules(rules, rule_objects)?;
         let (set_labels, remove_labels) = labels.split();
+        // To the cluster, an empty order means "unchanged".
+        let boot_order = boot_order.map(|order| match order.is_empty() {
+            true => drover_proto::boot::DEFAULT_ORDER.map(i32::from).to_vec(),
+            false => BootDevice::numbers(order),
+        });
         Ok(v1::UpdateVmRequest {
             request_id: String::new(),
             vm,
             vcpus: vcpus.unwrap_or_default(),
             memory_mib: memory_mib.unwrap_or_default(),
             cpu_profile: cpu_profile.unwrap_or_default(),
+            boot: boot.map(v1::BootMode::from).unwrap_or_default().into(),
+            boot_order: boot_order.unwrap_or_default(),
+            boot_once: boot_once.map(BootDevice::number),
+            cdrom,
             kernel,
             initrd,
             cmdline,
@@ -204,6 +230,10 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
         vcpus,
         memory_mib,
         cpu_profile,
+        boot: 0,
+        boot_order,
+        boot_once: None,
+        cdrom: None,
         kernel: None,
         initrd: None,
         cmdline: None,
@@ -221,7 +251,7 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
     else {
         return Vec::new();
     };
-    if !cpu_profile.is_empty() {
+    if !cpu_profile.is_empty() || !boot_order.is_empty() {
         return Vec::new();
     }
     let mut steps = Vec::new();
@@ -304,6 +334,10 @@ mod tests {
     fn a_setting_that_only_an_update_has_prevents_the_whole_fallback() {
         for mut body in [
             json!({"cpu_profile": "host"}),
+            json!({"boot": "uefi"}),
+            json!({"boot_order": null}),
+            json!({"boot_once": null}),
+            json!({"cdrom": null}),
             json!({"kernel": "linux"}),
             json!({"initrd": null}),
             json!({"cmdline": ""}),

@@ -18,7 +18,7 @@ use drover_proto::v1::{
     ReportVolumeResponse, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{FAILOVER, NETWORKS, TAKEOVER_CHECKS};
+use drover_state::levels::{FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS};
 use drover_state::{State, check_host_ids};
 use prost::Message;
 use tokio::time::timeout_at;
@@ -321,6 +321,11 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         .flat_map(|devices| &mut devices.devices);
     if call.api.consensus.read(State::feature_level) < NETWORKS {
         of_nics.for_each(|device| device.addresses.clear());
+    }
+    if let Some(devices) = &mut request.devices
+        && call.api.consensus.read(State::feature_level) < FIRMWARE
+    {
+        (devices.cdrom_revision, devices.cdrom_problem) = (0, None);
     }
     if let Some(why) = request.reason.as_mut()
         && why.code == Code::DiskLocked.as_str()

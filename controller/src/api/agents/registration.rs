@@ -19,7 +19,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
-    CLUSTER_CPUS, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES,
+    CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES,
 };
 use prost::Message;
 
@@ -61,6 +61,9 @@ pub(crate) async fn register_host(
         }
         if state.feature_level() < CLUSTER_CPUS {
             spec.cpu_extensions.clear();
+        }
+        if state.feature_level() < FIRMWARE {
+            spec.firmware.clear();
         }
         refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
@@ -215,6 +218,7 @@ fn clear_newer_fields(run: &mut VmRun) {
     let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
     for spec in specs.chain(&mut desired.spec) {
         crate::api::guests::vms::clear_newer_fields(spec);
+        spec.clear_boot_options();
     }
     if let Some(migration) = &mut desired.migration {
         migration.vm_uuid.clear();

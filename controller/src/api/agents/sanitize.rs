@@ -14,7 +14,9 @@ pub fn sanitize(reason: Option<&mut Reason>) {
 
 /// The same for the reasons of all devices.
 pub fn sanitize_devices(devices: Option<&mut VmDevices>) {
-    for device in devices.into_iter().flat_map(|devices| &mut devices.devices) {
+    let Some(devices) = devices else { return };
+    sanitize(devices.cdrom_problem.as_mut());
+    for device in &mut devices.devices {
         sanitize(device.reason.as_mut());
     }
 }

@@ -287,6 +287,24 @@ mod tests {
     }
 
     #[test]
+    fn a_vm_user_changes_the_cd_and_the_next_boot_but_no_lasting_boot_option() {
+        let update = |boot, boot_order: &[i32]| {
+            let request = UpdateVmRequest {
+                vm: "web".into(),
+                cdrom: Some("rescue.iso".into()),
+                boot_once: Some(2),
+                boot,
+                boot_order: boot_order.to_vec(),
+                ..UpdateVmRequest::default()
+            };
+            ask::<rpc::UpdateVm>(&[role(Role::VmUser, "team=web")], &request)
+        };
+        assert_eq!(update(0, &[]), Ok(()));
+        assert_eq!(update(2, &[]), Err(Code::Denied));
+        assert_eq!(update(0, &[2]), Err(Code::Denied));
+    }
+
+    #[test]
     fn new_vms_need_a_label_of_the_role() {
         let create = |label: &str| {
             let request = CreateVmRequest {

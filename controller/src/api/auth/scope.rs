@@ -100,13 +100,15 @@ impl Scoped for rpc::UpdateVm {
     }
 
     fn needs(request: &Self::Request) -> Role {
-        let only_target = UpdateVmRequest {
+        let for_users = UpdateVmRequest {
             request_id: request.request_id.clone(),
             vm: request.vm.clone(),
             memory_target_mib: request.memory_target_mib,
+            boot_once: request.boot_once,
+            cdrom: request.cdrom.clone(),
             ..UpdateVmRequest::default()
         };
-        if *request == only_target {
+        if *request == for_users {
             Role::Unspecified
         } else {
             Role::Operator

@@ -21,6 +21,7 @@ pub(crate) fn who_am_i(api: &Shared, _: &WhoAmIRequest, reader: &Reader) -> Resu
         caller: reader.caller.audit_name(),
         roles: reader.permissions.roles(),
         token,
+        feature_level: api.consensus.read(drover_state::State::feature_level),
     })
 }
 

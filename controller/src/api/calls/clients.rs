@@ -71,7 +71,6 @@ handlers! {
     // VMs.
     ListVms => read_by(vms::list);
     GetVm => read_by(vms::get);
-    CreateVm => call(vms::create);
     UpdateVm => call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read_by(vms::explain_placement);
@@ -119,7 +118,11 @@ handlers! {
     });
     DeleteVm => change(|asked| Kind::DeleteVm(DeleteVm { name: asked.name }));
     SetVmMemory => change(|asked| Kind::SetVmMemory(SetVmMemory { vm: asked.vm, memory_mib: asked.memory_mib }));
-    AttachDisk => change(|asked| Kind::AttachDisk(AttachDisk { vm: asked.vm, disk: asked.disk }));
+    AttachDisk => change(|asked| {
+        // Only the cluster sets this field, and an older controller would stop at an entry that has it.
+        let disk = asked.disk.map(|disk| v1::VmDisk { uefi_variables: false, ..disk });
+        Kind::AttachDisk(AttachDisk { vm: asked.vm, disk })
+    });
     DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
     AttachNic => change(|asked| Kind::AttachNic(AttachNic { vm: asked.vm, nic: asked.nic }));
     DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
@@ -138,6 +141,16 @@ handlers! {
     CreateNetwork => change(|asked| Kind::CreateNetwork(CreateNetwork { network: asked.network }));
     DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));
     PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));
+}
+
+impl Handled for rpc::CreateVm {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        // Checked before the request is forwarded: an older leader would create the VM without these options.
+        if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::uses_boot_options) {
+            drover_proto::boot::check_supported(api.shared.consensus.read(State::feature_level))?;
+        }
+        Incoming::<Self>::new(api, request).call(vms::create).await
+    }
 }
 
 impl Handled for rpc::NoteImport {

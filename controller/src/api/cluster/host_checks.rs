@@ -9,6 +9,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use drover_proto::boot::Firmware;
 use drover_proto::v1::{
     CheckHostRequest, Host, HostCheck, HostChecks, HostSpec, HostState, InspectHostRequest, ProbeHostRequest,
 };
@@ -105,10 +106,30 @@ fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
             format!("its tunnels carry packets of {own} bytes"),
         )),
     };
-    [vmm, sandbox(&spec.sandbox), post_copy, cpu]
+    [vmm, sandbox(&spec.sandbox), post_copy, cpu, firmware(&spec)]
         .into_iter()
         .chain(mtu)
         .collect()
+}
+
+fn firmware(spec: &HostSpec) -> HostCheck {
+    let missing = Firmware::ALL
+        .into_iter()
+        .filter(|firmware| !firmware.is_in(&spec.firmware));
+    let (names, packages): (Vec<String>, Vec<&str>) = missing
+        .map(|firmware| (firmware.to_string(), firmware.package()))
+        .unzip();
+    if names.is_empty() {
+        return HostCheck::ok("firmware", "VMs can boot with BIOS and UEFI");
+    }
+    HostCheck::warning(
+        "firmware",
+        format!("VMs cannot boot with {} here", names.join(" or ")),
+        format!(
+            "install {} and the current drover-agent; add other folders to `firmware_dirs` in its configuration",
+            packages.join(", ")
+        ),
+    )
 }
 
 fn spec_of(host: &Host) -> HostSpec {

@@ -44,6 +44,7 @@ pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
 pub(crate) fn clear_newer_fields(spec: &mut VmSpec) {
     spec.uuid.clear();
     (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+    spec.clear_boot_devices();
 }
 
 /// Changes a VM, after the checks of [`create`] for its new images and cloud-init options.

@@ -162,6 +162,7 @@ impl Tx<'_> {
                 // The known VM was deleted after the backup. Its restore may have begun, so the files stay.
                 epoch_floor = known.epoch_floor;
                 (known.deleting, known.restore) = (true, None);
+                known.spec.iter_mut().for_each(VmSpec::clear_boot_devices);
                 self.finish_run(&run.vm, "another VM has its name");
             }
         }
@@ -214,7 +215,7 @@ impl Tx<'_> {
             true => OPTIONAL_CPU_FEATURES_MAX + CPU_EXTENSIONS_MAX,
             false => OPTIONAL_CPU_FEATURES_MAX,
         };
-        let shown = validate::cpu_features("runs", shown, most).unwrap_or_default();
+        let shown = validate::sorted_names("runs", shown, most).unwrap_or_default();
         let backup = self.state.restored_backup;
         let is_late = self.state.recovery.is_none();
         let vm = self.vm_mut(&run.vm);
@@ -308,7 +309,7 @@ impl Tx<'_> {
         let counted = if spec.uuid.is_empty() { known } else { spec };
         let (cloud_init_revision, cloud_init_instance) =
             (counted.cloud_init_revision, counted.cloud_init_instance);
-        let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision);
+        let revisions = |spec: &VmSpec| (spec.devices_revision, spec.memory_revision, spec.cdrom_revision);
         let changed =
             is_new || revisions(spec) > revisions(known) || host_wins && revisions(spec) == revisions(known);
         // The agent knows only the generated cloud-init files, not the options they were made from.
@@ -340,6 +341,8 @@ impl Tx<'_> {
                 cloud_init_revision,
                 cloud_init_instance,
                 cpu_profile,
+                // The agent knows only that of its run, which has used it.
+                boot_once: 0,
                 ..spec.clone()
             });
         }

@@ -3,26 +3,27 @@
 //! `UpdateVm` makes all checks of `ChangeVm`, `SetVmAvailability` and `SetVmMemory` before it stores anything. Those three
 //! remain for released clients and logs.
 
-use drover_proto::v1::{ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec};
+use drover_proto::v1::{BootMode, ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use super::availability::check_availability;
+use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasible};
 use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
-use crate::affinity::{check_rules, has_labels};
+use crate::affinity::check_rules;
 use crate::fields::quoted;
 use crate::labels::changed_labels;
 use crate::snapshots::start_purpose;
 use crate::state::{occupies, spec_of};
 use crate::vm_checks::check_not_deleting;
-use crate::{cloud, fields, images, placement, validate};
+use crate::{boot, cloud, fields, images, validate};
 
 impl Tx<'_> {
     pub(super) fn update_vm(&mut self, asked: &UpdateVmRequest) -> Applied {
         let name = &asked.vm;
         let vm = self.known_vm("vm", name)?;
         let now = spec_of(vm);
-        let spec = self.changed(now, asked)?;
+        let mut spec = self.changed(now, asked)?;
         check_availability(asked.restart, asked.priority)?;
         let changes_target =
             |mib: &u64| spec.memory_target_mib != stored_memory_target(*mib, spec.memory_mib);
@@ -37,12 +38,20 @@ impl Tx<'_> {
         if !of_next_run.is_empty() {
             check_stopped(vm, &of_next_run.join(", "))?;
         }
+        check_cd_change(self.state, vm, &spec)?;
+        check_drive_slots(now, &spec, if now.boot == spec.boot { "cdrom" } else { "boot" })?;
         self.check_boot_change(now, &spec)
             .map_err(with_field_of_request)?;
-        self.check_still_feasible(vm, &spec)?;
+        // A VM that has lost its variables, after a restore of the cluster, gets new ones by asking for UEFI again.
+        let variables = match asked.boot() == BootMode::Uefi && !occupies(vm) && vm.restore.is_none() {
+            true => add_variables(self.state, &mut spec).map_err(with_field_of_request)?,
+            false => None,
+        };
+        self.check_still_feasible(vm, &spec, variables.as_ref())?;
         if let Some(mib) = target_mib {
             check_memory_target(vm, &spec, "memory_target_mib", mib)?;
         }
+        self.create_variables(name, variables);
         self.store_spec(name, spec);
         self.store_availability(name, asked.restart(), asked.priority);
         if let Some(mib) = target_mib {
@@ -73,7 +82,7 @@ impl Tx<'_> {
         if asked.memory_mib != 0 {
             clear_memory_target(&mut spec);
         }
-        self.check_still_feasible(vm, &spec)?;
+        self.check_still_feasible(vm, &spec, None)?;
         self.store_spec(name, spec);
         Ok(self.vm_response(name, true))
     }
@@ -105,6 +114,7 @@ impl Tx<'_> {
                 value.clone_from(new);
             }
         }
+        boot::change(self.state.feature_level(), now, &mut spec, asked).map_err(with_field_of_request)?;
         cloud::change(&mut spec, asked.clear_cloud_init, asked.cloud_init.as_ref());
         if let Some(host) = &asked.host {
             if !host.is_empty() && self.state.host(host).is_none() {
@@ -135,7 +145,7 @@ impl Tx<'_> {
     /// Makes the checks of a new VM if what the VM boots changes. Other changes stay possible for a VM that cannot boot at
     /// the moment, such as one whose only disk was detached.
     fn check_boot_change(&self, now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
-        let keeps_images = now.kernel == spec.kernel && now.initrd == spec.initrd;
+        let keeps_images = now.boot == spec.boot && now.kernel == spec.kernel && now.initrd == spec.initrd;
         if keeps_images && now.cmdline == spec.cmdline && now.cloud_init == spec.cloud_init {
             return Ok(());
         }
@@ -144,17 +154,26 @@ impl Tx<'_> {
         cloud::check_growth(self.state, now, spec)
     }
 
-    /// Whether any host could run the VM with `spec`. Labels may change even if none could.
-    fn check_still_feasible(&self, vm: &Vm, spec: &VmSpec) -> Result<(), ApiError> {
-        let with_old_labels = VmSpec {
-            labels: spec_of(vm).labels.clone(),
+    /// Whether any host could run the VM with `spec`. Labels, the boot order and the CD may change even if none could.
+    fn check_still_feasible(
+        &self,
+        vm: &Vm,
+        spec: &VmSpec,
+        variables: Option<&Volume>,
+    ) -> Result<(), ApiError> {
+        let now = spec_of(vm);
+        let without_those = VmSpec {
+            labels: now.labels.clone(),
+            boot_order: now.boot_order.clone(),
+            boot_once: now.boot_once,
+            cdrom: now.cdrom.clone(),
+            cdrom_revision: now.cdrom_revision,
             ..spec.clone()
         };
-        if with_old_labels == *spec_of(vm) {
+        if without_those == *now {
             return Ok(());
         }
-        let purpose = start_purpose(self.state, vm);
-        placement::check_feasible(self.state, spec, purpose, |host| has_labels(spec, host))
+        check_feasible(self.state, spec, start_purpose(self.state, vm), variables)
     }
 
     /// The event names the settings but not their values, which may be secret.
@@ -171,7 +190,20 @@ impl Tx<'_> {
             ("pinned host", now.host != spec.host),
             ("placement rules", now.rules != spec.rules),
             ("labels", now.labels != spec.labels),
+            (
+                "UEFI variables",
+                now.variables_volume() != spec.variables_volume(),
+            ),
+            ("boot order", now.boot_order != spec.boot_order),
+            ("next boot device", now.boot_once != spec.boot_once),
+            ("CD", now.cdrom != spec.cdrom),
         ]));
+        if now.cdrom != spec.cdrom
+            && let Some(devices) = &mut vm.devices
+        {
+            // It was about the previous CD.
+            devices.cdrom_problem = None;
+        }
         vm.spec = Some(spec);
         vm.changed_ms = now_ms;
         let message = format!(
@@ -188,6 +220,7 @@ fn changes_of_next_run(now: &VmSpec, spec: &VmSpec) -> Vec<&'static str> {
         ("vCPUs", now.vcpus != spec.vcpus),
         ("memory", now.memory_mib != spec.memory_mib),
         ("CPU profile", now.cpu_profile != spec.cpu_profile),
+        ("boot mode", now.boot != spec.boot),
         ("kernel", now.kernel != spec.kernel),
         ("initrd", now.initrd != spec.initrd),
         ("command line", now.cmdline != spec.cmdline),

@@ -20,6 +20,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use super::{Applied, Tx, bounded};
 use crate::fields::quoted;
@@ -96,22 +97,22 @@ fn find_nic<'a>(vm: &'a Vm, asked: &str) -> Result<&'a VmNic, ApiError> {
     }
 }
 
-impl Tx<'_> {
-    /// Refuses if the VM's devices cannot be changed now.
-    fn check_changeable(&mut self, name: &str) -> Result<(), ApiError> {
-        let vm = self.known_vm("vm", name)?;
-        check_not_deleting("vm", vm)?;
-        if !vm.migration.is_empty() {
-            let message = format!(
-                "{name} is being migrated by {}; change its devices before or after the migration",
-                vm.migration
-            );
-            return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
-        }
-        check_no_snapshot("vm", vm)?;
-        check_no_restore("vm", vm)
+/// Refuses if the VM's devices cannot be changed now.
+pub(super) fn check_changeable(vm: &Vm) -> Result<(), ApiError> {
+    check_not_deleting("vm", vm)?;
+    if !vm.migration.is_empty() {
+        let message = format!(
+            "{} is being migrated by {}; change its devices before or after the migration",
+            spec_of(vm).name,
+            vm.migration
+        );
+        return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
     }
+    check_no_snapshot("vm", vm)?;
+    check_no_restore("vm", vm)
+}
 
+impl Tx<'_> {
     fn spec_mut(&mut self, name: &str) -> &mut VmSpec {
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);
@@ -121,9 +122,9 @@ impl Tx<'_> {
 
     pub(super) fn attach_disk(&mut self, attach: &AttachDisk) -> Applied {
         let name = &attach.vm;
-        self.check_changeable(name)?;
-        let asked = attach.disk.clone().unwrap_or_default();
         let vm = self.known_vm("vm", name)?;
+        check_changeable(vm)?;
+        let asked = attach.disk.clone().unwrap_or_default();
         let old = spec_of(vm);
         if let Some(has) = old.disks.iter().find(|disk| disk.volume == asked.volume) {
             let still = detach_pending(has.detach_revision);
@@ -138,7 +139,7 @@ impl Tx<'_> {
             serial: asked.serial,
             slot,
             attach_revision: revision,
-            detach_revision: 0,
+            ..VmDisk::default()
         });
         let newest = spec.disks.len() - 1;
         serials::make_distinct(self.state.feature_level(), &mut spec, newest);
@@ -152,6 +153,8 @@ impl Tx<'_> {
         self.check_host_has(vm, &only, &spec, "disk.volume")?;
         let volume = only.disks[0].volume.clone();
         self.raise_writer_generation(&only);
+        // The variables stay last.
+        spec.disks.sort_by_key(|disk| disk.uefi_variables);
         *self.spec_mut(name) = spec;
         let caller = self.caller;
         self.vm_event(
@@ -164,9 +167,9 @@ impl Tx<'_> {
 
     pub(super) fn attach_nic(&mut self, attach: &AttachNic) -> Applied {
         let name = &attach.vm;
-        self.check_changeable(name)?;
-        let asked = attach.nic.clone().unwrap_or_default();
         let vm = self.known_vm("vm", name)?;
+        check_changeable(vm)?;
+        let asked = attach.nic.clone().unwrap_or_default();
         let mut spec = spec_of(vm).clone();
         let (revision, slot) = next_revision_and_slot(&mut spec)?;
         let mut only = VmSpec {
@@ -211,8 +214,9 @@ impl Tx<'_> {
 
     pub(super) fn detach_nic(&mut self, detach: &DetachNic) -> Applied {
         let name = &detach.vm;
-        self.check_changeable(name)?;
-        let VmNic { mac, network, .. } = find_nic(self.known_vm("vm", name)?, &detach.nic)?.clone();
+        let vm = self.known_vm("vm", name)?;
+        check_changeable(vm)?;
+        let VmNic { mac, network, .. } = find_nic(vm, &detach.nic)?.clone();
         self.request_detach(name, &format!("the NIC {mac} in {network}"), |spec, revision| {
             let nic = spec.nics.iter_mut().find(|nic| nic.mac == mac);
             nic.expect("it was just found").detach_revision = revision;
@@ -238,8 +242,9 @@ impl Tx<'_> {
 
     pub(super) fn detach_disk(&mut self, detach: &DetachDisk) -> Applied {
         let (name, volume) = (&detach.vm, &detach.volume);
-        self.check_changeable(name)?;
         let vm = self.known_vm("vm", name)?;
+        check_changeable(vm)?;
+        check_detachable(vm, volume)?;
         if !spec_of(vm).disks.iter().any(|disk| disk.volume == *volume) {
             let message = format!("{name} does not have volume {}", quoted(volume));
             return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
@@ -397,6 +402,7 @@ fn bounded_devices(reported: &VmDevices) -> VmDevices {
     let mut reported = reported.clone();
     let most = usize::try_from(SLOTS_MAX).expect("few slots");
     reported.devices.truncate(most);
+    reported.cdrom_problem = reported.cdrom_problem.as_ref().map(bounded);
     for device in &mut reported.devices {
         if device.volume.len() > NAME_BYTES_MAX {
             device.volume.clear();

@@ -3,14 +3,16 @@
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`, `quarantine`, `vms`,
-//! `restarts`, `changes`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`, `migrations`,
-//! `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit` writes the audit log.
+//! `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`,
+//! `migrations`, `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit`
+//! writes the audit log.
 
 mod access;
 mod adoption;
 mod audit;
 mod availability;
 mod bmc;
+mod boot;
 mod changes;
 mod clock;
 mod conflicts;

@@ -7,11 +7,12 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::boot::new_variables_name;
 use super::devices::assign_slots;
 use super::{Applied, Tx, bounded, reason};
 use crate::dependents::check_snapshot_unused;
 use crate::fields::quoted;
-use crate::hosts::has_pool;
+use crate::hosts::{check_pool, has_pool};
 use crate::levels::SAFE_RESTORES;
 use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
@@ -255,10 +256,11 @@ impl Tx<'_> {
         let number = self.state.next_snapshot;
         self.state.next_snapshot += 1;
         if clone {
-            self.create_clone_volumes(&spec, &snapshot, number);
+            self.create_missing_volumes(&spec, &snapshot, number);
             self.insert_vm(spec, self.new_uuid(name), true);
         } else {
             self.withdraw_restore(name);
+            self.create_missing_volumes(&spec, &snapshot, number);
             let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
             let vm = self.vm_mut(name);
             vm.spec_before_restore = vm.spec.replace(spec).filter(|_| can_be_undone);
@@ -301,14 +303,29 @@ impl Tx<'_> {
             check_no_restore("vm", vm)?;
         }
         let now = spec_of(vm);
+        let saved = snapshot_spec(snapshot);
+        let keeps_cd = (now.cdrom_revision, &now.cdrom) == (saved.cdrom_revision, &saved.cdrom);
         let spec = VmSpec {
+            cdrom_revision: saved.cdrom_revision.max(now.cdrom_revision) + u64::from(!keeps_cd),
             devices_revision: now.devices_revision + 1,
             // Higher than any revision the guest has seen, so that it gets the current target.
-            memory_revision: snapshot_spec(snapshot).memory_revision.max(now.memory_revision) + 1,
-            ..snapshot_spec(snapshot).clone()
+            memory_revision: saved.memory_revision.max(now.memory_revision) + 1,
+            ..saved.clone()
         };
         let mut spec = with_settings_of(now, spec);
-        for (disk, then) in spec.disks.iter().zip(&snapshot.volumes) {
+        let mut pools = Vec::new();
+        for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
+            if disk.uefi_variables {
+                // They go into the volume that the VM has for them now, or into a new one.
+                let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
+                let own = own.and_then(|name| self.state.volume(name));
+                disk.volume = match own.filter(|volume| volume.pool == then.pool) {
+                    Some(volume) => volume.name.clone(),
+                    None => new_variables_name(self.state, "snapshot", name, &[])?,
+                };
+                pools.push(then.pool.clone());
+                continue;
+            }
             let Some(volume) = self.state.volume(&disk.volume) else {
                 let message = format!(
                     "volume {} was deleted: restore the snapshot as a new VM, which gets its own volumes",
@@ -326,7 +343,7 @@ impl Tx<'_> {
                 return Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"));
             }
         }
-        self.check_restorable(&mut spec, snapshot, &[])?;
+        self.check_restorable(&mut spec, snapshot, &pools)?;
         if self.state.feature_level >= SAFE_RESTORES {
             check_still_written(vm, &spec)?;
         }
@@ -347,10 +364,16 @@ impl Tx<'_> {
             labels: labels_of_snapshot(self.state, snapshot).to_vec(),
             host: String::new(),
             memory_revision: saved.memory_revision + 1,
+            boot_once: 0,
             ..saved.clone()
         };
-        let mut pools = Vec::new();
+        let (mut pools, mut taken) = (Vec::new(), Vec::new());
         for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
+            if disk.uefi_variables {
+                disk.volume = new_variables_name(self.state, "clone", name, &taken)?;
+                pools.push(then.pool.clone());
+                continue;
+            }
             if disk.serial.is_empty() {
                 // The guest identifies the disk by its serial number.
                 disk.serial = disk.volume.chars().take(SERIAL_BYTES_MAX).collect();
@@ -374,6 +397,7 @@ impl Tx<'_> {
                 let message = format!("volume {volume} already exists: choose another name than {name}");
                 return Err(ApiError::new(Code::VolumeExists, message).field("clone"));
             }
+            taken.push(volume.clone());
             disk.volume = volume;
             pools.push(then.pool.clone());
         }
@@ -417,28 +441,18 @@ impl Tx<'_> {
             };
             ApiError::new(fault.code, message).field("snapshot")
         })?;
-        placement::check_feasible(
-            self.state,
-            spec,
-            snapshots::restore_purpose(snapshot),
-            |host| match pools.iter().find(|pool| !has_pool(host, pool)) {
-                Some(pool) => Err(ApiError::new(
-                    Code::PoolNotFound,
-                    format!("pool {} missing", quoted(pool)),
-                )),
-                None => Ok(()),
-            },
-        )
+        placement::check_feasible(self.state, spec, snapshots::restore_purpose(snapshot), |host| {
+            pools.iter().try_for_each(|pool| check_pool(host, pool))
+        })
         .map_err(field)
     }
 
-    fn create_clone_volumes(&mut self, spec: &VmSpec, snapshot: &Snapshot, number: u64) {
-        for (disk, then) in spec
-            .disks
-            .iter()
-            .zip(&snapshot.volumes)
-            .filter(|(disk, _)| !disk.read_only)
-        {
+    /// Creates the volumes of a clone, or that for the variables of a VM that has none any more.
+    fn create_missing_volumes(&mut self, spec: &VmSpec, snapshot: &Snapshot, number: u64) {
+        for (disk, then) in spec.disks.iter().zip(&snapshot.volumes) {
+            if disk.read_only || self.state.volume(&disk.volume).is_some() {
+                continue;
+            }
             let volume = Volume {
                 name: disk.volume.clone(),
                 pool: then.pool.clone(),
@@ -485,6 +499,9 @@ impl Tx<'_> {
         }
         let vm = self.vm_mut(name);
         (vm.restore, vm.spec_before_restore, vm.restored) = (None, None, number);
+        if let Some(before) = &run.spec_before_restore {
+            self.delete_variables(before);
+        }
         let message = format!("{name} starts from the snapshot with its restored volumes");
         self.vm_event("vm.restored", name, message);
         Ok(self.vm_response(name, true))
@@ -503,10 +520,13 @@ impl Tx<'_> {
             self.remove_content(&volume, restore.number);
             if volume.content_id == restore.number {
                 self.state.volumes.remove(&disk.volume);
-                let message = format!(
-                    "{} was deleted together with {name}, which never ran",
-                    disk.volume
-                );
+                let message = match restore.clone {
+                    true => format!(
+                        "{} was deleted together with {name}, which never ran",
+                        disk.volume
+                    ),
+                    false => format!("{} was deleted: the restore of {name} was cancelled", disk.volume),
+                };
                 self.event("volume.deleted", format!("volume/{}", disk.volume), message);
             }
         }
@@ -617,6 +637,9 @@ fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
         // They decide who may use the VM now, whoever could at the time of the snapshot.
         labels: now.labels.clone(),
         restart: now.restart().into(),
+        boot_order: now.boot_order.clone(),
+        boot_once: now.boot_once,
+        cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),
         ..spec
     }
 }
@@ -636,7 +659,7 @@ fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
             .iter()
             .any(|disk| disk.volume == volume && !disk.read_only)
     };
-    let mut replaced = restored.disks.iter().filter(|disk| !disk.read_only);
+    let mut replaced = restored.guest_disks().filter(|disk| !disk.read_only);
     let Some(disk) = replaced.find(|disk| !writes(&disk.volume)) else {
         return Ok(());
     };

@@ -20,10 +20,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::availability::is_disk_locked;
+use super::boot::{add_variables, asks_for_firmware, check_feasible};
 use super::leases::{host_lost_message, is_left_alone};
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
-use crate::affinity::has_labels;
 use crate::dependents::left_behind;
 use crate::fields::{listed, quoted};
 use crate::hosts::is_drained;
@@ -32,11 +32,13 @@ use crate::purpose::Purpose;
 use crate::snapshots::{snapshot_number, start_purpose};
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::vm_checks::{check_not_deleting, is_highly_available, stale_epoch, wrong_vm_state};
-use crate::{addresses, cloud, cpu, fields, images, placement, serials, validate, volumes};
+use crate::{addresses, boot, cloud, cpu, fields, images, placement, serials, validate, volumes};
 
 impl Tx<'_> {
     pub(super) fn create_vm(&mut self, create: &CreateVm) -> Applied {
-        let mut spec = validate::vm_spec(self.state.feature_level(), create.spec.as_ref())?;
+        let level = self.state.feature_level();
+        let asked = create.spec.as_ref().map(|spec| boot::new_spec(level, spec));
+        let mut spec = validate::vm_spec(level, asked.transpose()?.as_ref())?;
         let name = spec.name.clone();
         self.check_new_name("spec.name", &name)?;
         if !spec.host.is_empty() && self.state.host(&spec.host).is_none() {
@@ -44,18 +46,21 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::HostNotFound, message).field("spec.host"));
         }
         images::check_images_exist(self.state, &spec)?;
+        if !spec.cdrom.is_empty() {
+            boot::check_insertable(self.state, "spec.cdrom", &spec.cdrom, None)?;
+        }
         volumes::check_disks(self.state, &spec)?;
         addresses::assign_addresses(self.state, &mut spec)?;
         cloud::check_total_bytes(self.state, &spec, "spec.cloud_init")?;
-        serials::make_distinct(self.state.feature_level(), &mut spec, 0);
+        serials::make_distinct(level, &mut spec, 0);
+        let variables = add_variables(self.state, &mut spec)?;
         // An RNG device needs hosts with its device model, and uses two slots.
         spec.rng = true;
         spec.rng = self.state.device_model() >= MODEL_RNG && validate::has_free_slots(&spec);
-        let could_fit = |spec: &VmSpec| {
-            placement::check_feasible(self.state, spec, Purpose::Start, |host| has_labels(spec, host))
-        };
+        let could_fit = |spec: &VmSpec| check_feasible(self.state, spec, Purpose::Start, variables.as_ref());
         spec.rng = spec.rng && could_fit(&spec).is_ok();
         could_fit(&spec)?;
+        self.create_variables(&name, variables);
         self.insert_vm(spec, self.new_uuid(&name), create.start);
         Ok(self.vm_response(&name, true))
     }
@@ -240,6 +245,7 @@ impl Tx<'_> {
         });
         vm.vmm = None;
         vm.restored = 0;
+        vm.run_boot_once = if vm.restore.is_none() { spec.boot_once } else { 0 };
         vm.started_ms = now_ms;
         vm.started_because.clear();
         self.update_lease(name);
@@ -308,6 +314,16 @@ impl Tx<'_> {
             // The restore has not begun, so this run was never granted.
             return Ok(self.vm_response(name, false));
         }
+        let code = report.reason.as_ref().map_or("", |why| why.code.as_str());
+        let has_run = match report.state() {
+            VmState::Failed => code == Code::GuestReset.as_str(),
+            // A VMM that was told to stop may not have got that far.
+            VmState::Stopped => state != VmState::Stopping,
+            _ => true,
+        };
+        if has_run {
+            self.on_guest_ran(name);
+        }
         match (state, report.state()) {
             (VmState::Stopping, VmState::Stopped | VmState::Failed) => {
                 self.finish_run(name, "its VMM has ended")
@@ -320,6 +336,8 @@ impl Tx<'_> {
                 );
                 if why.code == Code::GuestReset.as_str() {
                     self.on_guest_reset(name, why);
+                } else if asks_for_firmware(self.vm_mut(name), &why) {
+                    self.choose_firmware(name, &why);
                 } else {
                     self.run_failed(name, why);
                 }
@@ -477,6 +495,7 @@ impl Tx<'_> {
         }
         self.vm_event("vm.deleted", name, message);
         self.state.vms.remove(name);
+        self.delete_variables(spec_of(&vm));
         self.retire(name, epoch_of(&vm).max(vm.epoch_floor));
         self.forget_in_drains(name);
     }
@@ -492,6 +511,7 @@ impl Tx<'_> {
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
         vm.restarting = false;
         vm.seed = None;
+        vm.run_boot_once = 0;
         vm.cpu_features.clear();
         vm.optional_cpu_features.clear();
         vm.without_lease = false;

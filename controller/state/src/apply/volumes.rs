@@ -48,12 +48,7 @@ impl Tx<'_> {
             let message = format!("no host has a pool {}", quoted(&volume.pool));
             return Err(ApiError::new(Code::PoolNotFound, message).field("volume.pool"));
         }
-        let mut volume = Volume {
-            created_ms: self.now_ms,
-            writer_generation: self.first_writer_generation(),
-            content_id: self.new_content_id(),
-            ..volume
-        };
+        let mut volume = self.new_volume(volume);
         if !volume.image.is_empty() {
             let image = volumes::resolve_image(self.state, &volume)?;
             (volume.size_bytes, volume.image_blake3) = (image.size_bytes, image.blake3);
@@ -66,6 +61,16 @@ impl Tx<'_> {
         self.state.volumes.insert(name.clone(), volume.clone());
         self.event("volume.created", format!("volume/{name}"), message);
         Ok(answer(volume))
+    }
+
+    /// The record of a new volume in a pool.
+    pub(super) fn new_volume(&self, volume: Volume) -> Volume {
+        Volume {
+            created_ms: self.now_ms,
+            writer_generation: self.first_writer_generation(),
+            content_id: self.new_content_id(),
+            ..volume
+        }
     }
 
     /// Creates a volume on an NBD export, which has its content already.
@@ -166,6 +171,14 @@ impl Tx<'_> {
             let message = format!(
                 "{name} is on the export {}, whose size is only read when the volume is created: delete the volume (this keeps the data) and create it again",
                 volume.export
+            );
+            return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
+        }
+        let stores_variables = |spec: &&VmSpec| spec.variables_volume() == Some(name.as_str());
+        if let Some(spec) = self.state.vms().flat_map(specs_of).find(stores_variables) {
+            let message = format!(
+                "volume {name} stores the UEFI variables of {}, whose size is fixed",
+                spec.name
             );
             return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
         }

@@ -37,7 +37,7 @@ fn with_one() -> Cluster {
 }
 
 /// Ends the VM's run by a stop or a deletion.
-fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
+pub fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
     let (host, epoch) = (host_of(c.vm(vm)).to_owned(), c.epoch(vm));
     c.ok(command(vm));
     c.ok(report(&host, vm, epoch, VmState::Stopped));
@@ -131,7 +131,7 @@ fn content(state: &State, volume: &str) -> (u64, u64) {
 }
 
 /// Continues the pending restore of the VM on host1, until its guest runs.
-fn run_restore(c: &mut Cluster, vm: &str) {
+pub fn run_restore(c: &mut Cluster, vm: &str) {
     let number = c.vm(vm).restore.as_ref().unwrap().number;
     c.ok(place(vm, "host1", c.epoch(vm)));
     assert!(c.ok(begin("host1", vm, c.epoch(vm), number)).current);
@@ -145,6 +145,31 @@ fn with_snapshot() -> Cluster {
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
     end(&mut c, "one", stop);
     c
+}
+
+#[test]
+fn the_variables_and_the_cd_that_a_vm_got_after_the_backup_are_adopted() {
+    let mut lost = with_one();
+    lost.ok(Kind::RegisterHost(host_with_firmware("host1")));
+    let backup = lost.state.clone();
+    end(&mut lost, "one", stop);
+    lost.ok(update("one", |asked| {
+        asked.set_boot(drover_proto::v1::BootMode::Uefi);
+        (asked.kernel, asked.cdrom) = (Some(String::new()), Some("setup.iso".into()));
+    }));
+    lost.ok(start("one"));
+    lost.run("one", "host1");
+    let mut c = restored(&backup, &lost);
+    recover(&mut c, &HOSTS, &lost);
+    let spec = c.vm("one").spec.as_ref().unwrap();
+    assert_eq!(
+        (spec.variables_volume(), spec.cdrom.as_str()),
+        (Some("one-efivars"), "setup.iso")
+    );
+    assert_eq!(
+        content(&c.state, "one-efivars"),
+        content(&lost.state, "one-efivars")
+    );
 }
 
 #[test]

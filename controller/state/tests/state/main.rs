@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod boot;
 mod changes;
 mod clock;
 mod cloud;

@@ -7,13 +7,14 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AbortDrainRequest, AttachDisk, AttachNic, Balloon, CloudInit, CloudInitChange, Command, DeleteVolume,
-    DetachDisk, DetachNic, DrainHostRequest, EndDrain, FailOverVm, ForceOffVm, Image, MigrationPhase,
-    NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest, ReportVmRequest, ReportVolumeRequest, RestartPolicy,
-    RestoreHostRequest, Snapshot, SnapshotPhase, SnapshotUpdate, UncordonHostRequest, UpdateVmRequest,
-    VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState, VolumeUpdate,
+    AbortDrainRequest, AttachDisk, AttachNic, Balloon, BootMode, CloudInit, CloudInitChange, Command,
+    DeleteVolume, DetachDisk, DetachNic, DrainHostRequest, EndDrain, FailOverVm, ForceOffVm, HostSpec, Image,
+    MigrationPhase, NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest, ReportVmRequest,
+    ReportVolumeRequest, RestartPolicy, RestoreHostRequest, Snapshot, SnapshotPhase, SnapshotUpdate,
+    UncordonHostRequest, UpdateVmRequest, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState,
+    VolumeUpdate,
 };
-use drover_state::levels::{FEATURE_LEVEL, IDENTITIES};
+use drover_state::levels::{FEATURE_LEVEL, FIRMWARE, IDENTITIES};
 use drover_state::{
     State, apply, broken_references, desired, epoch_of, grants, host_of, into_result, is_committed, occupies,
 };
@@ -48,6 +49,8 @@ enum Step {
     Restart(usize, bool),
     ForceOff(usize),
     Update(usize, UpdateVmRequest),
+    /// The run fails with this code.
+    Fails(usize, Code),
     Delete(usize),
     Place(usize, usize, i64),
     Pending(usize),
@@ -126,6 +129,9 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (vm.clone(), any::<bool>()).prop_map(|(v, force)| Step::Restart(v, force)),
         1 => vm.clone().prop_map(Step::ForceOff),
         4 => (vm.clone(), settings()).prop_map(|(v, asked)| Step::Update(v, asked)),
+        4 => (vm.clone(), boot_options()).prop_map(|(v, asked)| Step::Update(v, asked)),
+        2 => (vm.clone(), prop::sample::select(vec![Code::UefiNeeded, Code::FirmwareNeeded, Code::GuestReset]))
+            .prop_map(|(v, code)| Step::Fails(v, code)),
         1 => vm.clone().prop_map(Step::Delete),
         5 => (vm.clone(), host.clone(), skew.clone()).prop_map(|(v, h, s)| Step::Place(v, h, s)),
         4 => (vm.clone(), host.clone(), skew.clone()).prop_map(|(v, h, s)| Step::FailOver(v, h, s)),
@@ -194,6 +200,23 @@ fn settings() -> impl Strategy<Value = UpdateVmRequest> {
                 ..UpdateVmRequest::default()
             },
         )
+}
+
+/// A boot mode instead of the kernel, a CD or a device for the next boot.
+fn boot_options() -> impl Strategy<Value = UpdateVmRequest> {
+    let cdrom = prop::sample::select(vec!["setup.iso", "tools.iso", "", "probe"]).prop_map(str::to_owned);
+    let options = (
+        0..5_i32,
+        prop::option::of(cdrom),
+        prop::option::weighted(0.3, 0..3_i32),
+    );
+    options.prop_map(|(boot, cdrom, boot_once)| UpdateVmRequest {
+        boot,
+        kernel: (boot != 0).then(String::new),
+        cdrom,
+        boot_once,
+        ..UpdateVmRequest::default()
+    })
 }
 
 fn drain_step() -> impl Strategy<Value = DrainStep> {
@@ -342,6 +365,9 @@ fn resolve(state: &State, step: &Step) -> Kind {
             vm: VMS[vm].into(),
             ..asked.clone()
         }),
+        Step::Fails(vm, code) => {
+            report_failure(state.vm(VMS[vm]).map_or("", host_of), VMS[vm], epoch(vm), code)
+        }
         Step::Delete(vm) => delete(VMS[vm]),
         Step::Place(vm, host, skew) => place(VMS[vm], HOSTS[host], skewed(epoch(vm), skew)),
         Step::Drain(host, vm, step) => drain(host, vm, step),
@@ -597,9 +623,55 @@ fn updates_are_whole(state: &State, asked: &UpdateVmRequest) {
             .iter()
             .all(|mib| *mib % spec.memory_mib == spec.memory_target_mib)
         && asked.kernel.iter().all(|kernel| *kernel == spec.kernel)
+        && asked.cdrom.iter().all(|cdrom| *cdrom == spec.cdrom)
+        && asked
+            .boot_once
+            .iter()
+            .all(|once| *once == spec.boot_once || spec.boots_directly())
         && asked.set_labels.iter().all(|label| spec.labels.contains(label))
         && (new.is_none() || new.map(hostname) == spec.cloud_init.as_ref().map(hostname));
     assert!(is_whole, "{asked:?} gave {spec:?}");
+}
+
+/// A VM has what its boot mode needs, its variables are its last disk and have no other use, and its CD changes only with a
+/// revision, which never goes back.
+fn boot_devices_fit_the_mode(before: &State, after: &State) {
+    for vm in after.vms() {
+        let spec = vm.spec.as_ref().unwrap();
+        assert!(
+            after.feature_level() >= FIRMWARE || !spec.uses_boot_options(),
+            "{spec:?}"
+        );
+        assert!(
+            spec.cd_drive || spec.firmware().is_none() && spec.cdrom.is_empty(),
+            "{spec:?}"
+        );
+        assert!(spec.boots_directly() || spec.kernel.is_empty(), "{spec:?}");
+        assert!(
+            spec.boot() != BootMode::Uefi || spec.variables_volume().is_some(),
+            "{spec:?}"
+        );
+        assert!(
+            spec.disks.iter().rev().skip(1).all(|disk| !disk.uefi_variables),
+            "{spec:?}"
+        );
+        assert!(occupies(vm) || vm.run_boot_once == 0, "{vm:?}");
+        let Some(was) = before.vm(&spec.name).and_then(|was| was.spec.as_ref()) else {
+            continue;
+        };
+        let changes_under_guest = occupies(vm) && was.cdrom != spec.cdrom;
+        assert!(
+            spec.cdrom_revision >= was.cdrom_revision + u64::from(changes_under_guest),
+            "{spec:?}"
+        );
+    }
+    for was in before.vms().filter_map(|vm| vm.spec.as_ref()) {
+        let left = was.variables_volume().and_then(|name| after.volume(name));
+        assert!(
+            after.vm(&was.name).is_some() || left.is_none(),
+            "{left:?} outlives its VM"
+        );
+    }
 }
 
 fn capacity_respected(state: &State) {
@@ -790,11 +862,11 @@ fn nobody_has_what_is_not_whole_yet(state: &State) {
     }
 }
 
-/// With an image that volumes can be made of, on two hosts.
+/// With firmware, CDs and an image that volumes can be made of, on two hosts.
 fn cluster() -> State {
     let mut cluster = Cluster::new();
     for host in ["host1", "host2"] {
-        let mut spec = host_spec(host);
+        let mut spec = host_with_firmware(host);
         spec.images.push(Image {
             name: "debian".into(),
             kind: "qcow2".into(),
@@ -803,6 +875,11 @@ fn cluster() -> State {
         });
         cluster.ok(Kind::RegisterHost(spec));
     }
+    // VMs can migrate to the third one, unless they have a CD.
+    cluster.ok(Kind::RegisterHost(HostSpec {
+        device_model: 11,
+        ..host_spec("host3")
+    }));
     cluster.state
 }
 
@@ -916,6 +993,7 @@ proptest! {
             watch.at_most_one_runner(&state);
             epoch_monotonic(&before, &state);
             capacity_respected(&state);
+            boot_devices_fit_the_mode(&before, &state);
             upgrades_stay_on_their_host(&before, &state);
             migrations_go_forward(&before, &state);
             no_reference_breaks(&before, &state);

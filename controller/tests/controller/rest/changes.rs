@@ -28,7 +28,7 @@ async fn with_vms(cluster: &Cluster, at: usize, names: &[&str]) -> Http {
 }
 
 /// ada, an operator of the VMs with the label `team=web`.
-async fn member_of_web(cluster: &Cluster, admin: &Http) -> Http {
+pub(super) async fn member_of_web(cluster: &Cluster, admin: &Http) -> Http {
     let ada = json!({"name": "ada", "roles": [{"role": "operator", "vms": "team=web"}]});
     admin.post("/users", ada).await.done();
     let token = admin.post("/tokens", json!({"user": "ada"})).await.done();

@@ -3,6 +3,7 @@
 mod access;
 mod administration;
 mod backup;
+mod boot;
 mod changes;
 mod connect;
 mod console;
@@ -24,7 +25,6 @@ use crate::support::callers::{agent, host_spec};
 
 /// Registers a host that can do everything, and keeps it up for as long as the test lasts.
 async fn host(cluster: &Cluster, at: usize, name: &'static str, agent_addr: &str) {
-    let mut host = agent(cluster, at, name);
     let spec = v1::HostSpec {
         pools: vec!["default".into()],
         networks: vec!["lan".into()],
@@ -35,6 +35,12 @@ async fn host(cluster: &Cluster, at: usize, name: &'static str, agent_addr: &str
         supports_unplugged_nics: true,
         ..host_spec(name, agent_addr)
     };
+    keep_up(cluster, at, name, spec).await;
+}
+
+/// Registers a host, and keeps it up for as long as the test lasts.
+async fn keep_up(cluster: &Cluster, at: usize, name: &'static str, spec: v1::HostSpec) {
+    let mut host = agent(cluster, at, name);
     let request = v1::RegisterHostRequest {
         spec: Some(spec),
         ..v1::RegisterHostRequest::default()

@@ -3,6 +3,7 @@
 //! An action is done when the cluster has accepted it; the wait after it only watches. So a wait that runs out
 //! (exit code 7) or is interrupted (130) changes nothing, and what was asked for still comes about.
 
+mod boot;
 mod cloud;
 mod connect;
 mod console;
@@ -41,7 +42,15 @@ pub const VM_GROUPS: &[Group] = &[
     ),
     (
         "Change",
-        &["set", "attach-disk", "detach-disk", "attach-nic", "detach-nic"],
+        &[
+            "set",
+            "attach-disk",
+            "detach-disk",
+            "attach-nic",
+            "detach-nic",
+            "insert",
+            "eject",
+        ],
     ),
     ("Copy", &["snapshot", "clone"]),
     ("Access the guest", &["console", "connect"]),
@@ -94,7 +103,7 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change size, kernel, cloud-init, restart policy, placement or labels of a VM
+    /// Change size, boot options, cloud-init, restart policy, placement or labels of a VM
     Set(spec::SetArgs),
     /// Attach a NIC and wait until the VM has it
     AttachNic {
@@ -114,6 +123,25 @@ pub enum VmCommand {
         /// Name of the network, or the MAC if the VM has several NICs in it
         #[arg(value_name = "NETWORK|MAC")]
         nic: String,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Insert an ISO image as a CD and wait until the drive has it
+    Insert {
+        /// Name of the VM
+        vm: String,
+        /// Name of the ISO image (see `ctl image list`)
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        image: String,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Eject the CD and wait until the drive is empty
+    Eject {
+        /// Name of the VM
+        vm: String,
         /// How to wait
         #[command(flatten)]
         wait: WaitArgs,
@@ -226,6 +254,8 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
         VmCommand::DetachDisk { vm, volume, wait } => devices::detach_disk(session, &vm, volume, &wait).await,
         VmCommand::AttachNic { vm, nic, wait } => devices::attach_nic(session, &vm, nic, &wait).await,
         VmCommand::DetachNic { vm, nic, wait } => devices::detach_nic(session, &vm, &nic, &wait).await,
+        VmCommand::Insert { vm, image, wait } => boot::change_cd(session, &vm, Some(image), &wait).await,
+        VmCommand::Eject { vm, wait } => boot::change_cd(session, &vm, None, &wait).await,
         VmCommand::Set(args) => spec::set(session, args).await,
         VmCommand::Snapshot(command) => snapshot::run(session, command).await,
         VmCommand::Clone { vm, name, timeout } => snapshot::clone(session, &vm, &name, timeout).await,

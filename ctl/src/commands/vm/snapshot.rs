@@ -222,9 +222,9 @@ async fn check_clone_name(session: &Session, vm: &str, name: &str) -> Result<()>
     if session.client.find_vm(name).await?.is_some() {
         return Err(refusal(Code::VmExists, format!("VM {name:?} already exists")));
     }
-    let disks = session.client.vm(vm).await?.spec.unwrap_or_default().disks;
+    let spec = session.client.vm(vm).await?.spec.unwrap_or_default();
     let volumes = session.client.volumes().await?;
-    for disk in disks.iter().filter(|disk| !disk.read_only) {
+    for disk in spec.guest_disks().filter(|disk| !disk.read_only) {
         let copy = format!("{name}-{}", disk.volume);
         if parse_name(&copy).is_err() {
             let message = format!("the name {name} is too long for its volume {copy}");

@@ -10,6 +10,7 @@ use drover_views::requests::{
 };
 use drover_views::{Priority, RestartPolicy, VmView};
 
+use super::boot::{self, BOOT, BootArgs};
 use super::cloud::{self, ClearCloudArgs, CloudArgs};
 use super::devices::{parse_disk, parse_nic, runs, until};
 use super::{Goal, await_goal};
@@ -21,8 +22,6 @@ use crate::wait::{WAIT_DEFAULT, WaitArgs, WaitStatus};
 
 const CPU_PROFILES: [&str; 5] = ["cluster", "baseline", "x86-64-v2", "x86-64-v3", "host"];
 
-/// Heading of the options for kernel, initrd and command line.
-const BOOT: &str = "Boot";
 /// Heading of the options for devices.
 const DEVICES: &str = "Devices";
 /// Heading of the labels, for which users can have roles.
@@ -35,8 +34,8 @@ const PLACEMENT: &str = "Placement and restart";
 pub struct CreateArgs {
     /// Name: lower-case letters, digits and '-'
     pub name: String,
-    /// Kernel image (see `ctl image list`) [default: boot from disk]
-    #[arg(long, required_unless_present = "disks")]
+    /// Kernel image (see `ctl image list`) [default: boot from disk or CD]
+    #[arg(long, required_unless_present_any = ["disks", "cdrom", "boot"])]
     pub image: Option<String>,
     /// Initrd image
     #[arg(long, requires = "image", value_name = "IMAGE")]
@@ -63,6 +62,9 @@ pub struct CreateArgs {
     /// Stop waiting after this time
     #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
     pub timeout: Duration,
+    /// Firmware and CD
+    #[command(flatten)]
+    pub booting: BootArgs,
     /// Attach a volume as a disk; can be repeated, the guest sees the disks in this order
     #[arg(long = "disk", value_name = "VOLUME[:ro]", value_parser = parse_disk, help_heading = DEVICES)]
     pub disks: Vec<NewDisk>,
@@ -112,13 +114,14 @@ pub enum BalloonMode {
 
 /// What `ctl vm set --help` ends with.
 const SET_HELP: &str = "\
-All options are applied, or none. Settings without an option stay unchanged. The options for boot and
-cloud-init require a stopped VM.";
+All options are applied, or none. Settings without an option stay unchanged. The boot mode and the
+options for kernel and cloud-init require a stopped VM.";
 
 /// The options of `ctl vm set`, of which at least one is required.
 #[rustfmt::skip]
-const SETTINGS: [&str; 28] = [
+const SETTINGS: [&str; 33] = [
     "memory", "memory_size", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
+    "boot", "cdrom", "boot_order", "boot_once", "no_boot_once",
     "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels",
     "user_data", "hostname", "ssh_keys", "network_config", "no_cloud_init",
     "no_user_data", "no_hostname", "no_ssh_keys", "no_network_config",
@@ -147,6 +150,12 @@ pub struct SetArgs {
     /// How to wait
     #[command(flatten)]
     pub wait: WaitArgs,
+    /// Firmware and CD
+    #[command(flatten)]
+    pub booting: BootArgs,
+    /// Withdraw --boot-once
+    #[arg(long, conflicts_with = "boot_once", help_heading = BOOT)]
+    pub no_boot_once: bool,
     /// Kernel image (see `ctl image list`)
     #[arg(long, help_heading = BOOT)]
     pub image: Option<String>,
@@ -244,6 +253,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         start,
         wait,
         timeout,
+        booting,
         disks,
         nics,
         balloon,
@@ -260,6 +270,10 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         name: name.clone(),
         vcpus,
         memory_mib: memory,
+        boot: booting.boot,
+        boot_order: booting.boot_order,
+        boot_once: booting.boot_once,
+        cdrom: booting.cdrom,
         kernel: image,
         initrd,
         cmdline,
@@ -279,6 +293,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         no_cloud_init: cloud.no_cloud_init,
         start,
     })?;
+    boot::check_known(session, request.spec.as_ref()).await?;
     let seed = request.spec.as_ref().and_then(|spec| spec.cloud_init.as_ref());
     let lacks_login = seed.is_some_and(|seed| seed.ssh_keys.is_empty() && seed.user_data.is_empty());
     let mut view = VmView::from(session.client.ask::<rpc::CreateVm>(request).await?);
@@ -302,6 +317,8 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         vcpus,
         cpu_profile,
         wait,
+        booting,
+        no_boot_once,
         image,
         no_image,
         initrd,
@@ -325,6 +342,10 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         vcpus,
         memory_mib: memory_size.or(memory.filter(|_| memory_target_mib.is_none())),
         cpu_profile,
+        boot: booting.boot,
+        boot_order: Some(booting.boot_order).filter(|order| !order.is_empty()),
+        boot_once: (no_boot_once || booting.boot_once.is_some()).then_some(booting.boot_once),
+        cdrom: booting.cdrom,
         kernel: image.or(no_image.then(String::new)),
         initrd: initrd.or((no_image || no_initrd).then(String::new)),
         cmdline,
@@ -338,8 +359,14 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         keep_rules: !no_rules,
         labels: LabelChange::new(&labels, remove_labels)?,
     };
+    let changes_cd = change.cdrom.is_some();
     // The rows of `ctl vm show` that the answer repeats.
     let shown = [
+        (
+            "boot",
+            change.boot.is_some() || change.boot_order.is_some() || change.boot_once.is_some(),
+        ),
+        ("cdrom", changes_cd),
         ("cpu profile", change.cpu_profile.is_some()),
         ("kernel", change.kernel.is_some()),
         ("initrd", change.initrd.is_some()),
@@ -357,6 +384,9 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     if memory_target_mib.is_some() && !wait.no_wait {
         let what = format!("the balloon target of {name}");
         vm = until(session, &name, what, wait.timeout, memory_status).await?;
+    }
+    if changes_cd {
+        vm = boot::await_cd(session, &name, vm, &wait).await?;
     }
     let view = VmView::from(vm);
     let mut text = match memory_target_mib {

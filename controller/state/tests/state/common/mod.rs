@@ -52,6 +52,22 @@ pub fn host_spec(name: &str) -> HostSpec {
     }
 }
 
+/// A host of this version, with both kinds of firmware and the CDs `setup.iso` and `tools.iso`.
+pub fn host_with_firmware(name: &str) -> HostSpec {
+    let mut spec = HostSpec {
+        device_model: 11,
+        firmware: vec!["bios".into(), "uefi".into()],
+        ..host_spec(name)
+    };
+    spec.images.extend(["setup.iso", "tools.iso"].map(|name| Image {
+        name: name.into(),
+        kind: "iso".into(),
+        blake3: format!("digest of {name}"),
+        ..Image::default()
+    }));
+    spec
+}
+
 /// What is installed on every host, and runs on it.
 pub fn vmm_build() -> VmmBuild {
     VmmBuild {
@@ -425,6 +441,18 @@ pub fn report(host: &str, vm: &str, epoch: u64, state: VmState) -> Kind {
         state: state.into(),
         reason,
         vmm: Some(vmm_build()),
+        ..ReportVmRequest::default()
+    })
+}
+
+/// The run has failed for this reason.
+pub fn report_failure(host: &str, vm: &str, epoch: u64, code: Code) -> Kind {
+    Kind::ReportVm(ReportVmRequest {
+        host: host.into(),
+        vm: vm.into(),
+        epoch,
+        state: VmState::Failed.into(),
+        reason: Some(ApiError::new(code, "said by the VMM").into()),
         ..ReportVmRequest::default()
     })
 }

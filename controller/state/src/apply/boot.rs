@@ -1,0 +1,302 @@
+//! The boot mode that a start finds, the volume of the UEFI variables, `boot_once` and changes of the CD.
+//!
+//! ```text
+//!   AUTO ── the guest runs ─────────────────────────────────────> DIRECT
+//!     └──── the run fails for lack of firmware ── PENDING again ──> UEFI or BIOS
+//! ```
+//!
+//! The variables are an ordinary volume of the VM, so that fencing, snapshots and adoption cover them. Unlike other volumes,
+//! it is created and deleted with the VM.
+
+use drover_proto::boot::Firmware;
+use drover_proto::v1::{BootMode, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
+use drover_proto::{ApiError, Code, slots};
+
+use super::devices::{assign_slots, check_changeable};
+use super::{Tx, reason};
+use crate::affinity::has_labels;
+use crate::fields::invalid;
+use crate::hosts::{check_pool, host_name};
+use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
+use crate::purpose::Purpose;
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::{boot, placement};
+
+/// The kinds of firmware with which a failed run could boot, the preferred one first.
+fn firmware_needed(why: &Reason) -> &'static [Firmware] {
+    match Code::parse(&why.code) {
+        Some(Code::UefiNeeded) => &[Firmware::Uefi],
+        Some(Code::BiosNeeded) => &[Firmware::Bios],
+        Some(Code::FirmwareNeeded) => &[Firmware::Uefi, Firmware::Bios],
+        _ => &[],
+    }
+}
+
+/// Whether the run failed only to tell which firmware the VM needs.
+pub(super) fn asks_for_firmware(vm: &Vm, why: &Reason) -> bool {
+    spec_of(vm).boot() == BootMode::Auto && !firmware_needed(why).is_empty()
+}
+
+/// The name for a new volume of the VM's variables, if the cluster can take another volume. `taken`: the names of other
+/// volumes that are still to be created.
+pub(super) fn new_variables_name(
+    state: &State,
+    field: &str,
+    vm: &str,
+    taken: &[String],
+) -> Result<String, ApiError> {
+    let name = |number: usize| {
+        let end = match number {
+            1 => "-efivars".to_owned(),
+            _ => format!("-efivars-{number}"),
+        };
+        let start: String = vm.chars().take(NAME_BYTES_MAX - end.len()).collect();
+        start + &end
+    };
+    let free = (1..=VOLUMES_MAX)
+        .map(name)
+        .find(|name| state.volume(name).is_none() && !taken.contains(name));
+    free.filter(|_| state.volumes.len() < VOLUMES_MAX).ok_or_else(|| {
+        let message = format!(
+            "the cluster has {VOLUMES_MAX} volumes, the maximum, and UEFI needs one for the variables of {vm}: delete a volume first"
+        );
+        invalid(field, message)
+    })
+}
+
+/// The pool for the VM's variables: preferably one that it needs anyway.
+fn variables_pool(state: &State, spec: &VmSpec) -> Result<String, ApiError> {
+    let pool_of = |disk: &VmDisk| {
+        let volume = state.volume(&disk.volume).filter(|volume| !volume.is_on_export());
+        volume.map(|volume| &volume.pool)
+    };
+    let hosts = state
+        .hosts()
+        .filter(|host| spec.host.is_empty() || host_name(host) == spec.host);
+    let offered = hosts.flat_map(|host| &host.spec).flat_map(|host| &host.pools);
+    let pool = (spec.disks.iter().filter(|disk| !disk.read_only).find_map(pool_of))
+        .or_else(|| spec.disks.iter().find_map(pool_of))
+        .or_else(|| offered.min_by_key(|pool| (*pool != POOL_DEFAULT, *pool)));
+    pool.cloned().ok_or_else(|| {
+        let message = format!(
+            "UEFI needs a pool for the variables of {}, but no host that could run it has one: add a pool to the agents' configuration, or choose the boot mode bios",
+            spec.name
+        );
+        ApiError::new(Code::PoolNotFound, message).field("spec.boot")
+    })
+}
+
+/// Refuses a new drive if a disk or a NIC has one of its slots. No device moves, because guests name devices by their slots.
+pub(super) fn check_drive_slots(now: &VmSpec, spec: &VmSpec, field: &str) -> Result<(), ApiError> {
+    if now.cd_drive || !spec.cd_drive {
+        return Ok(());
+    }
+    let mut numbered = now.clone();
+    assign_slots(&mut numbered);
+    let disks = numbered
+        .disks
+        .iter()
+        .map(|disk| (disk.slot, format!("volume {}", disk.volume)));
+    let nics = numbered
+        .nics
+        .iter()
+        .map(|nic| (nic.slot, format!("the NIC {}", nic.mac)));
+    let Some((slot, device)) = disks.chain(nics).find(|(slot, _)| *slot >= slots::TABLET) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{device} of {} is in slot {slot}, but firmware and a CD-ROM drive leave only slots 1 to {} for disks and NICs: detach it first",
+        spec.name,
+        assignable_slots(spec)
+    );
+    Err(invalid(field, message))
+}
+
+/// Gives a VM with UEFI the disk for its variables if it has none. Returns the volume that must be created for it.
+pub(super) fn add_variables(state: &State, spec: &mut VmSpec) -> Result<Option<Volume>, ApiError> {
+    if spec.boot() != BootMode::Uefi || spec.variables_volume().is_some() {
+        return Ok(None);
+    }
+    let volume = Volume {
+        name: new_variables_name(state, "spec.boot", &spec.name, &[])?,
+        pool: variables_pool(state, spec)?,
+        size_bytes: UEFI_VARIABLES_BYTES,
+        ..Volume::default()
+    };
+    let Some(slot) = assign_slots(spec) else {
+        let message = format!(
+            "UEFI needs a slot for the variables of {}, but its disks and NICs use all {}: remove one of them",
+            spec.name,
+            assignable_slots(spec)
+        );
+        return Err(invalid("spec.boot", message));
+    };
+    spec.disks.push(VmDisk {
+        volume: volume.name.clone(),
+        slot,
+        uefi_variables: true,
+        ..VmDisk::default()
+    });
+    Ok(Some(volume))
+}
+
+/// Whether any host could run the VM, with the volume of its `variables` that is still to be created.
+pub(super) fn check_feasible(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    variables: Option<&Volume>,
+) -> Result<(), ApiError> {
+    placement::check_feasible(state, spec, purpose, |host| {
+        has_labels(spec, host)?;
+        variables.map_or(Ok(()), |volume| check_pool(host, &volume.pool))
+    })
+}
+
+/// Whether the VM's CD can be changed to that of `spec` now.
+pub(super) fn check_cd_change(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(), ApiError> {
+    let now = spec_of(vm);
+    if now.cdrom == spec.cdrom {
+        return Ok(());
+    }
+    check_changeable(vm)?;
+    if occupies(vm) && !now.cd_drive {
+        let message = format!(
+            "{0} has no CD-ROM drive: stop it with `ctl vm shutdown {0}` and insert the CD then, which adds a drive",
+            spec.name
+        );
+        return Err(ApiError::new(Code::DeviceMissing, message).field("cdrom"));
+    }
+    if spec.cdrom.is_empty() {
+        return Ok(());
+    }
+    let host = host_of(vm);
+    let runs_on = state
+        .host(host)
+        .filter(|_| occupies(vm) && state.host_is_up(host));
+    boot::check_insertable(state, "cdrom", &spec.cdrom, runs_on)
+}
+
+/// Refuses to detach the variables while the firmware or a running VMM uses them.
+pub(super) fn check_detachable(vm: &Vm, volume: &str) -> Result<(), ApiError> {
+    let spec = spec_of(vm);
+    let remedy = match spec.boot() {
+        _ if spec.variables_volume() != Some(volume) => return Ok(()),
+        BootMode::Uefi => "it can be detached only after the VM has another boot mode",
+        _ if occupies(vm) => "stop the VM first",
+        _ => return Ok(()),
+    };
+    let message = format!(
+        "volume {volume} stores the UEFI variables of {}: {remedy}",
+        spec.name
+    );
+    Err(ApiError::new(Code::VolumeInUse, message).field("volume"))
+}
+
+/// The specification with this firmware, and the volume that must be created for it.
+fn with_firmware(
+    state: &State,
+    now: &VmSpec,
+    firmware: Firmware,
+) -> Result<(VmSpec, Option<Volume>), ApiError> {
+    let mut spec = VmSpec {
+        boot: BootMode::from(firmware).into(),
+        cd_drive: true,
+        ..now.clone()
+    };
+    boot::check_kernel_options(&spec)?;
+    check_drive_slots(now, &spec, "spec.boot")?;
+    let variables = add_variables(state, &mut spec)?;
+    Ok((spec, variables))
+}
+
+/// The first of the candidates that a host could run. A single one is taken even if none could: the VM then waits until the
+/// firmware is installed.
+fn first_usable(
+    state: &State,
+    now: &VmSpec,
+    candidates: &[Firmware],
+) -> Result<(Firmware, VmSpec, Option<Volume>), ApiError> {
+    let mut refusals = Vec::new();
+    // What the user has specified is wrong on every host.
+    let mut code = Code::BootNotFound;
+    for &firmware in candidates {
+        let tried = with_firmware(state, now, firmware).and_then(|(spec, variables)| {
+            if candidates.len() > 1 {
+                check_feasible(state, &spec, Purpose::Start, variables.as_ref())?;
+            }
+            Ok((firmware, spec, variables))
+        });
+        let Err(fault) = tried else { return tried };
+        if fault.code != Code::InvalidArgument {
+            code = Code::FirmwareUnusable;
+        }
+        refusals.push(format!("{firmware} cannot be used: {}", fault.message));
+    }
+    Err(ApiError::new(code, refusals.join("; ")))
+}
+
+impl Tx<'_> {
+    /// Creates the volume that [`add_variables`] has returned.
+    pub(super) fn create_variables(&mut self, vm: &str, variables: Option<Volume>) {
+        let Some(volume) = variables else { return };
+        let volume = self.new_volume(volume);
+        let name = volume.name.clone();
+        self.state.volumes.insert(name.clone(), volume);
+        let message = format!("{name} was created for the UEFI variables of {vm}");
+        self.event("volume.created", format!("volume/{name}"), message);
+    }
+
+    /// Deletes the variables of `old`, a specification that no longer applies, unless a VM still has the volume.
+    pub(super) fn delete_variables(&mut self, old: &VmSpec) {
+        let unused = |name: &&str| self.state.find_user(name, "", |_| true).is_none();
+        let name = old.variables_volume().filter(unused);
+        let Some(volume) = name.and_then(|name| self.state.volumes.remove(name)) else {
+            return;
+        };
+        self.remove_content(&volume, volume.content_id);
+        let message = format!(
+            "{} was deleted with its content, the UEFI variables of {}",
+            volume.name, old.name
+        );
+        self.event("volume.deleted", format!("volume/{}", volume.name), message);
+    }
+
+    /// The run has found out which firmware the VM needs. That is no failure: the VM starts again with it.
+    pub(super) fn choose_firmware(&mut self, name: &str, why: &Reason) {
+        if !self.vm_mut(name).desired_running {
+            return self.finish_run(name, "it had not booted yet");
+        }
+        self.end_run_tasks(name, format!("{name} needs firmware"), why);
+        let now = spec_of(self.vm_mut(name)).clone();
+        match first_usable(self.state, &now, firmware_needed(why)) {
+            Ok((firmware, spec, variables)) => {
+                self.create_variables(name, variables);
+                self.vm_mut(name).spec = Some(spec);
+                self.set_vm_state(name, VmState::Pending, None);
+                let message = format!(
+                    "{name} boots with {firmware} firmware from now on: {}",
+                    why.message
+                );
+                self.vm_event("vm.boot_mode", name, message);
+            }
+            Err(fault) => {
+                let why = reason(fault.code, format!("{}; {}", why.message, fault.message));
+                self.run_failed(name, super::bounded(&why));
+            }
+        }
+    }
+
+    /// The guest of the current run has run: its `boot_once` is used up, and a VM that has not chosen boots directly.
+    pub(super) fn on_guest_ran(&mut self, name: &str) {
+        let vm = self.vm_mut(name);
+        let used = std::mem::take(&mut vm.run_boot_once);
+        let spec = vm.spec.get_or_insert_default();
+        if spec.boot_once == used {
+            spec.boot_once = 0;
+        }
+        if spec.boot() == BootMode::Auto {
+            spec.set_boot(BootMode::Direct);
+        }
+    }
+}

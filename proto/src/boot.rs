@@ -1,0 +1,168 @@
+//! How a VM boots: what controllers, agents and clients all derive from its specification.
+
+use crate::v1::{BootDevice, BootMode, UpdateVmRequest, VmDisk, VmSpec};
+use crate::{ApiError, Code};
+
+/// The feature level of boot modes, the UEFI variables and the CD-ROM drive.
+pub const FEATURE_LEVEL: u32 = 2;
+/// The boot order of a VM that specifies none.
+pub const DEFAULT_ORDER: [BootDevice; 2] = [BootDevice::Disk, BootDevice::Cdrom];
+/// The `Image.kind` of a CD.
+pub const ISO_KIND: &str = "iso";
+
+/// A firmware that a host may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Firmware {
+    /// SeaBIOS.
+    Bios,
+    /// OVMF.
+    Uefi,
+}
+
+impl Firmware {
+    /// All of them, sorted by name.
+    pub const ALL: [Self; 2] = [Self::Bios, Self::Uefi];
+
+    /// Its name in `HostSpec.firmware`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Bios => "bios",
+            Self::Uefi => "uefi",
+        }
+    }
+
+    /// The distributions' package that contains it.
+    pub fn package(self) -> &'static str {
+        match self {
+            Self::Bios => "seabios",
+            Self::Uefi => "ovmf",
+        }
+    }
+
+    /// Whether it is in a host's list.
+    pub fn is_in(self, names: &[String]) -> bool {
+        names.iter().any(|name| name == self.name())
+    }
+}
+
+impl std::fmt::Display for Firmware {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name().to_uppercase())
+    }
+}
+
+impl From<Firmware> for BootMode {
+    fn from(firmware: Firmware) -> Self {
+        match firmware {
+            Firmware::Bios => Self::Bios,
+            Firmware::Uefi => Self::Uefi,
+        }
+    }
+}
+
+/// Refuses boot options in a cluster of this feature level. An older controller would drop them without a word.
+///
+/// # Errors
+/// `protocol_version`.
+pub fn check_supported(feature_level: u32) -> Result<(), ApiError> {
+    if feature_level >= FEATURE_LEVEL {
+        return Ok(());
+    }
+    let message = "not all controllers support boot modes, boot orders and CDs: upgrade them first, or omit these options";
+    Err(ApiError::new(Code::ProtocolVersion, message))
+}
+
+impl VmSpec {
+    /// The firmware that boots the VM.
+    pub fn firmware(&self) -> Option<Firmware> {
+        Firmware::ALL
+            .into_iter()
+            .find(|firmware| self.boot() == (*firmware).into())
+    }
+
+    /// Whether the VMM loads the kernel itself.
+    pub fn boots_directly(&self) -> bool {
+        matches!(self.boot(), BootMode::Unspecified | BootMode::Direct)
+    }
+
+    /// The disks that the guest sees: all but the UEFI variables.
+    pub fn guest_disks(&self) -> impl Iterator<Item = &VmDisk> {
+        self.disks.iter().filter(|disk| !disk.uefi_variables)
+    }
+
+    /// The name of the volume that stores the UEFI variables.
+    pub fn variables_volume(&self) -> Option<&str> {
+        let disk = self.disks.iter().find(|disk| disk.uefi_variables);
+        disk.map(|disk| disk.volume.as_str())
+    }
+
+    /// The boot order, or the default one.
+    pub fn boot_devices(&self) -> Vec<BootDevice> {
+        match self.boot_order.is_empty() {
+            true => DEFAULT_ORDER.to_vec(),
+            false => self.boot_order().collect(),
+        }
+    }
+
+    /// The boot order with `boot_once` in front.
+    pub fn next_boot_devices(&self) -> Vec<BootDevice> {
+        let once = Some(self.boot_once()).filter(|once| *once != BootDevice::Unspecified);
+        let others = self
+            .boot_devices()
+            .into_iter()
+            .filter(|device| Some(*device) != once);
+        once.into_iter().chain(others).collect()
+    }
+
+    /// Whether any field of [`FEATURE_LEVEL`] is set.
+    pub fn uses_boot_options(&self) -> bool {
+        let mut without = self.clone();
+        without.clear_boot_options();
+        without != *self
+    }
+
+    /// Clears all fields of [`FEATURE_LEVEL`].
+    pub fn clear_boot_options(&mut self) {
+        (self.boot, self.boot_once) = (0, 0);
+        self.boot_order.clear();
+        self.cdrom.clear();
+        self.clear_boot_devices();
+    }
+
+    /// Clears those of them that only the cluster sets.
+    pub fn clear_boot_devices(&mut self) {
+        (self.cd_drive, self.cdrom_revision) = (false, 0);
+        for disk in &mut self.disks {
+            disk.uefi_variables = false;
+        }
+    }
+}
+
+impl UpdateVmRequest {
+    /// Whether any field of [`FEATURE_LEVEL`] is set.
+    pub fn uses_boot_options(&self) -> bool {
+        self.boot != 0 || !self.boot_order.is_empty() || self.boot_once.is_some() || self.cdrom.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use BootDevice::{Cdrom, Disk, Unspecified};
+
+    #[test]
+    fn boot_once_comes_first_and_no_device_twice() {
+        let next = |order: &[BootDevice], once: BootDevice| {
+            let spec = VmSpec {
+                boot_order: order.iter().map(|device| (*device).into()).collect(),
+                boot_once: once.into(),
+                ..VmSpec::default()
+            };
+            spec.next_boot_devices()
+        };
+        assert_eq!(next(&[], Unspecified), [Disk, Cdrom]);
+        assert_eq!(next(&[], Cdrom), [Cdrom, Disk]);
+        assert_eq!(next(&[Disk], Unspecified), [Disk]);
+        assert_eq!(next(&[Disk], Cdrom), [Cdrom, Disk]);
+    }
+}
