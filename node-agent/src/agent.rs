@@ -88,6 +88,9 @@ pub enum AgentError {
         "/dev/kvm cannot be used: load the module kvm_intel or kvm_amd, and run the agent as a user with access to it"
     )]
     Kvm(#[source] kvm_ioctls::Error),
+    /// The user for VMMs and converters could not be looked up; they must not run as root instead.
+    #[error("vmm_user: {0}")]
+    User(String),
     /// The connections to the controllers cannot be prepared.
     #[error(transparent)]
     Controllers(#[from] ConnectError),
@@ -98,6 +101,7 @@ impl From<MachineError> for AgentError {
         match error {
             MachineError::Measure(error) => Self::Measure(error),
             MachineError::Kvm(error) => Self::Kvm(error),
+            MachineError::User(problem) => Self::User(problem),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use drover_pki::TlsFiles;
 use serde::Deserialize;
 
+use crate::inventory::firmware;
 use crate::network::config::NetworksConfig;
 use crate::sandbox::{self, SandboxMode};
 use crate::vmm_id::is_name;
@@ -38,6 +39,9 @@ pub struct Config {
     pub controllers: Vec<SocketAddr>,
     /// Kernels and initial RAM disks.
     pub images_dir: PathBuf,
+    /// The folders in which OVMF and SeaBIOS are searched; by default those of the distributions' packages.
+    #[serde(default = "firmware::default_dirs")]
+    pub firmware_dirs: Vec<PathBuf>,
     /// The VMM program.
     pub vmm: PathBuf,
     /// The host's certificate and key.
@@ -138,7 +142,7 @@ impl Config {
         for field in [&mut config.data_dir, &mut config.images_dir, &mut config.vmm] {
             *field = base.join(&field);
         }
-        for folder in config.pools.values_mut() {
+        for folder in config.pools.values_mut().chain(&mut config.firmware_dirs) {
             *folder = base.join(&folder);
         }
         config.tls = config.tls.resolve(base);
@@ -227,7 +231,10 @@ mod tests {
     fn relative_paths_are_taken_from_the_files_folder() {
         let mut sample = sample();
         sample["pools"] = serde_json::json!({"default": "pool", "san": "/san"});
+        assert_eq!(read(&sample).unwrap().firmware_dirs, firmware::default_dirs());
+        sample["firmware_dirs"] = serde_json::json!(["firmware"]);
         let config = read(&sample).unwrap();
+        assert_eq!(config.firmware_dirs, [config.data_dir.with_file_name("firmware")]);
         assert_eq!(config.pools["default"].parent(), config.data_dir.parent());
         assert_eq!(config.pools["san"], Path::new("/san"));
         assert!(config.data_dir.is_absolute() && config.data_dir.ends_with("data"));

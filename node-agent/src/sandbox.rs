@@ -106,9 +106,8 @@ pub fn tap_owner(mode: SandboxMode, name: Option<&str>) -> u32 {
 }
 
 impl Sandbox {
-    /// From the values of a configuration that was checked. `name`: the VMMs' user there.
-    pub fn from_config(mode: SandboxMode, name: Option<&str>, data_dir: &Path) -> Self {
-        let user = user(name);
+    /// From the values of a configuration that was checked. `user`: the result of [`user`].
+    pub fn from_config(mode: SandboxMode, user: Option<Ids>, data_dir: &Path) -> Self {
         let groups = match mode {
             SandboxMode::Off => Ok(Cgroups::default()),
             _ => Cgroups::find(data_dir),
@@ -116,7 +115,7 @@ impl Sandbox {
         if let Err(reason) = &groups {
             tracing::warn!("no control groups, so VMMs have no limits on memory and threads: {reason}");
         }
-        Self::new(mode, user.unwrap_or_default(), groups)
+        Self::new(mode, user, groups)
     }
 
     /// For VMMs that run as `user`.

@@ -477,6 +477,7 @@ fn key_of(action: &Action) -> Option<&VmmId> {
         | Action::RemoveTap { id, .. }
         | Action::Detach { id, .. }
         | Action::ResizeDisk { id, .. }
+        | Action::SetCd { id, .. }
         | Action::PressPowerButton { id, .. }
         | Action::SetMemory { id, .. }
         | Action::ReportDevices { id, .. }

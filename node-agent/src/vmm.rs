@@ -16,6 +16,7 @@
 //! for it, or its hand-over is committed. Before an incoming VMM gets its first grant, the file `granted` records that for
 //! later agents (see [`crate::host::store`]).
 
+mod boot;
 mod devices;
 mod setup;
 
@@ -32,7 +33,7 @@ use drover_proto::{ApiError, Code};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::devices::{attach_disk, attach_nic, resize};
+pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
 use self::setup::start;
 use crate::clock::boottime_ns;

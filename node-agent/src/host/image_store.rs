@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 
 use super::copy::check_space;
 use crate::inventory::digests::{self, Digests, Stamp};
+use crate::inventory::image_kind::cut_short_iso;
 use crate::inventory::images::is_image_name;
 
 /// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
@@ -70,8 +71,8 @@ pub fn remove_leftovers(dir: &Path, host: &str) -> io::Result<()> {
 /// storage. Returns whether the same file existed already.
 ///
 /// # Errors
-/// `image_unusable`: another file has the name, or what arrived is not what was sent. `cancelled`: the pieces ended early.
-/// `internal`: the folder cannot be written to.
+/// `image_unusable`: another file has the name, what arrived is not what was sent, or it is only a part of an ISO image.
+/// `cancelled`: the pieces ended early. `internal`: the folder cannot be written to.
 pub fn store(
     dir: &Path,
     host: &str,
@@ -102,6 +103,9 @@ pub fn store(
             incoming.bytes, last.bytes, last.blake3
         );
         return Err(unusable(message));
+    }
+    if let Some(problem) = cut_short_iso(&incoming.file).map_err(failed)? {
+        return Err(unusable(format!("image {name} cannot be used: {problem}")));
     }
     let existing = existing_digest(&path, name, digests, incoming.bytes).map_err(failed)?;
     if existing.as_ref() == Some(&blake3) {
@@ -155,6 +159,7 @@ fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
     let path = dir.join(format!(".{name}{}", temp_ending(host)));
     // VMMs run as another user and read kernels.
     let file = OpenOptions::new()
+        .read(true)
         .write(true)
         .create_new(true)
         .mode(0o644)
@@ -321,6 +326,11 @@ mod tests {
         assert_eq!(put(dir, "a", false, vec![piece(b"one")]), Err(Code::Cancelled));
         let damaged = vec![piece(b"onf"), last(b"one")];
         assert_eq!(put(dir, "a", false, damaged), Err(Code::ImageUnusable));
+        let iso = crate::host::raw_disk::tests::iso(68 << 10, 70 << 10);
+        assert_eq!(
+            put(dir, "a", false, vec![piece(&iso), last(&iso)]),
+            Err(Code::ImageUnusable)
+        );
         for name in ["", ".a", "../a", "a/b", "a b"] {
             let outcome = put(dir, name, false, vec![piece(b"one"), last(b"one")]);
             assert_eq!(outcome, Err(Code::InvalidArgument), "{name:?}");

@@ -34,7 +34,7 @@ const ISO_BLOCK_BYTES_AT: usize = 128;
 /// The file cannot be read.
 pub fn needed_bytes(file: &File) -> io::Result<u64> {
     // A bootable ISO image also has a partition table, which may cover only a part of it.
-    let iso = iso_end(&read_at(file, ISO_AT, SECTOR)?).unwrap_or(0);
+    let iso = iso_bytes(file)?.unwrap_or(0);
     for sector in GPT_SECTORS {
         if let Some(end) = gpt_end(file, sector)? {
             return Ok(end.max(iso));
@@ -48,6 +48,14 @@ pub fn needed_bytes(file: &File) -> io::Result<u64> {
         btrfs_end(&read_at(file, BTRFS_AT, SECTOR)?).unwrap_or(0),
     ];
     Ok(ends.into_iter().fold(iso, u64::max))
+}
+
+/// The size of the ISO 9660 file system in `file`, if it has one.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn iso_bytes(file: &File) -> io::Result<Option<u64>> {
+    Ok(iso_end(&read_at(file, ISO_AT, SECTOR)?))
 }
 
 fn gpt_end(file: &File, sector: u64) -> io::Result<Option<u64>> {
@@ -157,6 +165,13 @@ pub(crate) mod tests {
         disk[446 + 12..446 + 16].copy_from_slice(&sectors.to_le_bytes());
         disk[510..512].copy_from_slice(&MBR_SIGNATURE);
         disk
+    }
+
+    /// The first `bytes` of an ISO image of `end` bytes.
+    pub(crate) fn iso(bytes: usize, end: u64) -> Vec<u8> {
+        let [.., mut iso] = without_partitions(end);
+        iso.resize(bytes, 0);
+        iso
     }
 
     /// The same with a GPT.

@@ -227,7 +227,7 @@ pub fn import_image(
     let mut hasher = blake3::Hasher::new();
     io::copy(&mut file, &mut hasher).map_err(unreadable_image)?;
     if hasher.finalize().to_hex().as_str() != volume.image_blake3 {
-        let what = "it has changed since the volume was created; delete the volume and create it again";
+        let what = "the file has changed since the volume was created; delete the volume and create it again";
         return Err(unusable_image(what.to_owned()));
     }
     let opener = Opener {
@@ -244,7 +244,7 @@ pub fn import_image(
     let bytes = disk.bytes().map_err(unreadable_image)?;
     if bytes > volume.size_bytes {
         let what = format!(
-            "its disk has {bytes} bytes, but the volume has {}",
+            "the image's disk has {bytes} bytes, but the volume has {}",
             volume.size_bytes
         );
         return Err(unusable_image(what));

@@ -54,7 +54,7 @@ impl Opener<'_> {
         let problem = match (content.conversion, content.problem.as_str()) {
             (Some(Conversion::Foreign(format)), _) => return self.open_foreign(file, format),
             (None, _) if content.disk_bytes > 0 => return Disk::open(file).map(ImageDisk::Native),
-            (_, "") => "it is no disk image",
+            (_, "") => "the content is no disk image",
             (_, problem) => problem,
         };
         Err(io::Error::other(format!("after unpacking: {problem}")))
@@ -65,7 +65,7 @@ impl Opener<'_> {
         for folder in self.scratch {
             file = file.or_else(|_| tempfile::tempfile_in(folder));
         }
-        file.map_err(|error| io::Error::other(format!("cannot create a file to unpack it: {error}")))
+        file.map_err(|error| io::Error::other(format!("cannot create a file to unpack the image: {error}")))
     }
 }
 

@@ -1,18 +1,20 @@
 //! Detects what an image file is and how its disk is read; for a file that cannot be used, the command that converts it.
 //!
-//! The first bytes decide: ELF, Linux bzImage, disk image, archive, or anything else, which may be an initial RAM disk. A
-//! compressed file is an initial RAM disk too, unless its name says that a disk image or an archive is in it. A raw disk needs
+//! The first bytes decide: ELF, Linux bzImage, disk or ISO image, archive, or anything else, which may be an initial RAM
+//! disk. A compressed file is one too, unless its name says that a disk image or an archive is in it. A raw disk needs
 //! no signature, so its name suffices. Files that are damaged, or named like a kernel but none, are `invalid`.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use drover_proto::boot::ISO_KIND;
+
 use crate::host::convert::Program;
 use crate::host::convert::foreign::QEMU_IMG;
 use crate::host::convert::unpack::{GZIP, XZ, ZSTD};
 use crate::host::image::{Disk, Obstacle, QCOW2_MAGIC};
-use crate::host::raw_disk::read_at;
+use crate::host::raw_disk::{iso_bytes, read_at};
 
 /// Most program headers that are read; a kernel has a handful.
 const PROGRAM_HEADERS_MAX: u16 = 64;
@@ -201,7 +203,15 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
         return Ok(compressed_file(compressed, name));
     }
     if !head.starts_with(CPIO) && is_raw_disk(&file)? {
-        return Ok(disk(file, "disk"));
+        if let Some(problem) = cut_short_iso(&file)? {
+            return Ok(ImageKind {
+                problem,
+                ..ImageKind::usable(ISO_KIND)
+            });
+        }
+        // A volume can be made of a CD too, which a hybrid image can boot from.
+        let kind = iso_bytes(&file)?.map_or("disk", |_| ISO_KIND);
+        return Ok(disk(file, kind));
     }
     let lower = name.to_ascii_lowercase();
     let misnamed = |what: &str| {
@@ -225,6 +235,17 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
         )));
     }
     Ok(disk(file, "disk"))
+}
+
+/// The problem of an ISO image whose end is missing, as after an interrupted download; `None` for any other file.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn cut_short_iso(file: &File) -> io::Result<Option<String>> {
+    let has = file.metadata()?.len();
+    Ok(iso_bytes(file)?.filter(|needed| *needed > has).map(|needed| {
+        format!("the ISO image is cut short: its file system needs {needed} bytes, but the file has {has}; download or copy it again")
+    }))
 }
 
 /// Whether a name in lower case ends like a disk image's. Initial RAM disks end in `.img` too.
@@ -479,7 +500,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::raw_disk::tests::with_mbr;
+    use crate::host::raw_disk::tests::{iso, with_mbr};
 
     /// A 64-bit x86 ELF with one loadable segment and, if given, another segment with this type and content.
     fn elf(kind: u16, machine: u16, segment: Option<(u32, &[u8])>) -> Vec<u8> {
@@ -543,7 +564,7 @@ mod tests {
     fn every_kernel_ram_disk_and_disk_is_told_apart() {
         let xen = [note(b"GNU\0", 3), note(b"Xen\0", NOTE_PHYS32_ENTRY)].concat();
         let other = [note(b"GNU\0", NOTE_PHYS32_ENTRY), note(b"Xen\0", 1)].concat();
-        let cases: [(&str, Vec<u8>, &str, &str); 30] = [
+        let cases: [(&str, Vec<u8>, &str, &str); 33] = [
             ("pvh", elf(2, 62, Some((4, &xen))), "elf-pvh", ""),
             ("linux", elf(2, 62, Some((4, &other))), "elf-linux", ""),
             ("plain", elf(2, 62, None), "elf-linux", ""),
@@ -586,6 +607,14 @@ mod tests {
             ("notes", b"hello".to_vec(), "initrd", ""),
             ("page.qcow2", b"<html>".to_vec(), "invalid", "copy it again"),
             ("cd", marked(b"", 0x8001, b"CD001"), "disk", ""),
+            ("setup", iso(68 << 10, 68 << 10), "iso", ""),
+            (
+                "hybrid.iso",
+                [&with_mbr(512, 64 << 10)[..], &iso(68 << 10, 68 << 10)[512..]].concat(),
+                "iso",
+                "",
+            ),
+            ("cut.iso", iso(68 << 10, 70 << 10), "iso", "cut short"),
             (
                 "by-chance",
                 marked(b"\x1f\x8b", 0x1fe, &[0x55, 0xaa]),
@@ -610,7 +639,8 @@ mod tests {
             assert_eq!(found.kind, *kind, "{name}: {}", found.problem);
             assert!(found.problem.contains(problem), "{name}: {}", found.problem);
             assert_eq!(found.problem.is_empty(), problem.is_empty(), "{name}");
-            let disk_bytes = if *kind == "disk" { content.len() as u64 } else { 0 };
+            let is_disk = ["disk", "iso"].contains(kind) && problem.is_empty();
+            let disk_bytes = if is_disk { content.len() as u64 } else { 0 };
             assert_eq!(found.disk_bytes, disk_bytes, "{name}");
         }
     }

@@ -1,6 +1,7 @@
-//! Determines what the host offers: capacity, CPU and KVM features, images.
+//! Determines what the host offers: capacity, CPU and KVM features, images, firmware.
 
 pub mod digests;
+pub mod firmware;
 pub mod image_disk;
 pub mod image_kind;
 pub mod images;

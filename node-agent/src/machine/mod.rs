@@ -26,11 +26,13 @@ use self::processes::LinuxProcesses;
 pub use self::storage::LinuxStorage;
 use crate::checks::LinuxInspector;
 use crate::config::Config;
+use crate::host::convert::confined::Confinement;
 use crate::host::pools::PoolMonitor;
 use crate::host::process::ExitedVmmLock;
 use crate::host::volumes::Files;
 use crate::inventory;
 use crate::network::Networks;
+use crate::sandbox::{self, SandboxMode};
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
@@ -73,6 +75,8 @@ pub enum MachineError {
     Measure(io::Error),
     /// KVM is not available.
     Kvm(kvm_ioctls::Error),
+    /// The user for VMMs and converters could not be looked up.
+    User(String),
 }
 
 impl Machine {
@@ -84,11 +88,17 @@ impl Machine {
             kvm_caps: kvm_caps().map_err(MachineError::Kvm)?,
             boot_id: inventory::boot_id().map_err(MachineError::Measure)?,
         };
+        let user = sandbox::user(config.vmm_user.as_deref()).map_err(MachineError::User)?;
+        // Programs that read images are confined also if VMMs are not.
+        let confinement = Confinement {
+            user,
+            needs_landlock: config.sandbox == SandboxMode::Required,
+        };
         let pools = PoolMonitor::start(&config.cluster_id, &config.pools);
         Ok(Self {
             hardware,
-            processes: Arc::new(LinuxProcesses::start(config)),
-            storage: Arc::new(LinuxStorage::start(config, pools)),
+            processes: Arc::new(LinuxProcesses::start(config, user)),
+            storage: Arc::new(LinuxStorage::start(config, pools, confinement)),
             networks: Networks::new(config).await,
             inspector: Arc::new(LinuxInspector::new(config, kvm_caps)),
         })
@@ -116,7 +126,7 @@ pub struct Exit {
 /// Descriptors that a sandboxed VMM cannot open itself.
 #[derive(Clone, Copy)]
 pub enum Descriptors<'a> {
-    /// A disk's file or fencing token.
+    /// A disk's file or fencing token, or a CD's image.
     File {
         /// The path, as in the call that needs it.
         path: &'a str,
@@ -191,7 +201,7 @@ pub trait Inspector: Send + Sync {
 /// The pools with their volumes and snapshots, and the images.
 #[tonic::async_trait]
 pub trait Storage: Send + Sync {
-    /// Enters the images and the usable pools. Leaves out pools that have not answered by `complete_by`.
+    /// Enters the images, the firmware and the usable pools. Leaves out pools that have not answered by `complete_by`.
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant);
 
     /// Waits until [`Storage::describe`] would change `spec`.

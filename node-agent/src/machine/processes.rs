@@ -25,7 +25,7 @@ use crate::config::Config;
 use crate::host::process::{self, ExitedVmmLock};
 use crate::host::snapshots;
 use crate::inventory::installed::{InstalledVmm, VmmSupport, probe_nbd_export};
-use crate::sandbox::{self, Sandbox};
+use crate::sandbox::{self, Ids, Sandbox};
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
@@ -47,9 +47,9 @@ pub(super) struct LinuxProcesses {
 }
 
 impl LinuxProcesses {
-    /// Starts to query the installed program.
-    pub(super) fn start(config: &Config) -> Self {
-        let sandbox = Sandbox::from_config(config.sandbox, config.vmm_user.as_deref(), &config.data_dir);
+    /// Starts to query the installed program. VMMs will run as `user`.
+    pub(super) fn start(config: &Config, user: Option<Ids>) -> Self {
+        let sandbox = Sandbox::from_config(config.sandbox, user, &config.data_dir);
         let installed = Arc::new(InstalledVmm::new(&config.vmm, sandbox.query_option()));
         let (mut queries, queried) = (JoinSet::new(), installed.clone());
         queries.spawn(async move { queried.query().await });

@@ -21,16 +21,17 @@ use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::volumes::{self, Files};
 use crate::host::{image_store, snapshots};
 use crate::inventory::digests::Digests;
+use crate::inventory::firmware;
 use crate::inventory::images::Images;
-use crate::sandbox::{self, SandboxMode};
 use crate::vmm_id::VmmId;
 
-/// How often the images folder is scanned.
+/// How often the folders of the images and of the firmware are scanned.
 const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The folders that the configuration names.
 pub struct LinuxStorage {
     config: Arc<Config>,
+    confinement: Confinement,
     pools: PoolMonitor,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
@@ -59,27 +60,16 @@ async fn remove_leftovers(config: Arc<Config>, cleaned: Arc<OnceCell<()>>) {
         .await;
 }
 
-/// Programs that read images are confined also if VMMs are not.
-fn confinement(config: &Config) -> Confinement {
-    Confinement {
-        user: sandbox::user(config.vmm_user.as_deref()).unwrap_or_default(),
-        needs_landlock: config.sandbox == SandboxMode::Required,
-    }
-}
-
 impl LinuxStorage {
-    /// Starts to remove incomplete images. `pools` tells which pools are usable.
-    pub fn start(config: &Config, pools: PoolMonitor) -> Self {
+    /// Starts to remove incomplete images. `pools` tells which pools are usable; `confinement` is for programs that read
+    /// images.
+    pub fn start(config: &Config, pools: PoolMonitor, confinement: Confinement) -> Self {
         let (config, images_cleaned) = (Arc::new(config.clone()), Arc::new(OnceCell::new()));
         tokio::spawn(remove_leftovers(config.clone(), images_cleaned.clone()));
         let digests = Arc::new(Digests::load(&config.data_dir));
-        let images = Images::new(
-            &config.images_dir,
-            &config.data_dir,
-            confinement(&config),
-            &digests,
-        );
+        let images = Images::new(&config.images_dir, &config.data_dir, confinement, &digests);
         Self {
+            confinement,
             pools,
             images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
             digests,
@@ -129,6 +119,7 @@ impl LinuxStorage {
 impl Storage for LinuxStorage {
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant) {
         spec.images = self.scan_images().await;
+        spec.firmware = firmware::names(&self.config.firmware_dirs);
         // A pool that has not answered by then is registered later.
         let _ = timeout_at(complete_by, self.pools.checked()).await;
         spec.pools = self.pools.offered();
@@ -137,7 +128,10 @@ impl Storage for LinuxStorage {
     async fn wait_for_change(&self, spec: &HostSpec) {
         loop {
             sleep(IMAGES_SCAN_INTERVAL).await;
-            if self.scan_images().await != spec.images || self.pools.offered() != spec.pools {
+            if self.scan_images().await != spec.images
+                || self.pools.offered() != spec.pools
+                || firmware::names(&self.config.firmware_dirs) != spec.firmware
+            {
                 return;
             }
         }
@@ -179,7 +173,7 @@ impl Storage for LinuxStorage {
 
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
         let pool = self.pool_of_volume(volume)?;
-        let (config, volume) = (self.config.clone(), volume.clone());
+        let (config, volume, confinement) = (self.config.clone(), volume.clone(), self.confinement);
         blocking(move || {
             let (folder, image) = (
                 pool.claim(Code::DiskUnusable)?,
@@ -189,7 +183,7 @@ impl Storage for LinuxStorage {
                 folder,
                 &volume,
                 &image,
-                (&config.name, confinement(&config)),
+                (&config.name, confinement),
                 &*may_continue,
             )
         })

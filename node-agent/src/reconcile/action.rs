@@ -112,6 +112,15 @@ pub enum Action {
         /// The disk's path in the VMM.
         path: String,
     },
+    /// Insert or eject the CD.
+    SetCd {
+        /// The VMM.
+        id: VmmId,
+        /// The specification's revision of the CD.
+        revision: u64,
+        /// The CD's image; empty to eject.
+        image: String,
+    },
     /// Press the power button.
     PressPowerButton {
         /// The VMM.
@@ -230,6 +239,11 @@ pub enum Action {
     },
     /// Ask a leader to confirm the desired state.
     Confirm,
+}
+
+/// The name under which a failure to change the CD is kept. A later revision is tried at once, without that failure.
+pub fn cd_change_name(revision: u64) -> String {
+    format!("CD {revision}")
 }
 
 /// A reason to put into an action.

@@ -4,6 +4,7 @@
 //!   in the specification, not in the VMM ─────────► attach        the volume has grown ──► resize
 //!   marked for detach, or not in the specification ► detach  ──► (the guest releases it)
 //!   new memory target ───────────────────────────► set memory
+//!   new revision of the CD ──────────────────────► set the CD
 //!   TAP without a NIC in specification and VMM ───► remove the TAP
 //!   the VMM's devices have changed ──────────────► report
 //! ```
@@ -25,7 +26,7 @@ use drover_proto::v1::{
     VmmState, Volume,
 };
 
-use super::action::{Action, Detach, HotplugDevice, reason};
+use super::action::{Action, Detach, HotplugDevice, cd_change_name, reason};
 use super::observed::{Observed, ObservedVmm, VmmStatus};
 use crate::host::seed::{SEED_FILE, SEED_SLOT};
 
@@ -205,6 +206,8 @@ fn report(
         power_button_seq: current.power_button_seq,
         memory: current.memory,
         reports_nics: true,
+        cdrom_revision: current.cd_revision.unwrap_or_default(),
+        cdrom_problem: None,
     }
 }
 
@@ -282,7 +285,16 @@ pub fn next(
         .iter()
         .map(|nic| DesiredDevice::nic(nic, &desired_vm.networks));
     let all: Vec<DesiredDevice<'_>> = disks.chain(nics).collect();
-    let devices = report(vmm, current, &all, &desired_vm.volumes);
+    let lacks_cd = current
+        .cd_revision
+        .is_some_and(|taken| taken < spec.cdrom_revision);
+    let cd_change = lacks_cd.then(|| cd_change_name(spec.cdrom_revision));
+    let devices = VmDevices {
+        cdrom_problem: cd_change
+            .as_ref()
+            .and_then(|name| vmm.hotplug.failed.get(name).cloned()),
+        ..report(vmm, current, &all, &desired_vm.volumes)
+    };
     if vmm.hotplug.reported.as_ref() != Some(&devices) {
         return Some(Action::ReportDevices { id, devices });
     }
@@ -292,6 +304,11 @@ pub fn next(
     });
     if is_migrating || status.outgoing.is_some() {
         return None;
+    }
+    // A snapshot that has not begun waits for this: its specification has the new CD.
+    if cd_change.is_some_and(|name| !vmm.hotplug.backing_off.contains(&name)) {
+        let (revision, image) = (spec.cdrom_revision, spec.cdrom.clone());
+        return Some(Action::SetCd { id, revision, image });
     }
     let revision = spec.devices_revision;
     // First free the slots that hold another device than specified.
@@ -711,6 +728,40 @@ mod tests {
             None,
             "a VMM without a balloon, of a version before it"
         );
+    }
+
+    #[test]
+    fn a_later_cd_is_inserted_unless_the_vm_migrates_or_it_has_just_failed() {
+        let drive = |cd_revision| VmmDevices {
+            cd_revision,
+            devices: vec![VmmDevice {
+                kind: "cdrom".into(),
+                ..device("images", 26, VmmDeviceState::Attached)
+            }],
+            ..VmmDevices::default()
+        };
+        let second = |desired_vm: &mut VmDesired| desired_vm.spec.get_or_insert_default().cdrom_revision = 2;
+        let inserts = |action| matches!(action, Some(Action::SetCd { revision: 2, .. }));
+        assert!(inserts(step(&[], 0, drive(Some(1)), second)));
+        assert!(inserts(step_resting(
+            &["CD 1"],
+            &["CD 1"],
+            &[],
+            0,
+            drive(Some(0)),
+            second
+        )));
+        assert_eq!(
+            step_resting(&["CD 2"], &["CD 2"], &[], 0, drive(Some(1)), second),
+            None
+        );
+        assert_eq!(step(&[], 0, drive(Some(2)), second), None);
+        assert_eq!(step(&[], 0, drive(None), second), None);
+        let migrating = |desired_vm: &mut VmDesired| {
+            second(desired_vm);
+            moving(desired_vm);
+        };
+        assert_eq!(step(&[], 0, drive(Some(1)), migrating), None);
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub struct Observed {
 /// Progress of a VMM's hot-plugged devices.
 #[derive(Clone, Debug, Default)]
 pub struct HotplugStatus {
-    /// The last error of an attach or resize, by volume name or MAC.
+    /// The last error of an attach or resize, by volume name or MAC, and of a change of the CD.
     pub failed: BTreeMap<String, Reason>,
     /// Failed devices that must wait before the next attempt.
     pub backing_off: BTreeSet<String>,

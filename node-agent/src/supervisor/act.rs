@@ -11,7 +11,7 @@ use crate::controllers::REPORT_TIMEOUT;
 use crate::events::Effect;
 use crate::machine::Descriptors;
 use crate::pause::pause_point;
-use crate::reconcile::action::{Action, Detach, HotplugDevice};
+use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
 use crate::reconcile::{content_of, name_of_removal};
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
 use crate::vmm_id::VmmId;
@@ -125,6 +125,10 @@ pub(super) async fn execute(
             // Forget earlier attach errors: they do not apply to the next attach.
             Ok(Effect::Attached(id, name, None))
         }
+        (Action::SetCd { id, revision, image }, Some(vmm)) => {
+            let changed = vmm::set_cd(context, vmm, revision, &image).await;
+            attach_result(id, cd_change_name(revision), changed)
+        }
         (Action::PressPowerButton { id, request }, Some(vmm)) => {
             tracing::info!(vmm = %id, request, "pressing the power button");
             call_vmm(vmm.client.clone().power_button(PowerButtonRequest { request })).await?;
@@ -220,6 +224,7 @@ fn attach_result(id: VmmId, name: String, outcome: Result<(), ApiError>) -> Resu
         Ok(()) => None,
         Err(fault) => match fault.code {
             Code::MigrationActive
+            | Code::SnapshotActive
             | Code::VmState
             | Code::DeviceBusy
             | Code::HostUnreachable

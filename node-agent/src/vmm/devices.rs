@@ -1,17 +1,19 @@
-//! Attaches disks and NICs to a running VM, and passes the file descriptors that a sandboxed VMM cannot open itself.
+//! Attaches disks and NICs to a running VM, changes its CD, and passes the file descriptors that a sandboxed VMM cannot
+//! open itself.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    AttachDiskRequest, AttachNicRequest, Network, ResizeDiskRequest, VmDisk, VmNic, VmmDevice, VmmInfo,
-    VmmState, Volume,
+    AttachDiskRequest, AttachNicRequest, Network, ResizeDiskRequest, SetCdRequest, VmDisk, VmNic, VmmDevice,
+    VmmInfo, VmmState, Volume,
 };
 use drover_proto::{ApiError, Code};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::boot::cd_path;
 use crate::context::Context;
 use crate::machine::Descriptors;
 use crate::pause::pause_point;
@@ -155,6 +157,24 @@ pub async fn resize(
         size_bytes,
     };
     call_vmm(vmm.client.clone().resize_disk(request)).await.map(drop)
+}
+
+/// Inserts the CD `image`, or ejects the CD if that is empty.
+pub async fn set_cd(context: &Context, vmm: &VmmHandle, revision: u64, image: &str) -> Result<(), ApiError> {
+    tracing::info!(vmm = %vmm.id, revision, image, "changing the CD");
+    let mut request = SetCdRequest {
+        revision,
+        path: String::new(),
+    };
+    if let Some(path) = cd_path(context, &vmm.id.vm, image)? {
+        request.path = path_text(&path)?;
+        let (path, read_only) = (request.path.as_str(), true);
+        context
+            .processes
+            .pass(&vmm.folder, Descriptors::File { path, read_only })
+            .await?;
+    }
+    call_vmm(vmm.client.clone().set_cd(request)).await.map(drop)
 }
 
 /// How many TAP queues this VMM uses for a NIC.

@@ -6,14 +6,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::v1::{Balloon, VmDesired, VmDisk, VmRole, VmSpec, Volume};
+use drover_proto::v1::{Balloon, BootMode, VmDesired, VmDisk, VmRole, VmSpec, Volume};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
-    BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig, FenceConfig, Incoming,
-    NicConfig, Restore,
+    BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRMWARE, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig,
+    FenceConfig, Incoming, NicConfig, Restore,
 };
 use tokio::time::sleep;
 
+use super::boot;
 use super::devices::serial_of;
 use crate::context::Context;
 use crate::host::seed::{self, SEED_FILE, SEED_SERIAL};
@@ -70,6 +71,12 @@ pub(super) async fn start(
             slot: Some(slots::SEED),
             ..DiskConfig::default()
         });
+    }
+    // An older VMM refuses this key, and can only boot directly.
+    config.suggest_firmware =
+        boots(desired) && spec.boot() == BootMode::Auto && installed.device_model >= DEVICE_MODEL_FIRMWARE;
+    if config.suggest_firmware && boot::is_decided_by_cd(spec) {
+        config.disks.clear();
     }
     let (context, vmm) = (context.clone(), vmm.clone());
     let failed = |what: &str, error: &dyn std::fmt::Display| {
@@ -136,11 +143,15 @@ fn offered_device_model(lowest: u32, installed: u32) -> Option<u32> {
         .then_some(lowest)
 }
 
+/// Whether the guest boots, instead of being received or restored.
+fn boots(desired: &VmDesired) -> bool {
+    desired.role() == VmRole::Run && desired.restore.is_none()
+}
+
 /// The CPU features that a booting guest sees beyond its CPU profile, if the installed VMM can show them. Any other guest
 /// continues with those that it has.
 fn shown_cpu_features(desired: &VmDesired, installed: &[String]) -> Vec<String> {
-    let boots = desired.role() == VmRole::Run && desired.restore.is_none();
-    let shown = desired.optional_cpu_features.iter().filter(|_| boots);
+    let shown = desired.optional_cpu_features.iter().filter(|_| boots(desired));
     shown.filter(|name| installed.contains(name)).cloned().collect()
 }
 
@@ -208,7 +219,10 @@ fn vmm_config(
         vcpus: spec.vcpus,
         memory_mib: spec.memory_mib,
         huge_pages: config.huge_pages,
-        // Without a kernel, the VM boots from its first disk.
+        firmware: boot::firmware(&config.firmware_dirs, spec, boots(desired))?,
+        suggest_firmware: false,
+        cd_drive: boot::cd_drive(context, spec)?,
+        // Without a kernel and without firmware, the VM boots from its first disk.
         kernel: image("kernel", &spec.kernel)?,
         initrd: image("initrd", &spec.initrd)?,
         cmdline: spec.cmdline.clone(),
@@ -273,6 +287,7 @@ async fn disks(
             serial: serial_of(disk),
             slot: Some(disk.slot),
             fence,
+            uefi_variables: disk.uefi_variables,
         });
     }
     Ok(disks)

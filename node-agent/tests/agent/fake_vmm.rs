@@ -88,6 +88,13 @@ impl Handed {
         Ok(())
     }
 
+    /// Whether the agent has passed this file, and only for reading.
+    fn has_read_only(&self, path: &str) -> bool {
+        let handed = self.0.lock().unwrap();
+        let file = handed.get(&(Kind::File, path.to_owned()));
+        file.is_some_and(|file| file.write_at(b"x", 0).is_err())
+    }
+
     fn has_userfaultfd(&self) -> bool {
         self.0.lock().unwrap().contains_key(&(Kind::Uffd, String::new()))
     }
@@ -410,6 +417,36 @@ impl Vmm for Fake {
         })))
     }
 
+    async fn set_cd(&self, request: Request<SetCdRequest>) -> Result<Response<VmmInfo>, Status> {
+        let SetCdRequest { revision, path } = request.into_inner();
+        self.note(format!("cd {revision} {path}"));
+        if !path.is_empty()
+            && self
+                .handed
+                .as_ref()
+                .is_some_and(|handed| !handed.has_read_only(&path))
+        {
+            return Err(ApiError::new(Code::Denied, format!("{path} was not passed for reading")).into());
+        }
+        Ok(Response::new(self.change(|info| {
+            info.devices.get_or_insert_default().cd_revision = Some(revision);
+        })))
+    }
+
+    async fn read_screen(
+        &self,
+        _: Request<ReadScreenRequest>,
+    ) -> Result<Response<ReadScreenResponse>, Status> {
+        Err(no_screen())
+    }
+
+    async fn write_screen(
+        &self,
+        _: Request<WriteScreenRequest>,
+    ) -> Result<Response<WriteScreenResponse>, Status> {
+        Err(no_screen())
+    }
+
     async fn power_button(&self, request: Request<PowerButtonRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner().request;
         self.note(format!("press {request}"));
@@ -493,6 +530,10 @@ impl Vmm for Fake {
     }
 }
 
+fn no_screen() -> Status {
+    ApiError::new(Code::DeviceMissing, "the VM has no screen").into()
+}
+
 /// The version of every fake VMM.
 pub fn build() -> VmmBuild {
     VmmBuild {
@@ -570,7 +611,7 @@ pub fn live() {
         id: from.migration.clone(),
         ..VmmMigration::default()
     });
-    let info = VmmInfo {
+    let mut info = VmmInfo {
         seq: 1,
         vm: config.vm.clone(),
         epoch: config.epoch,
@@ -594,6 +635,9 @@ pub fn live() {
         snapshot_files_handed: cage.as_deref() == Some(INSIDE),
         ..VmmInfo::default()
     };
+    if let Some(drive) = &config.cd_drive {
+        info.devices.get_or_insert_default().cd_revision = Some(drive.revision);
+    }
     let handed = cage.map(|_| {
         assert!(config.sandbox.is_some(), "it is to have a sandbox");
         let (handed, listener) = (Arc::new(Handed::default()), folder.join(SOCKET));

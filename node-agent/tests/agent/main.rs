@@ -8,6 +8,7 @@
     reason = "a test's helpers fail as the test does"
 )]
 
+mod boot_tests;
 mod fake_fleet;
 mod fake_vmm;
 mod fleet_tests;
@@ -47,6 +48,9 @@ macro_rules! tests {
 }
 
 tests! {
+    boot_tests::firmware_that_is_installed_later_is_registered_and_boots_the_vm,
+    boot_tests::a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first,
+    boot_tests::a_cd_is_passed_to_a_sandboxed_vmm_and_a_missing_one_is_reported_until_it_is_there,
     fleet_tests::a_host_registers_what_it_has_and_again_when_an_image_is_added,
     fleet_tests::a_host_unknown_to_the_controllers_registers_again,
     fleet_tests::calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer,

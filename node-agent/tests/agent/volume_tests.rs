@@ -12,7 +12,7 @@ use crate::world::{World, run};
 
 const BYTES: u64 = 4 << 20;
 
-fn volume(name: &str, pool: &str, used: bool) -> Volume {
+pub fn volume(name: &str, pool: &str, used: bool) -> Volume {
     Volume {
         name: name.into(),
         pool: pool.into(),
@@ -24,7 +24,7 @@ fn volume(name: &str, pool: &str, used: bool) -> Volume {
 }
 
 /// vm1 with these volumes; `base` is read-only, the others are writable.
-fn with_disks(volumes: Vec<Volume>) -> HostDesired {
+pub fn with_disks(volumes: Vec<Volume>) -> HostDesired {
     let mut desired = run(1, None);
     let disk = |volume: &Volume| VmDisk {
         volume: volume.name.clone(),

@@ -65,6 +65,7 @@ impl World {
             migration_ip: any.ip(),
             controllers: vec![addr],
             images_dir: images,
+            firmware_dirs: vec![dir.path().join("firmware")],
             vmm,
             tls,
             memory_mib: Some(4096),

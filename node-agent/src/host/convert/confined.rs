@@ -78,6 +78,20 @@ const MEMORY_BYTES_MAX: u64 = 2 << 30;
 const ERROR_BYTES_MAX: u64 = 1024;
 /// The part of it that is shown, characters.
 const REASON_CHARS_MAX: usize = 140;
+/// Errors of the host, as programs print them, with their remedies. The image is not their cause.
+const HOST_ERRORS: [(&str, &str); 5] = [
+    ("No space left on device", "free some space in the pool"),
+    ("Disk quota exceeded", "raise the pool's quota"),
+    ("Read-only file system", "mount the pool for writing"),
+    (
+        "Permission denied",
+        "let the VMMs' user read the image and write to the pool",
+    ),
+    (
+        "Cannot allocate memory",
+        "free some memory on this host, or convert the image elsewhere",
+    ),
+];
 /// Interval at which a running program is checked for its end, its time limit and a cancel.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -131,9 +145,7 @@ impl Confinement {
         });
         let (status, message) = (status?, message.unwrap_or_default());
         if status.code().is_some_and(|code| code != 0) {
-            return Err(io::Error::other(format!(
-                "{name} cannot read it: {message}; if the file is truncated or damaged, copy it again"
-            )));
+            return Err(io::Error::other(explain(name, &message)));
         }
         // A reader that gives up closes the pipe, which ends the program by a signal.
         let read = read.map_err(|_| io::Error::other(format!("the reader of {name} has failed")))??;
@@ -296,6 +308,16 @@ fn error_message(mut stderr: impl Read) -> String {
     reason.chars().take(REASON_CHARS_MAX).collect()
 }
 
+/// The error of the program `name` that has failed with `message`.
+fn explain(name: &str, message: &str) -> String {
+    match HOST_ERRORS.iter().find(|(error, _)| message.contains(error)) {
+        Some((_, remedy)) => format!("{name} has failed: {message}; {remedy}"),
+        None => format!(
+            "{name} cannot read the image: {message}; if the file is truncated or damaged, copy it again"
+        ),
+    }
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use std::fs::{self, Permissions};
@@ -389,10 +411,18 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_full_pool_is_not_blamed_on_the_image() {
+        assert_eq!(
+            failure("echo 'error while writing at byte 0: No space left on device' >&2; exit 1"),
+            "bash has failed: error while writing at byte 0: No space left on device; free some space in the pool"
+        );
+    }
+
+    #[test]
     fn error_output_is_cut_to_one_short_line() {
         let failure = failure(r"printf 'a\n\033[2Jb %0999999d' 0 >&2; exit 1");
         assert!(
-            failure.starts_with("bash cannot read it: a [2Jb 000"),
+            failure.starts_with("bash cannot read the image: a [2Jb 000"),
             "{failure}"
         );
         assert!(failure.len() < 400);

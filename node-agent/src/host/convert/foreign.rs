@@ -87,11 +87,11 @@ impl ForeignDisk {
         let is_differencing = format == "vpc" && read_at(&disk.file, VHD_TYPE_AT, 4)? == VHD_DIFFERENCING;
         if is_differencing || names_another_file(&info) {
             return Err(io::Error::other(
-                "it is incomplete without another file; export the disk as one file, without snapshots",
+                "the image is incomplete without another file; export the disk as one file, without snapshots",
             ));
         }
         let bytes = info["virtual-size"].as_u64().filter(|bytes| *bytes > 0);
-        disk.bytes = bytes.ok_or_else(|| io::Error::other("its disk is empty"))?;
+        disk.bytes = bytes.ok_or_else(|| io::Error::other("the image's disk is empty"))?;
         let (needed, has) = (disk.end_of_data(may_continue)?, disk.file.metadata()?.len());
         if needed > has {
             return Err(io::Error::other(format!(
@@ -165,7 +165,7 @@ impl ForeignDisk {
         let is_public = self.file.metadata()?.permissions().mode() & 0o004 != 0;
         if self.confinement.user.is_some() && !is_public {
             return Err(io::Error::other(
-                "qemu-img runs as another user and cannot read it; allow that with chmod a+r",
+                "qemu-img runs as another user and cannot read the image; allow that with chmod a+r",
             ));
         }
         let args = ["info", "--output=json", "--image-opts", &self.source];

@@ -40,7 +40,7 @@ impl Program {
         paths.find(|path| path.is_file()).ok_or_else(|| {
             let Self { name, package } = self;
             io::Error::other(format!(
-                "this host needs the program {name} to read it; install the package {package}"
+                "this host needs the program {name} to read the image; install the package {package}"
             ))
         })
     }

@@ -56,7 +56,7 @@ pub fn unpack(
     });
     // The program fails too then, because its pipe is closed.
     if let Some(error) = write_error {
-        return Err(io::Error::other(format!("cannot be unpacked: {error}")));
+        return Err(io::Error::other(format!("the image cannot be unpacked: {error}")));
     }
     ran?;
     // `qemu-img` may have to read it as another user.
