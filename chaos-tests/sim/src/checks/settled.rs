@@ -116,6 +116,9 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
     let runs = vmms.iter().any(|vmm| {
         vmm.runs && vmm.vm == spec.name && vmm.epoch == epoch_of(vm) && vmm.machine.name() == host_of(vm)
     });
+    let lacks_cd = vmms.iter().any(|vmm| {
+        vmm.runs && vmm.vm == spec.name && vmm.cd_revision.is_some_and(|has| has < spec.cdrom_revision)
+    });
     let is_settled = match vm.state() {
         _ if vm.deleting => false,
         VmState::Stopped => !vm.desired_running,
@@ -124,7 +127,7 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
             runs && vm.shutdown != 0 && vm.force_after_ms == 0
         }
         VmState::Running if vm.restarting => runs && vm.shutdown != 0 && vm.force_after_ms == 0,
-        VmState::Running => runs,
+        VmState::Running => runs && !lacks_cd,
         VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
         VmState::Failed if reason.code == Code::Held.as_str() => {
             cluster().servers.iter().any(|server| server.was_troubled())
@@ -134,7 +137,7 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
     };
     let what = || {
         format!(
-            "{} is {:?} on {:?} ({}), its guest runs: {runs}",
+            "{} is {:?} on {:?} ({}), its guest runs: {runs}, it lacks its CD: {lacks_cd}",
             spec.name,
             vm.state(),
             host_of(vm),

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::kernel::random;
 
+/// The ISO image that every host has.
+pub const ISO: &str = "setup.iso";
 /// The names under which the agent prepares files in its data folder.
 const STAGED: [&str; 3] = ["desired.new", "cluster.new", "controllers.new"];
 /// The same in the folder of a VM.
@@ -21,7 +23,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Writes the images.
+    /// Writes the images and the firmware.
     pub fn install(folder: PathBuf) -> Self {
         let disk = Self {
             folder,
@@ -33,13 +35,29 @@ impl Disk {
         let mut probe = base.clone();
         probe[0x202..0x208].copy_from_slice(b"HdrS\x0f\x02");
         probe[0x211] = 1;
-        for folder in [disk.data(), disk.images()] {
+        // A primary volume descriptor: 17 blocks of 2048 bytes.
+        let mut iso = vec![0; 17 * 2048];
+        iso[0x8000..0x8006].copy_from_slice(b"\x01CD001");
+        (iso[0x8050], iso[0x8081]) = (17, 8);
+        for folder in [disk.data(), disk.images(), disk.firmware()] {
             fs::create_dir_all(folder).expect(WRITABLE);
         }
-        for (name, content) in [("base", base), ("probe", probe)] {
+        for (name, content) in [("base", base), ("probe", probe), (ISO, iso)] {
             fs::write(disk.images().join(name), content).expect(WRITABLE);
         }
+        for name in [
+            "OVMF_CODE.fd",
+            "OVMF_VARS.fd",
+            "bios-256k.bin",
+            "vgabios-ramfb.bin",
+        ] {
+            fs::write(disk.firmware().join(name), "").expect(WRITABLE);
+        }
         disk
+    }
+
+    pub fn firmware(&self) -> PathBuf {
+        self.folder.join("firmware")
     }
 
     pub fn data(&self) -> PathBuf {

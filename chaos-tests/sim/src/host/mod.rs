@@ -29,6 +29,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::disk::Disk;
+pub use self::disk::ISO;
 use self::networks::Devices;
 use self::processes::Vmms;
 use self::storage::Folders;
@@ -85,6 +86,7 @@ impl Host {
             migration_ip: machine.ip().into(),
             controllers,
             images_dir: disk.images(),
+            firmware_dirs: vec![disk.firmware()],
             vmm: PathBuf::new(),
             tls: credentials.files(),
             memory_mib: None,
@@ -169,6 +171,7 @@ impl Host {
         let config = Config {
             data_dir: disk.data(),
             images_dir: disk.images(),
+            firmware_dirs: vec![disk.firmware()],
             listen: addr,
             advertise: addr,
             migration_ip: machine.ip().into(),

@@ -12,6 +12,7 @@ use drover_node_agent::host::convert::confined::Confinement;
 use drover_node_agent::host::pools::PoolMonitor;
 use drover_node_agent::host::volumes::{self, Files};
 use drover_node_agent::inventory::digests::Digests;
+use drover_node_agent::inventory::firmware;
 use drover_node_agent::inventory::images::Images;
 use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
 use drover_node_agent::vmm_id::VmmId;
@@ -28,6 +29,7 @@ pub struct Folders {
     real: LinuxStorage,
     pool: PathBuf,
     images_dir: PathBuf,
+    firmware: Vec<String>,
     digests: Arc<Digests>,
     images: watch::Sender<Vec<Image>>,
 }
@@ -36,9 +38,10 @@ impl Folders {
     pub fn new(config: &Config) -> Self {
         let unwatched = PoolMonitor::start(&config.cluster_id, &BTreeMap::new());
         let folders = Self {
-            real: LinuxStorage::start(config, unwatched),
+            real: LinuxStorage::start(config, unwatched, Confinement::default()),
             pool: config.pools[POOL].clone(),
             images_dir: config.images_dir.clone(),
+            firmware: firmware::names(&config.firmware_dirs),
             digests: Arc::new(Digests::load(&config.data_dir)),
             images: watch::Sender::default(),
         };
@@ -63,6 +66,7 @@ impl Storage for Folders {
     async fn describe(&self, spec: &mut HostSpec, _: Instant) {
         spec.images.clone_from(&self.images.borrow());
         spec.pools = vec![POOL.to_owned()];
+        spec.firmware.clone_from(&self.firmware);
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {

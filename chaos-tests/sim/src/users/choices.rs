@@ -1,11 +1,12 @@
 //! What a command is about: mostly something for which the cluster will accept it. There are few names, so they are reused.
 
 use drover_proto::v1::{
-    Balloon, CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot, Vm,
-    VmDisk, VmNic, VmSpec, VmState, Volume,
+    Balloon, BootMode, CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot,
+    Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_state::State;
 
+use crate::host::ISO;
 use crate::identities::HOSTS;
 use crate::kernel::random::{self, chance, one_of};
 
@@ -49,6 +50,11 @@ fn restart_policy() -> i32 {
     .into()
 }
 
+/// A boot mode for a VM without a kernel, as in messages.
+pub fn boot_mode() -> i32 {
+    one_of([BootMode::Auto, BootMode::Auto, BootMode::Uefi, BootMode::Bios]).into()
+}
+
 /// A placement rule.
 pub fn rule() -> PlacementRule {
     let (kind, name) = one_of([
@@ -86,11 +92,14 @@ impl Choices<'_> {
 
     /// A new VM.
     pub fn new_vm(&self) -> Option<VmSpec> {
+        let has_kernel = chance(70);
         Some(VmSpec {
             name: self.new_vm_name()?,
             vcpus: one_of([1, 1, 2]),
             memory_mib: one_of([128, 512, 512, 3_072]),
-            kernel: "probe".to_owned(),
+            kernel: if has_kernel { "probe" } else { "" }.to_owned(),
+            boot: if has_kernel { 0 } else { boot_mode() },
+            cdrom: sometimes(if has_kernel { 5 } else { 70 }, ISO.to_owned()),
             restart: restart_policy(),
             host: sometimes(15, host_name()),
             disks: sometimes(70, self.new_disk().into_iter().collect()),

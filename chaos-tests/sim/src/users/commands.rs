@@ -4,10 +4,11 @@ use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, Snaps
 use drover_state::access::{list_tokens, list_users, new_secret};
 use drover_state::{drain_phase, occupies};
 
-use super::choices::{Choices, host_name, name, rule, sometimes};
+use super::choices::{Choices, boot_mode, host_name, name, rule, sometimes};
 use super::client::Request;
 use crate::bmc;
 use crate::cluster::cluster;
+use crate::host::ISO;
 use crate::kernel::random::{self, between, chance, one_of};
 
 /// A command.
@@ -107,6 +108,9 @@ pub const COMMANDS: &[Command] = &[
             memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, vec!["team=a".to_owned()]),
             memory_mib: sometimes(offline, 256), cpu_profile: sometimes(offline, "baseline".to_owned()),
             cmdline: chance(offline).then(|| name("try=", 3)), clear_cloud_init: chance(offline), cloud_init: chance(offline).then(cloud_init),
+            boot: if spec.kernel.is_empty() { sometimes(offline, boot_mode()) } else { 0 },
+            boot_once: (spec.firmware().is_some() && chance(30)).then(|| one_of([0, 1, 2])),
+            cdrom: chance(if spec.cd_drive { 70 } else { offline / 3 }).then(|| if spec.cdrom.is_empty() { ISO } else { "" }.to_owned()),
         }),
     command!("AttachDisk", 4, |of| AttachDiskToVmRequest { vm: of.vm(|_| true)?, disk: Some(of.new_disk()?) }),
     command!("DetachDisk", 4, |of| let disk = of.volume(|volume| !volume.vms.is_empty())?;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
-    AttachDiskRequest, AttachNicRequest, ResizeDiskRequest, SetMemoryRequest, VmMemory, VmmDevice,
-    VmmDeviceState, VmmDevices,
+    AttachDiskRequest, AttachNicRequest, ResizeDiskRequest, SetCdRequest, SetMemoryRequest, VmMemory,
+    VmmDevice, VmmDeviceState, VmmDevices,
 };
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{Config, DiskConfig, FenceConfig, balloon_pages};
@@ -77,6 +77,8 @@ pub struct Devices {
     revision: u64,
     /// The highest request for the power button.
     pressed: u64,
+    /// The revision of the CD, if the VM has a drive.
+    pub cd_revision: Option<u64>,
 }
 
 impl Devices {
@@ -102,6 +104,12 @@ impl Devices {
                 .balloon
                 .map(|balloon| (balloon.slot, Device::plain("balloon"))),
         );
+        if config.cd_drive.is_some() {
+            all.push((Some(slots::CD_DRIVE), Device::plain("cdrom")));
+        }
+        if config.firmware.is_some() {
+            all.push((Some(slots::TABLET), Device::plain("tablet")));
+        }
         // Those without a slot come last, and get the lowest free ones.
         all.sort_by_key(|(slot, _)| slot.is_none());
         let mut slots = BTreeMap::new();
@@ -119,6 +127,7 @@ impl Devices {
         Ok(Self {
             slots,
             balloon,
+            cd_revision: config.cd_drive.as_ref().map(|drive| drive.revision),
             ..Self::default()
         })
     }
@@ -212,6 +221,7 @@ impl Devices {
             supports_nic_hotplug: true,
             supports_nbd: true,
             nic_queues: 1,
+            cd_revision: self.cd_revision,
             memory: self.balloon.map(|balloon| VmMemory {
                 target_mib: balloon.target_mib,
                 revision: balloon.revision,
@@ -345,6 +355,7 @@ impl Core {
                 path: (!request.fence.is_empty()).then(|| PathBuf::from(&request.fence)),
                 writers: request.writer_generation,
             }),
+            uefi_variables: false,
         };
         config.check()?;
         let matches = |device: &VmmDevice| device.path == request.path;
@@ -411,6 +422,16 @@ impl Core {
             return Err(ApiError::new(Code::DiskUnusable, message));
         }
         listed.size_bytes = listed.size_bytes.max(bytes);
+        Ok(())
+    }
+
+    /// Changes the CD, unless the drive has a later one.
+    pub fn set_cd(&mut self, request: &SetCdRequest) -> Result<(), ApiError> {
+        self.changeable_guest()?;
+        let Some(revision) = &mut self.devices.cd_revision else {
+            return Err(ApiError::new(Code::DeviceMissing, "the VM has no CD-ROM drive"));
+        };
+        *revision = request.revision.max(*revision);
         Ok(())
     }
 

@@ -241,8 +241,26 @@ impl Instance {
             has_stale_disk: core.has_stale_disk,
             without_lease: core.permission.without_lease(),
             lease_revision: core.lease_revision,
+            cd_revision: core.devices.cd_revision,
         }
     }
+}
+
+/// Whether the VM can boot as it is configured. What the disk of a VM that has not chosen its mode needs is random.
+fn check_bootable(config: &Config) -> Result<(), ApiError> {
+    let has_disk = config.disks.iter().any(|disk| !disk.uefi_variables);
+    let has_cd = config.cd_drive.as_ref().is_some_and(|drive| drive.path.is_some());
+    let code = match &config.firmware {
+        Some(firmware) if firmware.files.is_none() => Code::FirmwareUnusable,
+        Some(_) => return Ok(()),
+        None if config.kernel.is_some() => return Ok(()),
+        None if has_disk && (!config.suggest_firmware || random::chance(25)) => return Ok(()),
+        None if config.suggest_firmware && (has_disk || has_cd) => {
+            random::one_of([Code::UefiNeeded, Code::BiosNeeded, Code::FirmwareNeeded])
+        }
+        None => Code::BootNotFound,
+    };
+    Err(ApiError::new(code, "the VM cannot boot this way"))
 }
 
 impl Core {
@@ -281,6 +299,7 @@ impl Core {
         } else if let Some(incoming) = &self.config.incoming {
             self.migrations.begin(&incoming.migration, false);
         } else {
+            check_bootable(&self.config)?;
             self.guest = Some(Guest::boot());
         }
         Ok(())

@@ -110,6 +110,8 @@ pub struct Observed {
     pub without_lease: bool,
     /// The highest revision of the lease policy in its grants.
     pub lease_revision: u64,
+    /// The revision of its CD, if it has a drive.
+    pub cd_revision: Option<u64>,
 }
 
 /// All living VMMs.

@@ -9,9 +9,10 @@ use drover_proto::v1::vmm_server::Vmm;
 use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse,
     DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GrantRequest,
-    OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ResizeDiskRequest,
-    SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo,
-    WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
+    OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
+    ReadScreenResponse, ResizeDiskRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest,
+    SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest,
+    WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
@@ -55,6 +56,10 @@ impl Service {
     async fn change(&self, change: impl FnOnce(&mut Core) -> Result<(), ApiError>) -> Answer<VmmInfo> {
         self.with_info(async { self.0.change(change) }).await
     }
+}
+
+fn no_screen() -> Status {
+    ApiError::new(Code::DeviceMissing, "the model has no screen").into()
 }
 
 fn forecast_input(core: &mut Core, request: &ForecastRequest) -> Result<ForecastInput, ApiError> {
@@ -138,6 +143,18 @@ impl Vmm for Service {
 
     async fn write_console(&self, _: Request<WriteConsoleRequest>) -> Answer<WriteConsoleResponse> {
         self.serve(async { Ok(WriteConsoleResponse::default()) }).await
+    }
+
+    async fn read_screen(&self, _: Request<ReadScreenRequest>) -> Answer<ReadScreenResponse> {
+        Err(no_screen())
+    }
+
+    async fn write_screen(&self, _: Request<WriteScreenRequest>) -> Answer<WriteScreenResponse> {
+        Err(no_screen())
+    }
+
+    async fn set_cd(&self, request: Request<SetCdRequest>) -> Answer<VmmInfo> {
+        self.change(|core| core.set_cd(request.get_ref())).await
     }
 
     async fn connect_port(
