@@ -2,7 +2,8 @@ import type { Image } from "../api/types";
 
 /** The kinds of images for each use. */
 const KINDS = {
-  disk: ["disk", "qcow2"],
+  disk: ["disk", "qcow2", "iso"],
+  cd: ["iso"],
   kernel: ["elf-pvh", "elf-linux", "bzimage"],
   initrd: ["initrd"],
 };

@@ -31,6 +31,26 @@ test("a kernel needs no disk, and an existing volume no copy", () => {
   });
 });
 
+test("an installer gets an empty disk, and nothing of a kernel that was chosen before", () => {
+  const form = {
+    ...EMPTY_VM,
+    name: "web",
+    image: "x",
+    cmdline: "quiet",
+    cdrom: "setup.iso",
+    mode: "uefi",
+  } as const;
+  const installer = { ...form, boot: "cdrom" } as const;
+  expect(volumeOf(installer)).toEqual({ name: "web-root", pool: "default", size_bytes: 20 * 2 ** 30 });
+  expect(vmOf(installer)).toMatchObject({
+    boot: "uefi",
+    cdrom: "setup.iso",
+    disks: [{ volume: "web-root" }],
+  });
+  expect(vmOf(installer)).not.toHaveProperty("cmdline");
+  expect(vmOf({ ...form, boot: "kernel" })).not.toHaveProperty("boot");
+});
+
 test("each line is an SSH key, and cloud-init is only there for something", () => {
   expect(vmOf({ ...EMPTY_VM, sshKeys: " ssh-ed25519 A a@b \n\nssh-rsa B\n" })).toMatchObject({
     cloud_init: { ssh_keys: ["ssh-ed25519 A a@b", "ssh-rsa B"], user_data: "" },

@@ -1,13 +1,15 @@
 // What a form says of a new VM, as the requests that make it.
 
-import type { NewVm, NewVolume } from "../api/types";
+import type { BootMode, NewVm, NewVolume } from "../api/types";
 import { listed } from "./labels";
 
 /** Numbers as text, as they are typed. */
 export interface NewVmForm {
   name: string;
-  /** What its first disk is, or that it boots a kernel. */
-  boot: "image" | "volume" | "kernel";
+  /** What its first disk is, or that it boots a CD beside an empty disk, or a kernel. */
+  boot: "image" | "volume" | "cdrom" | "kernel";
+  mode: BootMode;
+  cdrom: string;
   image: string;
   sizeMib: string;
   pool: string;
@@ -27,6 +29,8 @@ export interface NewVmForm {
 export const EMPTY_VM: NewVmForm = {
   name: "",
   boot: "image",
+  mode: "auto",
+  cdrom: "",
   image: "",
   sizeMib: "20480",
   pool: "default",
@@ -43,10 +47,15 @@ export const EMPTY_VM: NewVmForm = {
   start: true,
 };
 
-/** The volume to make first: a copy of the image; null: it needs none. */
+/** The volume to make first: a copy of the image, or an empty one to install onto; null: it needs none. */
 export function volumeOf({ name, boot, pool, image, sizeMib }: NewVmForm): NewVolume | null {
-  if (boot !== "image") return null;
-  return { name: `${name}-root`, pool, image, size_bytes: Number(sizeMib) * 2 ** 20 };
+  if (boot !== "image" && boot !== "cdrom") return null;
+  return {
+    name: `${name}-root`,
+    pool,
+    size_bytes: Number(sizeMib) * 2 ** 20,
+    ...(boot === "image" && { image }),
+  };
 }
 
 export function vmOf(form: NewVmForm): NewVm {
@@ -63,7 +72,9 @@ export function vmOf(form: NewVmForm): NewVm {
     nics: form.network === "" ? [] : [{ network: form.network }],
     start: form.start,
     ...(form.boot === "kernel" && { kernel: form.kernel }),
-    ...(form.cmdline !== "" && { cmdline: form.cmdline }),
+    ...(form.boot === "kernel" && form.cmdline !== "" && { cmdline: form.cmdline }),
+    ...(form.boot === "cdrom" && { cdrom: form.cdrom }),
+    ...(form.boot !== "kernel" && form.mode !== "auto" && { boot: form.mode }),
     ...(hasCloudInit && { cloud_init: { ssh_keys: sshKeys, user_data: form.userData } }),
   };
 }

@@ -5,6 +5,12 @@ import { changeOf, formOf, type VmForm } from "./vm-change";
 
 const VM = {
   spec: {
+    boot: "direct",
+    boot_order: ["disk", "cdrom"],
+    boot_once: null,
+    cd_drive: false,
+    cdrom: null,
+    uefi_variables: null,
     vcpus: 2,
     memory_mib: 1024,
     memory_target_mib: 1024,

@@ -138,6 +138,30 @@ test("a size is typed with a unit, and an invalid one is not sent", async ({ pag
   expect(changes).toEqual([{ memory_mib: 1536 }]);
 });
 
+test("a CD is inserted, booted once and ejected", async ({ page }) => {
+  const web = vm("web");
+  Object.assign(web.spec, { boot: "uefi", cd_drive: true });
+  const changes: unknown[] = [];
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "PATCH /vms/web", (body) => {
+    changes.push(body);
+    Object.assign(web.spec, body);
+    return web;
+  });
+  await page.goto("/vms/web");
+  const panel = page.getByRole("region", { name: "Boot", exact: true });
+  await click(page, "Insert CD");
+  await page.getByLabel("ISO image").fill("setup.iso");
+  await submit(page, "Insert");
+  await click(page, "Boot settings");
+  await page.getByLabel("Next boot").selectOption("cdrom");
+  await submit(page, "Save");
+  await expect(panel).toContainText("setup.iso");
+  await click(page, "Eject");
+  await expect(panel).not.toContainText("setup.iso");
+  expect(changes).toEqual([{ cdrom: "setup.iso" }, { boot_once: "cdrom" }, { cdrom: null }]);
+});
+
 test("a VM restarts gracefully, and is then forced", async ({ page }) => {
   const web = vm("web");
   const restarts: unknown[] = [];

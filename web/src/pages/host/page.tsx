@@ -167,6 +167,7 @@ function SoftwarePanel({ host }: { host: Host }) {
           ["Agent", host.version],
           ["VMM", host.vmm?.version ?? "unknown"],
           ["Device model", host.device_model],
+          ["Firmware", host.firmware.join(", ").toUpperCase() || "none; install ovmf and seabios"],
           ["Certificate expires", certificate_until_s !== null && <Ago ms={certificate_until_s * 1000} />],
           ["BMC", host.bmc],
         ]}

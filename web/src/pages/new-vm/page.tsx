@@ -1,10 +1,11 @@
-// A new VM from an image, a volume or a kernel.
+// A new VM from an image, a volume, a CD or a kernel.
 
 import { useState } from "preact/hooks";
 
 import { useLive } from "../../api/live";
 import { forbidden, labelsOfNewVm } from "../../api/session";
 import { hosts, images, networks, volumes } from "../../api/sources";
+import { BOOT_MODES } from "../../lib/boot";
 import { imageNames } from "../../lib/images";
 import { listed } from "../../lib/labels";
 import { EMPTY_VM, type NewVmForm } from "../../lib/new-vm";
@@ -24,6 +25,7 @@ import { createVm } from "./create";
 const BOOTS = [
   ["image", "a copy of a disk image"],
   ["volume", "an existing volume"],
+  ["cdrom", "an installer's CD, with an empty disk"],
   ["kernel", "a kernel, without a disk"],
 ] as const;
 
@@ -85,6 +87,9 @@ export function NewVmPage() {
             <div class="stack">
               <Choice label="Boots from" value={form.boot} onValue={set("boot")} options={BOOTS} />
               <BootFields form={form} set={set} />
+              {form.boot !== "kernel" && (
+                <Choice label="Boot mode" value={form.mode} onValue={set("mode")} options={BOOT_MODES} />
+              )}
               <NetworkField value={form.network} onValue={set("network")} />
             </div>
           </Panel>
@@ -140,6 +145,12 @@ function BootFields({ form, set }: FieldsProps) {
   const found = useLive(images).value ?? [];
   const free = (useLive(volumes).value ?? []).filter(({ vms }) => vms.length === 0);
   const pools = new Set((useLive(hosts).value ?? []).flatMap((host) => host.pools));
+  const newVolume = (
+    <>
+      <SizeField label="Size" unit="GiB" value={form.sizeMib} onValue={set("sizeMib")} />
+      <TextField label="Pool" value={form.pool} onValue={set("pool")} options={[...pools]} required />
+    </>
+  );
   switch (form.boot) {
     case "image":
       return (
@@ -151,8 +162,20 @@ function BootFields({ form, set }: FieldsProps) {
             options={imageNames(found, "disk")}
             required
           />
-          <SizeField label="Size" unit="GiB" value={form.sizeMib} onValue={set("sizeMib")} />
-          <TextField label="Pool" value={form.pool} onValue={set("pool")} options={[...pools]} required />
+          {newVolume}
+        </>
+      );
+    case "cdrom":
+      return (
+        <>
+          <TextField
+            label="ISO image"
+            value={form.cdrom}
+            onValue={set("cdrom")}
+            options={imageNames(found, "cd")}
+            required
+          />
+          {newVolume}
         </>
       );
     case "volume":

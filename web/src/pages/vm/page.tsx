@@ -13,6 +13,7 @@ import { Loaded } from "../../parts/loaded";
 import { Page } from "../../parts/page";
 import { Status } from "../../parts/status";
 import { VmButton } from "../../parts/vm-button";
+import { BootPanel } from "./boot";
 import { DisksPanel } from "./disks";
 import { MigrationsPanel } from "./migrations";
 import { NicsPanel } from "./nics";
@@ -46,6 +47,7 @@ export function VmPage({ name }: { name: string }) {
               <DisksPanel vm={found} />
               <NicsPanel vm={found} />
             </div>
+            <BootPanel vm={found} />
             <SnapshotsPanel vm={found} />
             <PlacementPanel vm={found} />
             <MigrationsPanel vm={found} />

@@ -54,7 +54,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
           ["Pinned to host", spec.host],
           ["Placement", spec.rules.join(", ")],
           ["Labels", spec.labels.join(", ")],
-          ["Boots", spec.kernel === null ? "from its first disk" : `image ${spec.kernel}`],
+          ["Kernel", spec.kernel ?? (spec.boot === "direct" && "from its first disk")],
           ["Initrd", spec.initrd],
           ["Command line", spec.cmdline && <code>{spec.cmdline}</code>],
           ["CPU profile", spec.cpu_profile],
