@@ -914,8 +914,9 @@ export interface paths {
         head?: never;
         /**
          * Change a VM
-         * @description All changes are applied, or none. Until all controllers are upgraded, CPU profile, kernel, initrd, command line and
-         *     cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards the first.
+         * @description All changes are applied, or none. Until all controllers are upgraded, CPU profile, boot options, CD, kernel, initrd,
+         *     command line and cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards
+         *     the first.
          */
         patch: operations["change_vm"];
         trace?: never;
@@ -1359,6 +1360,24 @@ export interface components {
              */
             total: number;
         };
+        /**
+         * @description A device from which the firmware boots.
+         *
+         *     - `disk`: The disks, in their order.
+         *     - `cdrom`: The CD-ROM drive.
+         * @enum {string}
+         */
+        BootDevice: "disk" | "cdrom";
+        /**
+         * @description How a VM boots. Only a VM with firmware has a screen, a keyboard and a pointer.
+         *
+         *     - `auto`: The next start records `direct` if that works, and otherwise the firmware that the disk or CD needs.
+         *     - `direct`: Without firmware: from the kernel image, or from the Linux kernel on the first disk.
+         *     - `uefi`: With UEFI firmware (OVMF).
+         *     - `bios`: With a BIOS (SeaBIOS).
+         * @enum {string}
+         */
+        BootMode: "auto" | "direct" | "uefi" | "bios";
         /** @description The progress of copying data. */
         BytesView: {
             /**
@@ -1832,8 +1851,8 @@ export interface components {
              */
             disk_bytes: number | null;
             /**
-             * @description Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `initrd`, `invalid`, or an
-             *     other one such as `vmdk` or `xz`.
+             * @description Format as reported by the host: `elf-pvh`, `elf-linux`, `bzimage`, `disk`, `qcow2`, `iso`, `initrd`, `invalid`, or
+             *     another one such as `vmdk` or `xz`.
              */
             kind: string;
             /** @description Name of the image. */
@@ -1905,6 +1924,8 @@ export interface components {
             drain: components["schemas"]["DrainView"] | null;
             /** @description `ok`, or the reason why VMs on the host cannot use volumes on NBD exports; null if not reported. */
             exports: string | null;
+            /** @description Firmware with which VMs can boot on the host: `bios`, `uefi`. */
+            firmware: string[];
             /** @description Images on the host, sorted by name. */
             images: components["schemas"]["HostImageView"][];
             /** @description Names of the KVM capabilities of the host. */
@@ -2610,6 +2631,12 @@ export interface components {
         NewVm: {
             /** @description Add a memory balloon, through which the guest can be asked to release memory. Default: true. */
             balloon?: boolean | null;
+            boot?: components["schemas"]["BootMode"] | null;
+            boot_once?: components["schemas"]["BootDevice"] | null;
+            /** @description Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`. */
+            boot_order?: components["schemas"]["BootDevice"][];
+            /** @description Name of the ISO image to put into the CD-ROM drive. */
+            cdrom?: string | null;
             cloud_init?: components["schemas"]["NewCloudInit"] | null;
             /**
              * @description Kernel command line, at most 2048 bytes. If the VM boots from its disk, this is appended to the command line
@@ -2627,7 +2654,7 @@ export interface components {
             host?: string | null;
             /** @description Name of the initrd image. Requires `kernel`. */
             initrd?: string | null;
-            /** @description Name of the kernel image. If absent, the VM boots from its first disk. */
+            /** @description Name of the kernel image. If absent, the VM boots from its disk or CD. */
             kernel?: string | null;
             /** @description Labels such as `team=web`, at most 16. Roles can be limited to the VMs with a label. */
             labels?: string[];
@@ -3297,6 +3324,15 @@ export interface components {
         SpecView: {
             /** @description Whether the VM has a memory balloon, through which the guest can be asked to release memory. */
             balloon: boolean;
+            /** @description Boot mode. */
+            boot: components["schemas"]["BootMode"];
+            boot_once: components["schemas"]["BootDevice"] | null;
+            /** @description Devices that the firmware tries, in this order. A direct boot ignores it. */
+            boot_order: components["schemas"]["BootDevice"][];
+            /** @description Whether the VM has a CD-ROM drive: it has firmware, or was given a CD while it was stopped. */
+            cd_drive: boolean;
+            /** @description Name of the ISO image in the CD-ROM drive; null if there is none. */
+            cdrom: string | null;
             cloud_init: components["schemas"]["CloudView"] | null;
             /** @description Kernel command line. If the VM boots from its disk, this is appended to the command line configured there. */
             cmdline: string;
@@ -3337,6 +3373,8 @@ export interface components {
             rng: boolean;
             /** @description The rules of `placement_rules` as text, such as `together web`, `apart db (preferred)` or `on rack=a`. */
             rules: string[];
+            /** @description Name of the volume that stores the UEFI variables, which is deleted with the VM; null if there is none. */
+            uefi_variables: string | null;
             /**
              * Format: int32
              * @description Number of vCPUs.
@@ -3450,6 +3488,15 @@ export interface components {
          *     }
          */
         VmChange: {
+            boot?: components["schemas"]["BootMode"] | null;
+            boot_once?: components["schemas"]["BootDevice"] | null;
+            /**
+             * @description Devices that the firmware tries, in this order, from the next boot on; null or an empty list selects `disk`, then
+             *     `cdrom`.
+             */
+            boot_order?: components["schemas"]["BootDevice"][] | null;
+            /** @description Name of the ISO image to insert; null ejects the CD. A running VM must have a CD-ROM drive; a stopped one gets it. */
+            cdrom?: string | null;
             cloud_init?: components["schemas"]["CloudInitChange"] | null;
             /** @description Kernel command line, at most 2048 bytes; null removes it. Can be changed only while the VM is stopped. */
             cmdline?: string | null;
@@ -3510,6 +3557,7 @@ export interface components {
         VmView: {
             /** @description Descriptions of the placement rules that the VM's host violates. Computed only when a single VM is shown. */
             broken_rules: string[];
+            cdrom_problem: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
              * @description Time of the last change of the VM's state or configuration, in Unix milliseconds.
