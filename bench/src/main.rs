@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: what we cost beside QEMU, of one guest in turns.
 //!
-//! `vmm`, `disk` and `net` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface. The rest is of `migration`: one guest, moved by us and by QEMU over the same
+//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface. The rest is of `migration`: one guest, moved by us and by QEMU over the same
 //! links, and what it cost.
 //!
 //! ```text
@@ -25,6 +25,7 @@ mod copy;
 mod disk;
 mod drain;
 mod failover;
+mod firmware;
 mod forecast;
 mod guest;
 mod host;
@@ -58,6 +59,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use drover_emulated_host::inside::{SERVE, serve};
 
 /// A guest that writes its first content to a GiB works within this time.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,6 +114,11 @@ enum Benchmark {
     Disk(beside::Arguments),
     /// Frames through a virtio NIC on a tap
     Net(beside::Arguments),
+    /// The time to GRUB's menu, and the blackout of a VM with firmware and a watched screen
+    Firmware(firmware::Arguments),
+    /// The service of an emulated host
+    #[command(name = SERVE, hide = true)]
+    Serve,
 }
 
 fn main() -> ExitCode {
@@ -123,6 +130,8 @@ fn main() -> ExitCode {
         Benchmark::Vmm(arguments) => vmm::bench(&arguments),
         Benchmark::Disk(arguments) => disk::bench(&arguments),
         Benchmark::Net(arguments) => net::bench(&arguments),
+        Benchmark::Firmware(arguments) => firmware::bench(&arguments),
+        Benchmark::Serve => serve().map_err(Into::into),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -179,3 +179,19 @@ fn a_nic_of_each_side_gives_frames_both_ways() {
         }
     }
 }
+
+#[test]
+fn firmware_blackout_is_compared_with_direct_boot() {
+    if !require(&[Capability::FirmwareGuests]) {
+        return;
+    }
+    let Some(done) = bench(&["firmware", "--only", "blackout", "--runs", "1"]) else {
+        return;
+    };
+    let blackout = &done.json["blackout"];
+    for boot in ["firmware", "direct"] {
+        assert!(blackout[boot]["median_ms"].as_f64() > Some(0.0), "{blackout:#}");
+    }
+    let difference = format!("{:+.2} ms", blackout["difference_ms"].as_f64().unwrap());
+    assert!(done.table.contains(&difference), "{}", done.table);
+}

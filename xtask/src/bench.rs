@@ -11,10 +11,10 @@ use std::process::Command;
 use crate::Outcome;
 use crate::artifacts::{build_bench, build_installed};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
-use crate::tool::typed;
+use crate::tool::{ROOT, ask, command, typed};
 
 /// The benchmarks and their options, each with a value. Their values are judged by `drover-bench`.
-const BENCHMARKS: [(&str, &[&str]); 7] = [
+const BENCHMARKS: [(&str, &[&str]); 8] = [
     ("api", &["--json", "--runs"]),
     ("drain", &["--json", "--runs"]),
     ("failover", &["--json", "--runs"]),
@@ -34,10 +34,11 @@ const BENCHMARKS: [(&str, &[&str]); 7] = [
     ("vmm", &["--json", "--runs", "--only"]),
     ("disk", &["--json", "--runs", "--only"]),
     ("net", &["--json", "--runs", "--only"]),
+    ("firmware", &["--json", "--runs", "--only"]),
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net [options]
+usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
   failover         from a host's death to the last of its 20 VMs elsewhere; from the leader's to the next write
@@ -46,6 +47,8 @@ usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net [options]
   vmm              a VMM's start, and what it holds of memory beside its guest's
   disk             requests a second of a virtio disk
   net              frames through a virtio NIC on a tap
+  firmware         the time to GRUB's menu (rows grub-bios, grub-uefi), in an emulated host if this machine has no hardware
+                   virtualization; the blackout with firmware and a watched screen, beside direct boot (row blackout)
 
   --json FILE      writes every figure to this file
   --only NAME,…    only these workloads or rows
@@ -56,7 +59,7 @@ usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net [options]
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
-  --runs N         the others: runs of each side a row, or hosts that die, 5 by default";
+  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware: 3";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -64,10 +67,12 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     if !is_root() {
         return Err("The benchmark makes network namespaces: run it as root.".to_owned());
     }
-    if let Some(problem) = kvm_problem() {
+    let of_firmware = words[0] == "firmware";
+    if !of_firmware && let Some(problem) = kvm_problem() {
         return Err(problem);
     }
-    prepare(Need::Tests)?;
+    prepare(if of_firmware { Need::AllTests } else { Need::Tests })?;
+    let iso = of_firmware.then(build_grub_iso).transpose()?;
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let (program, probe) = build_bench()?;
     let of_cluster = ["migration", "failover", "drain", "api"].contains(&words[0]);
@@ -82,10 +87,19 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     if let Some(peer) = peer {
         bench.arg("--qemu").arg(peer);
     }
+    if let Some(iso) = iso {
+        bench.arg("--iso").arg(iso);
+    }
     eprintln!("+ {}", typed(&bench));
     // In this process' place: Ctrl-C then reaches the one that takes the cluster down.
     let error = bench.exec();
     Err(format!("{} cannot be started: {error}", typed(&bench)))
+}
+
+/// Builds the CD with GRUB that the firmware tests boot, and returns its path.
+fn build_grub_iso() -> Outcome<String> {
+    let script = format!("{ROOT}/chaos-tests/firmware/guests/build.sh");
+    Ok(ask(&mut command(script, &["grub.iso"]))?.trim().to_owned())
 }
 
 /// Whether a recent QEMU must be found for a benchmark with these options.

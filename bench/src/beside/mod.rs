@@ -44,7 +44,7 @@ pub struct Arguments {
 }
 
 /// The guest of a VM, the same for both sides.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct GuestSetup {
     /// The guest's memory.
     pub memory_mib: u64,
@@ -89,6 +89,12 @@ pub struct Bench<'a> {
 impl<'a> Bench<'a> {
     /// What is missing on this machine is an error.
     pub fn new(arguments: &'a Arguments) -> Result<Self> {
+        check_kvm().context("no benchmark on this machine")?;
+        Self::without_kvm(arguments)
+    }
+
+    /// Like [`Self::new`], for a benchmark that can use an emulated host.
+    pub fn without_kvm(arguments: &'a Arguments) -> Result<Self> {
         for (file, what) in [
             (arguments.binaries.join("drover-vmm"), "drover-vmm"),
             (arguments.probe.clone(), "the probe guest"),
@@ -97,10 +103,6 @@ impl<'a> Bench<'a> {
                 file.exists(),
                 "no benchmark on this machine: {what} is not built: cargo xtask bench makes it"
             );
-        }
-        let kvm = fs::File::options().read(true).write(true).open("/dev/kvm");
-        if let Err(error) = kvm {
-            bail!("no benchmark on this machine: /dev/kvm: {error}");
         }
         ensure!(
             nix::unistd::geteuid().is_root(),
@@ -153,9 +155,20 @@ impl<'a> Bench<'a> {
         figures: &[Figure],
         rows: &[T],
         name: impl Fn(&T) -> &'static str,
+        measure: impl FnMut(&Self, &T, Side) -> Result<rows::Values>,
+    ) -> Result<()> {
+        self.complete(Report::new(what), figures, rows, name, measure)
+    }
+
+    /// Like [`Self::run`], and adds the rows to `report`.
+    pub fn complete<T: Copy>(
+        &self,
+        mut report: Report,
+        figures: &[Figure],
+        rows: &[T],
+        name: impl Fn(&T) -> &'static str,
         mut measure: impl FnMut(&Self, &T, Side) -> Result<rows::Values>,
     ) -> Result<()> {
-        let mut report = Report::new(what);
         for row in rows {
             let mut runs = Vec::new();
             for number in 1..=self.arguments.runs {
@@ -173,16 +186,28 @@ impl<'a> Bench<'a> {
                 }
             }
             report.rows.push(Row::new(name(row), runs));
-            if let Some(file) = &self.arguments.json {
-                let json = serde_json::to_string_pretty(&report).context("writing the figures as JSON")?;
-                fs::write(file, json + "\n").with_context(|| format!("writing {}", file.display()))?;
-            }
+            self.write(&report)?;
         }
         println!("{}", table(&report, figures));
         let failed = report.failures(Side::Ours);
         ensure!(failed == 0, "{failed} of our runs failed");
         Ok(())
     }
+
+    /// Writes `report` to the file of `--json`, if there is one.
+    pub fn write(&self, report: &Report) -> Result<()> {
+        let Some(file) = &self.arguments.json else {
+            return Ok(());
+        };
+        let json = serde_json::to_string_pretty(report).context("writing the figures as JSON")?;
+        fs::write(file, json + "\n").with_context(|| format!("writing {}", file.display()))
+    }
+}
+
+/// Fails if this process cannot use KVM.
+pub fn check_kvm() -> Result<()> {
+    let kvm = fs::File::options().read(true).write(true).open("/dev/kvm");
+    kvm.map(drop).context("/dev/kvm")
 }
 
 /// Waits until `path` is there.

@@ -1,7 +1,7 @@
 //! Our side: a `drover-vmm` with a configuration of its own, granted its lease and read over its control socket.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Response, Status};
 
 use super::{Bench, GuestSetup, MAC, Vm, await_path};
 use crate::guest::Feed;
@@ -38,6 +39,9 @@ pub struct Ours {
     pub listens: Duration,
     /// Since then, until it had its lease.
     pub granted: Duration,
+    /// Its control socket.
+    pub endpoint: Endpoint,
+    log: PathBuf,
     console: Console,
 }
 
@@ -85,7 +89,7 @@ fn config(folder: &Path, probe: &Path, setup: &GuestSetup) -> Value {
         "cluster_id": "bench", "host": "host1", "vm": "bench", "epoch": 1, "vcpus": 1, "memory_mib": setup.memory_mib,
         "kernel": probe, "initrd": null, "cmdline": setup.parameters, "cpu_profile": "baseline",
         "socket": folder.join("vmm.sock"), "incoming": null, "disks": disks, "nics": nics,
-        // Read when it moves, which it does not.
+        // Read only for a migration.
         "tls": {"ca": "ca.pem", "cert": "host1.pem", "key": "host1.key"},
     })
 }
@@ -93,10 +97,23 @@ fn config(folder: &Path, probe: &Path, setup: &GuestSetup) -> Value {
 impl Ours {
     /// Starts the process and grants it its lease as soon as it listens.
     pub fn start(bench: &Bench<'_>, setup: &GuestSetup) -> Result<Self> {
-        let folder = bench.subfolder("ours")?;
+        let mut vm = Self::launch(bench, "ours", setup, |_| {})?;
+        vm.grant(1)?;
+        Ok(vm)
+    }
+
+    /// Starts the process in the subfolder `name`, with its configuration changed by `change`, and waits until it listens.
+    pub fn launch(
+        bench: &Bench<'_>,
+        name: &str,
+        setup: &GuestSetup,
+        change: impl FnOnce(&mut Value),
+    ) -> Result<Self> {
+        let folder = bench.subfolder(name)?;
         let file = folder.join("config.json");
-        fs::write(&file, config(&folder, &bench.arguments.probe, setup).to_string())
-            .context("writing a configuration")?;
+        let mut config = config(&folder, &bench.arguments.probe, setup);
+        change(&mut config);
+        fs::write(&file, config.to_string()).context("writing a configuration")?;
         let log = folder.join("log");
         let errors = fs::File::create(&log).context("making a log")?;
         let mut command = Command::new(bench.arguments.binaries.join("drover-vmm"));
@@ -127,32 +144,49 @@ impl Ours {
                 }
             }
         })?;
-        let mut client = VmmClient::new(channel);
+        Ok(Self {
+            daemon,
+            begun,
+            listens,
+            granted: Duration::ZERO,
+            endpoint,
+            log,
+            console: Console {
+                runtime,
+                client: VmmClient::new(channel),
+                offset: 0,
+            },
+        })
+    }
+
+    /// Grants the lease for `epoch`, which starts or resumes the guest.
+    pub fn grant(&mut self, epoch: u64) -> Result<()> {
         let grant = GrantRequest {
-            epoch: 1,
+            epoch,
             deadline_boottime_ns: boottime_ns() + LEASE_NS,
             without_lease: false,
             lease_revision: None,
         };
-        let info = runtime.block_on(client.grant(grant))?.into_inner();
+        let info = self.call(async |vmm| vmm.grant(grant).await)?;
         if info.state() != VmmState::Running {
-            bail!(
-                "the VM does not run: {:?}\n{}",
-                info.reason,
-                fs::read_to_string(&log).unwrap_or_default()
-            );
+            bail!("the VM does not run: {:?}\n{}", info.reason, self.log());
         }
-        Ok(Self {
-            granted: begun.elapsed(),
-            daemon,
-            begun,
-            listens,
-            console: Console {
-                runtime,
-                client,
-                offset: 0,
-            },
-        })
+        self.granted = self.begun.elapsed();
+        Ok(())
+    }
+
+    /// Makes one call over its control socket.
+    pub fn call<T>(
+        &mut self,
+        call: impl AsyncFnOnce(&mut VmmClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let Console { runtime, client, .. } = &mut self.console;
+        Ok(runtime.block_on(call(client))?.into_inner())
+    }
+
+    /// The content of its log.
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -24,6 +24,8 @@ pub enum Machine {
     Microvm,
     /// The usual one.
     Q35,
+    /// The i440FX that our VMs with firmware resemble: without system management mode, and with the BIOS's text on the serial port.
+    Pc,
 }
 
 impl Machine {
@@ -31,6 +33,7 @@ impl Machine {
         match self {
             Self::Microvm => "microvm,memory-backend=guest",
             Self::Q35 => "q35,memory-backend=guest",
+            Self::Pc => "pc,memory-backend=guest,smm=off,graphics=off",
         }
     }
 }
@@ -71,6 +74,8 @@ struct Console {
     pieces: Receiver<(Instant, Vec<u8>)>,
     /// Read already, and to be read again.
     again: Option<Vec<u8>>,
+    /// The file with QEMU's messages.
+    log: PathBuf,
 }
 
 impl Feed for Console {
@@ -79,14 +84,20 @@ impl Feed for Console {
             return Ok(bytes);
         }
         match self.pieces.recv_timeout(POLL_INTERVAL) {
-            Ok((_, bytes)) => Ok(bytes),
+            Ok((_, mut bytes)) => {
+                bytes.extend(self.pieces.try_iter().flat_map(|(_, more)| more));
+                Ok(bytes)
+            }
             Err(RecvTimeoutError::Timeout) => Ok(Vec::new()),
-            Err(RecvTimeoutError::Disconnected) => bail!("QEMU has ended"),
+            Err(RecvTimeoutError::Disconnected) => bail!(
+                "QEMU has ended: {}",
+                fs::read_to_string(&self.log).unwrap_or_default()
+            ),
         }
     }
 }
 
-fn beacon(folder: &Path) -> Result<std::path::PathBuf> {
+fn beacon(folder: &Path) -> Result<PathBuf> {
     let file = folder.join("beacon.bin");
     let mut image = vec![0; BEACON_BYTES];
     let at = BEACON_BYTES - RESET_VECTOR_FROM_END;
@@ -154,13 +165,25 @@ impl Qemu {
                 command.arg("-bios").arg(beacon(&folder)?);
             }
         }
+        Self::spawn(bench, &folder, command)
+    }
+
+    /// Starts a [`Machine::Pc`] whose firmware and boot device are given by `arguments`.
+    pub fn start_pc(bench: &Bench<'_>, setup: &GuestSetup, arguments: &[String]) -> Result<Self> {
+        let mut command = command(setup, Machine::Pc, Aio::Threads);
+        command.args(arguments);
+        Self::spawn(bench, &bench.subfolder("qemu")?, command)
+    }
+
+    fn spawn(bench: &Bench<'_>, folder: &Path, mut command: Command) -> Result<Self> {
         let (out, into) = pipe2(OFlag::O_CLOEXEC).context("making a pipe")?;
-        let log = fs::File::create(folder.join("log")).context("making a log")?;
+        let log = folder.join("log");
+        let errors = fs::File::create(&log).context("making a log")?;
         command
             .args(["-serial", "stdio"])
             .stdin(Stdio::null())
             .stdout(into)
-            .stderr(log);
+            .stderr(errors);
         let (pieces, received) = channel();
         // Ends when QEMU, which alone has the other end then, closes it.
         std::thread::spawn(move || {
@@ -180,6 +203,7 @@ impl Qemu {
             console: Console {
                 pieces: received,
                 again: None,
+                log,
             },
         })
     }

@@ -117,6 +117,9 @@ pub struct Report {
     pub host: Host,
     /// In the order in which they were run.
     pub rows: Vec<Row>,
+    /// Further keys of the JSON, for results that are not comparisons with QEMU.
+    #[serde(flatten)]
+    pub details: BTreeMap<&'static str, serde_json::Value>,
 }
 
 impl Report {
@@ -126,6 +129,7 @@ impl Report {
             benchmark,
             host: Host::here(),
             rows: Vec::new(),
+            details: BTreeMap::new(),
         }
     }
 
