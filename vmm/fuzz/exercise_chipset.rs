@@ -1,7 +1,7 @@
 //! What the fuzz target `chipset` does with its bytes; the corpus test of the main workspace does the same.
 //!
 //! The first byte is a number of accesses, 8 bytes each: what kind, which port, how many bytes, one unused, and the bytes. What follows is the
-//! guest's first memory, where it has its DMA requests, the framebuffer's settings and the BIOS's data.
+//! guest's first memory, where it has its DMA requests, the framebuffer's settings and the BIOS's data; it is also its text.
 
 #[path = "../tests/common/chipset.rs"]
 mod board;
@@ -25,7 +25,8 @@ pub fn chipset(bytes: &[u8]) {
     let board = Board::new();
     let (chipset, mapped) = (&board.chipset, board.memory.mapped());
     let written = mapped.write_slice(&memory[..memory.len().min(0x1000)], GuestAddress(0));
-    written.expect("the guest has a page");
+    let text = mapped.write_slice(&memory[..memory.len().min(0x1000)], GuestAddress(0xb_8000));
+    written.and(text).expect("the guest has these pages");
     for access in accesses.chunks_exact(8) {
         let port = PORTS[usize::from(access[1]) % PORTS.len()];
         let mut data = access[4..5 + usize::from(access[2] % 4)].to_vec();

@@ -336,7 +336,9 @@ impl Machine {
     /// The deadline's timer or the guest's end woke the watch thread.
     fn on_wake(&self) {
         let mut core = self.core();
-        if let Some(end) = self.vm().and_then(Vm::end) {
+        // An installer reboots right after it has written its boot entry. Like any write, that waits for slow storage.
+        let is_due = |vm: &&Vm| !vm.devices().is_saving_variables() || vm.io_gate().quits();
+        if let Some(end) = self.vm().filter(is_due).and_then(Vm::end) {
             Self::note_end(&mut core, end);
             self.end_connections(&core);
         }

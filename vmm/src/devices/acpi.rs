@@ -18,7 +18,8 @@
 //! of the host: the guest cannot remove devices by itself. Pure; [`Acpi`] adds the lock and the interrupt line.
 //!
 //! The global lock event can be enabled but never occurs, because no firmware holds the lock. ACPICA
-//! enables it at boot, reads the bit back, and logs two errors if it is not set (`AcpiEnableEvent`).
+//! enables it at boot, reads the bit back, and logs two errors if it is not set (`AcpiEnableEvent`). The same holds for the
+//! event of the real-time clock, whose bit is not saved: Linux clears it again at once.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -50,8 +51,10 @@ const SLOTS_LAST: u16 = SLOT_REGISTERS + SLOT_REGISTER_BYTES as u16 - 1;
 /// `GBL_EN` in the PM1 enable register.
 pub(super) const GLOBAL_LOCK: u16 = 1 << 5;
 const POWER_BUTTON: u16 = 1 << 8;
+/// `RTC_EN`.
+pub(super) const CLOCK_ALARM: u16 = 1 << 10;
 /// The PM1 events that a guest can enable.
-const PM1_EVENTS: u16 = GLOBAL_LOCK | POWER_BUTTON;
+const PM1_EVENTS: u16 = GLOBAL_LOCK | POWER_BUTTON | CLOCK_ALARM;
 const SLOTS_EVENT: u16 = 1 << GPE_SLOTS;
 /// Slot 0 belongs to the host bridge.
 const SLOT_BITS: u32 = !1;
@@ -305,8 +308,8 @@ mod tests {
         registers.write(PM1A_EVENT + 2, &0xffffu16.to_le_bytes());
         assert_eq!(
             word(&registers, PM1A_EVENT),
-            0x0120_0100,
-            "only this event and the global lock's can be enabled"
+            0x0520_0100,
+            "only this event, the global lock's and the clock's can be enabled"
         );
         assert!(registers.interrupts() && registers.has_button_driver());
         registers.write(PM1A_EVENT, &[0xff]);
@@ -333,6 +336,7 @@ mod tests {
         registers.write(PM1A_EVENT + 2, &[0xff, 0xff]);
         let mut save = encode_acpi(&registers);
         assert_eq!(save.pm1_enable, 0x100, "the first release rejects other bits");
+        registers.pm1_enable &= !CLOCK_ALARM;
         assert_eq!(decode_board(None, Some(save.clone())).unwrap().1, registers);
         // As the first release saves it.
         save.global_lock_enable = false;

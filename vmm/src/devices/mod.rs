@@ -152,7 +152,14 @@ impl Devices {
         }
     }
 
-    /// The guest has ended: completes what it has left to do, before the end is reported.
+    /// Whether UEFI variables are on their way to their volume.
+    pub fn is_saving_variables(&self) -> bool {
+        self.chipset
+            .as_ref()
+            .is_some_and(|chipset| chipset.flash().is_saving())
+    }
+
+    /// The guest has ended: waits a short time for its UEFI variables, so that no pause comes before they are saved.
     pub fn finish(&self) {
         if let Some(chipset) = &self.chipset {
             chipset.flash().await_saved();

@@ -14,7 +14,7 @@ pub use drover_proto::v1::{
 };
 use drover_vmm_config::{Mac, SERIAL_BYTES_MAX};
 
-use super::acpi::{GLOBAL_LOCK, Registers, slots_of};
+use super::acpi::{CLOCK_ALARM, GLOBAL_LOCK, Registers, slots_of};
 use super::pci::SLOTS;
 use super::pci::bus::SavedBus;
 use super::pci::config::CONFIG_BYTES;
@@ -224,7 +224,7 @@ pub fn encode(saved: &SavedPci) -> PciSave {
 pub fn encode_acpi(registers: &Registers) -> AcpiSave {
     AcpiSave {
         pm1_status: registers.pm1_status.into(),
-        pm1_enable: (registers.pm1_enable & !GLOBAL_LOCK).into(),
+        pm1_enable: (registers.pm1_enable & !(GLOBAL_LOCK | CLOCK_ALARM)).into(),
         gpe_enable: registers.gpe_enable.into(),
         insert_events: registers.filled,
         eject_events: registers.asked,

@@ -10,9 +10,14 @@ use drover_vmm::guest_end::GuestEnd;
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::board::{Board, VARIABLES};
+use crate::driver::{DATA, Rig};
 
 fn byte_at(board: &Board, gpa: u64) -> u8 {
     board.memory.mapped().read_obj(GuestAddress(gpa)).unwrap()
+}
+
+fn await_saved(board: &Board) {
+    assert!((0..240).any(|_| board.chipset.flash().await_saved()));
 }
 
 fn volume() -> Arc<Disk> {
@@ -56,19 +61,18 @@ fn variables_reach_their_volume_only_while_the_vm_may_run_and_a_target_saves_wha
     source.chipset.store_variables_on(disk.clone()).unwrap();
     source.gate.open(u64::MAX).unwrap();
     source.flash(VARIABLES, &[0x10, 1]);
-    source.chipset.flash().await_saved();
+    await_saved(&source);
     assert_eq!(variables::load(&disk).unwrap().unwrap()[0], 1);
     source.gate.close(true);
     source.gate.drain_io(Duration::from_secs(60), false).unwrap();
     source.flash(VARIABLES, &[0x10, 2]);
-    // The thread is woken, and finds the gate closed: this takes the whole time limit.
-    source.chipset.flash().await_saved();
+    assert!(!source.chipset.flash().await_saved());
     assert_eq!(variables::load(&disk).unwrap().unwrap()[0], 1);
     let target = Board::on(source.memory.clone());
     target.chipset.store_variables_on(disk.clone()).unwrap();
     target.chipset.restore(&source.chipset.save(), 0).unwrap();
     target.gate.open(u64::MAX).unwrap();
-    target.chipset.flash().await_saved();
+    await_saved(&target);
     assert_eq!(variables::load(&disk).unwrap().unwrap()[0], 2);
 }
 
@@ -127,4 +131,25 @@ fn firmware_resets_and_powers_off_by_its_own_ports() {
         chipset.port_write(0xcf8, &[0, 6, 0, 0x80]).is_none(),
         "the PCI bus's"
     );
+}
+
+#[test]
+fn ovmf_which_accepts_no_size_limit_reads_a_large_file_in_one_request() {
+    const F_SIZE_MAX: u64 = 1 << 1;
+    const HALF: u32 = 9 << 20;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, [vec![1; HALF as usize], vec![2; HALF as usize]].concat()).unwrap();
+    for (without, status) in [(0, 1), (F_SIZE_MAX, 0)] {
+        let mut rig = Rig::disk(file.path(), true);
+        rig.start_without(without);
+        // Both halves go to the same memory.
+        let half = (2 * DATA, HALF, true);
+        rig.submit(&[(DATA, 16, false), half, half, (DATA + 16, 1, true)]);
+        rig.run();
+        assert_eq!(rig.read(DATA + 16, 1), [status]);
+        assert_eq!(
+            rig.read(2 * DATA, HALF as usize) == vec![2; HALF as usize],
+            status == 0
+        );
+    }
 }

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use drover_vmm::devices::pci::PciDevice;
+use drover_vmm::devices::saved::SavedDevice;
+use drover_vmm::devices::virtio::Device;
 use drover_vmm::devices::virtio::cd::{Cd, CdDrive};
 use drover_vmm::devices::virtio::tablet::Tablet;
 
@@ -58,7 +60,6 @@ impl Driven {
 
     /// Moves the drive's state to one with this CD.
     fn moved(&self, cd: Option<Cd>) -> Self {
-        use drover_vmm::devices::virtio::Device;
         let target = Self::new(cd);
         target.drive.restore(&self.drive.save()).unwrap();
         target
@@ -124,4 +125,17 @@ fn a_tablet_describes_its_axes_and_reports_only_to_a_driver() {
         [0; 8],
     ];
     assert_eq!(rig.read(DATA, 40), events.concat());
+    // A release that the driver does not fetch is not lost with the moves after it.
+    tablet.report(None, 1, 0);
+    (0..200).for_each(|x| tablet.report(Some((x, 0)), 0, 0));
+    let SavedDevice::Tablet(saved) = tablet.save() else {
+        panic!("no tablet")
+    };
+    assert!(saved.events.len() <= 512 * 8);
+    assert!(
+        saved
+            .events
+            .chunks(8)
+            .any(|event| event == [1, 0, 0x10, 1, 0, 0, 0, 0])
+    );
 }

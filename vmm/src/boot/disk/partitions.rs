@@ -169,6 +169,7 @@ pub(crate) mod tests {
             start: 2048 * SECTOR,
             bytes: 953 * SECTOR,
             uuid: "11111111-1111-1111-1111-111111111111".to_owned(),
+            is_efi_system: false,
         };
         assert_eq!((both.len(), &both[0], both[1].number), (2, &first, 14));
         for at in [512 + 40, 1024 + 33] {
@@ -201,6 +202,7 @@ pub(crate) mod tests {
             start: 512,
             bytes: 5 * 512,
             uuid: "1234abcd-02".to_owned(),
+            is_efi_system: false,
         };
         assert_eq!(found(&disk), [second]);
         disk[MBR_ENTRIES_AT] = b'n';

@@ -10,7 +10,6 @@
 //! vCPUs read the content as memory. So the status is written there, and the byte that it hides is kept here.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
@@ -30,8 +29,8 @@ const PROGRAM: u8 = 0x10;
 const ERASE: u8 = 0x20;
 const CONFIRM: u8 = 0xd0;
 const READ_STATUS: u8 = 0x70;
-/// Longest wait of a guest that ends for its variables to reach their volume.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait of a vCPU for the variables to reach their volume. The VM cannot be paused meanwhile.
+const SAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct State {
@@ -44,6 +43,14 @@ struct State {
     /// Counts the changes, and those of them that are on the volume.
     changes: u64,
     saved_changes: u64,
+    /// Whether they are saved, and the last attempt has not failed.
+    is_stored: bool,
+}
+
+impl State {
+    fn is_saving(&self) -> bool {
+        self.is_stored && self.changes > self.saved_changes
+    }
 }
 
 /// The device.
@@ -53,7 +60,6 @@ pub struct Flash {
     saved: Condvar,
     /// Wakes the thread that saves the variables.
     pub(super) wake_event: EventFd,
-    is_stored: AtomicBool,
 }
 
 fn address(offset: u32) -> GuestAddress {
@@ -67,13 +73,18 @@ impl Flash {
             state: Mutex::default(),
             saved: Condvar::new(),
             wake_event,
-            is_stored: AtomicBool::new(false),
         }
     }
 
     /// A thread saves the variables from now on.
     pub(super) fn set_stored(&self) {
-        self.is_stored.store(true, Ordering::Relaxed);
+        lock(&self.state).is_stored = true;
+    }
+
+    /// Saving has failed: nobody waits for the next attempt.
+    pub(super) fn set_failed(&self) {
+        lock(&self.state).is_stored = false;
+        self.saved.notify_all();
     }
 
     /// Lets the guest write `bytes` bytes from offset `start` of the firmware's region on.
@@ -150,26 +161,24 @@ impl Flash {
 
     /// The variables are on their volume up to this change.
     pub(super) fn set_saved(&self, changes: u64) {
-        lock(&self.state).saved_changes = changes;
+        let mut state = lock(&self.state);
+        (state.saved_changes, state.is_stored) = (changes, true);
         self.saved.notify_all();
     }
 
-    /// Waits until all changes so far are on the volume: an installer reboots right after it has written its boot entry.
-    pub fn await_saved(&self) {
-        if !self.is_stored.load(Ordering::Relaxed) {
-            return;
-        }
-        let state = lock(&self.state);
-        let changes = state.changes;
+    /// Whether changes are on their way to the volume.
+    pub fn is_saving(&self) -> bool {
+        lock(&self.state).is_saving()
+    }
+
+    /// Waits a short time until they are there; returns whether they are.
+    pub fn await_saved(&self) -> bool {
         let waited =
-            (self.saved).wait_timeout_while(state, SAVE_TIMEOUT, |state| state.saved_changes < changes);
-        if waited
+            (self.saved).wait_timeout_while(lock(&self.state), SAVE_TIMEOUT, |state| state.is_saving());
+        !waited
             .expect("no holder of a chipset's lock panics")
             .1
             .timed_out()
-        {
-            error!("the guest ends, and its last changes of UEFI variables could not be saved");
-        }
     }
 
     pub(super) fn save(&self) -> FlashSave {

@@ -270,7 +270,10 @@ mod tests {
         assert_eq!(&directory, b"\0\0\0\x02\0\0\0\x03\0\x20\0\0bootorder");
         let mut written = PageSet::empty(memory.pages());
         memory.fetch_written(&mut written);
-        assert_eq!(written.runs().map(|run| run.first).collect::<Vec<_>>(), [1, 5]);
+        assert_eq!(
+            written.runs().iter().map(|run| run.first).collect::<Vec<_>>(),
+            [1, 5]
+        );
     }
 
     #[test]

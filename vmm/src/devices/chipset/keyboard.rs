@@ -45,6 +45,9 @@ const REPLIES_MAX: usize = 16;
 /// Unread bytes from which on no key is pressed. The rest of the queue has room to release every key.
 const CODES_BUSY: usize = 1024;
 const CODES_MAX: usize = 2048;
+/// After this many scan codes in a row the status shows an empty buffer once, as between two bytes of a real keyboard. Linux
+/// and SeaBIOS take a controller for broken if its buffer is not empty after 16 bytes.
+const BURST_MAX: u8 = 8;
 
 /// The scan codes of set 2, by those of set 1.
 const SET_2: [u8; 128] = *b"\x00\x76\x16\x1e\x26\x25\x2e\x36\x3d\x3e\x46\x45\x4e\x55\x66\x0d\
@@ -69,6 +72,8 @@ pub struct Keyboard {
     replies: VecDeque<u8>,
     codes: VecDeque<u8>,
     last_read: u8,
+    /// Scan codes that were read since the status showed an empty buffer.
+    burst: u8,
 }
 
 impl Default for Keyboard {
@@ -82,6 +87,7 @@ impl Default for Keyboard {
             replies: VecDeque::new(),
             codes: VecDeque::new(),
             last_read: 0,
+            burst: 0,
         }
     }
 }
@@ -96,16 +102,30 @@ impl Keyboard {
         self.has_output() && self.config & INTERRUPTS != 0
     }
 
+    /// Whether the next status shows an empty buffer, whatever it holds.
+    pub fn pauses(&self) -> bool {
+        self.replies.is_empty() && self.burst >= BURST_MAX
+    }
+
     /// The guest reads the status.
-    pub fn status(&self) -> u8 {
-        UNLOCKED | (self.config & TESTED) | if self.has_output() { OUTPUT_FULL } else { 0 }
+    pub fn status(&mut self) -> u8 {
+        let status = UNLOCKED | (self.config & TESTED);
+        if self.has_output() && !self.pauses() {
+            return status | OUTPUT_FULL;
+        }
+        self.burst = 0;
+        status
     }
 
     /// The guest reads the next byte, or the last one again.
     pub fn read_data(&mut self) -> u8 {
         if self.has_output() {
+            self.burst = self.burst.saturating_add(self.replies.is_empty().into());
             let next = self.replies.pop_front().or_else(|| self.codes.pop_front());
             self.last_read = next.unwrap_or_default();
+        }
+        if !self.has_output() {
+            self.burst = 0;
         }
         self.last_read
     }
@@ -258,6 +278,7 @@ impl Keyboard {
             replies: saved.replies.clone().into(),
             codes: saved.codes.clone().into(),
             last_read: narrow("keyboard.last_read", saved.last_read)?,
+            burst: 0,
         })
     }
 }
@@ -268,7 +289,7 @@ pub(crate) mod tests {
 
     /// Reads as a guest does, until nothing is left.
     pub(crate) fn drain(keyboard: &mut Keyboard) -> Vec<u8> {
-        std::iter::from_fn(|| (keyboard.status() & OUTPUT_FULL != 0).then(|| keyboard.read_data())).collect()
+        std::iter::from_fn(|| keyboard.has_output().then(|| keyboard.read_data())).collect()
     }
 
     #[test]
@@ -304,6 +325,17 @@ pub(crate) mod tests {
         keyboard.write_data(0xf2);
         assert!(keyboard.interrupts());
         assert_eq!(drain(&mut keyboard), [ACK, 0xab, 0x41, 0x1e]);
+    }
+
+    #[test]
+    fn a_driver_that_flushes_a_long_queue_finds_it_empty_in_between() {
+        let mut keyboard = Keyboard::default();
+        (0..20).for_each(|_| keyboard.key(0x1c, true));
+        let mut flush = || {
+            std::iter::from_fn(|| (keyboard.status() & OUTPUT_FULL != 0).then(|| keyboard.read_data()))
+                .count()
+        };
+        assert_eq!([flush(), flush(), flush(), flush()], [8, 8, 4, 0]);
     }
 
     #[test]

@@ -161,18 +161,22 @@ impl Chipset {
     /// The guest reads from `port`. False: the port is not the chipset's.
     pub fn port_read(&self, port: u16, data: &mut [u8]) -> bool {
         match port {
-            keyboard::DATA => {
+            keyboard::DATA | keyboard::COMMAND => {
                 let mut keyboard = lock(&self.keyboard);
-                // Each byte needs an edge of its own.
-                if keyboard.interrupts() {
+                // Each byte needs an edge of its own, and another one if the handler was told that there is none.
+                let needs_edge = port == keyboard::DATA || keyboard.pauses();
+                if needs_edge && keyboard.interrupts() {
                     self.keyboard_line.set(false);
                 }
-                data.fill(keyboard.read_data());
-                if keyboard.interrupts() {
+                data.fill(if port == keyboard::DATA {
+                    keyboard.read_data()
+                } else {
+                    keyboard.status()
+                });
+                if needs_edge && keyboard.interrupts() {
                     self.keyboard_line.set(true);
                 }
             }
-            keyboard::COMMAND => data.fill(lock(&self.keyboard).status()),
             rtc::DATA => data.fill(self.rtc.change(|rtc, now_ns| rtc.read(now_ns))),
             text::DATA => data.fill(lock(&self.text).read()),
             fw_cfg::SELECTOR..=fw_cfg::LAST => lock(&self.fw_cfg).port_read(port, data),
@@ -276,7 +280,7 @@ impl Chipset {
         *lock(&self.fw_cfg) = FwCfg::saved(fw_cfg)?;
         self.flash.restore(flash)?;
         let rtc = rtc::Rtc::saved(rtc)?;
-        self.rtc.change(|own, _| *own = rtc);
+        self.rtc.restore(rtc, elapsed_ns);
         let keyboard = Keyboard::saved(keyboard)?;
         self.with_keyboard(|own| *own = keyboard);
         *lock(&self.viewers) = Viewers::saved(&saved.viewers, Instant::now())?;

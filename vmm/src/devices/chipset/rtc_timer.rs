@@ -17,6 +17,8 @@ use crate::time::realtime_ns;
 
 pub(super) struct RtcTimer {
     rtc: Mutex<Rtc>,
+    /// The time up to which events have occurred, while interrupts are enabled. Locked after the clock.
+    since_ns: Mutex<Option<u64>>,
     line: Box<dyn Line>,
     wake_event: EventFd,
 }
@@ -25,6 +27,7 @@ impl RtcTimer {
     pub(super) fn new(line: Box<dyn Line>, wake_event: EventFd) -> Self {
         Self {
             rtc: Mutex::default(),
+            since_ns: Mutex::default(),
             line,
             wake_event,
         }
@@ -46,16 +49,23 @@ impl RtcTimer {
         result
     }
 
+    /// Takes over a clock that was saved `elapsed_ns` ago; the events since then occur when the VM runs.
+    pub(super) fn restore(&self, saved: Rtc, elapsed_ns: u64) {
+        self.change(|rtc, now_ns| {
+            *rtc = saved;
+            *lock(&self.since_ns) = Some(now_ns.saturating_sub(elapsed_ns));
+        });
+    }
+
     /// The thread's main function; returns when the gate is quit.
     pub(super) fn run(&self, gate: &IoGate) {
-        // The time of the last call of `advance`, while interrupts are enabled.
-        let mut since_ns = None;
         while !gate.quits() {
             let wait_ns = gate.begin().and_then(|_permit| {
                 self.change(|rtc, now_ns| {
+                    let mut since_ns = lock(&self.since_ns);
                     rtc.advance(since_ns.take().unwrap_or(now_ns), now_ns);
                     let interval_ns = rtc.interval_ns()?;
-                    since_ns = Some(now_ns);
+                    *since_ns = Some(now_ns);
                     Some(interval_ns - now_ns % interval_ns)
                 })
             });

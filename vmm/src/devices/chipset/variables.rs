@@ -21,7 +21,7 @@ use tracing::error;
 
 use super::flash::Flash;
 use crate::boot::disk::storage::{damaged, le32, le64};
-use crate::devices::gate::IoGate;
+use crate::devices::gate::{IoGate, IoPermit};
 use crate::devices::guest_log::log_guest_error;
 use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::disk::Disk;
@@ -72,7 +72,7 @@ pub fn load(disk: &Disk) -> io::Result<Option<Vec<u8>>> {
 
 /// Writes the save after the one with the number `last`, and returns its number. Without `last` the disk is asked, which
 /// another VMM has written to.
-fn save(disk: &Disk, last: Option<u64>, variables: &[u8]) -> io::Result<u64> {
+fn save(disk: &Disk, last: Option<u64>, variables: &[u8], permit: &IoPermit<'_>) -> io::Result<u64> {
     let last = match last {
         Some(last) => last,
         None => newest(disk)?.map_or(0, |(number, _)| number),
@@ -90,7 +90,7 @@ fn save(disk: &Disk, last: Option<u64>, variables: &[u8]) -> io::Result<u64> {
     copy.extend(variables);
     let digest = blake3::hash(&copy[DIGEST_BYTES..]);
     copy[..DIGEST_BYTES].copy_from_slice(digest.as_bytes());
-    disk.write_at(&copy, offset_of(number))?;
+    disk.write_when_possible(&copy, offset_of(number), permit)?;
     disk.flush()?;
     Ok(number)
 }
@@ -106,12 +106,14 @@ pub(super) fn keep(flash: &Flash, disk: &Disk, gate: &IoGate) {
             continue;
         };
         let (variables, changes) = flash.variables();
-        match save(disk, last, &variables) {
+        match save(disk, last, &variables, &permit) {
             Ok(number) => {
                 last = Some(number);
                 flash.set_saved(changes);
             }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
+                flash.set_failed();
                 log_guest_error(|| format!("the UEFI variables cannot be saved: {error}"));
                 disk.on_request_failed(&error);
             }
@@ -131,6 +133,12 @@ mod tests {
         Disk::open(file.path(), false, "").unwrap()
     }
 
+    fn save(disk: &Disk, last: Option<u64>, variables: &[u8]) -> io::Result<u64> {
+        let gate = IoGate::default();
+        gate.open(u64::MAX).unwrap();
+        super::save(disk, last, variables, &gate.begin().unwrap())
+    }
+
     fn damage(disk: &Disk, number: u64) {
         disk.write_at(&[9; 512], offset_of(number) + 4096).unwrap();
     }
@@ -140,7 +148,7 @@ mod tests {
         let disk = disk(2 << 20);
         assert_eq!(load(&disk).unwrap(), None);
         for number in 1..=3 {
-            assert_eq!(save(&disk, None, &[number; 4096]).unwrap(), number.into());
+            assert_eq!(save(&disk, None, &[number; 4096]).unwrap(), u64::from(number));
             assert_eq!(load(&disk).unwrap(), Some(vec![number; 4096]));
         }
         damage(&disk, 3);

@@ -2,7 +2,7 @@
 //!
 //! The video BIOS draws text into the framebuffer, but Linux and memtest86+ bypass it: they write characters to that memory,
 //! and the cursor to the registers of a VGA's CRT controller. So the characters are shown instead of the framebuffer once the
-//! guest has written such a register, as long as the BIOS is in its text mode. The font is the video BIOS's.
+//! guest has written any, as long as the BIOS is in its text mode. The font is the video BIOS's.
 
 use drover_proto::v1::TextSave;
 use vm_memory::{Bytes, GuestAddress};
@@ -40,11 +40,18 @@ const FIRST_CELL: usize = 0x0c;
 const CURSOR_CELL: usize = 0x0e;
 
 /// The registers of the CRT controller.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextRegisters {
     values: [u8; 32],
     index: u8,
-    is_used: bool,
+}
+
+impl Default for TextRegisters {
+    fn default() -> Self {
+        let mut values = [0; 32];
+        values[CURSOR_SHAPE] = CURSOR_OFF;
+        Self { values, index: 0 }
+    }
 }
 
 /// The text screen at one instant.
@@ -62,7 +69,7 @@ impl TextRegisters {
             if port == INDEX {
                 self.index = byte;
             } else if let Some(value) = self.values.get_mut(usize::from(self.index)) {
-                (*value, self.is_used) = (byte, true);
+                *value = byte;
             }
         }
     }
@@ -74,7 +81,7 @@ impl TextRegisters {
 
     /// The text screen, if the guest uses it.
     pub fn screen(&self, memory: &Mapped) -> Option<TextScreen> {
-        if !self.is_used || !TEXT_MODES.contains(&memory.read_obj(GuestAddress(VIDEO_MODE)).ok()?) {
+        if !TEXT_MODES.contains(&memory.read_obj(GuestAddress(VIDEO_MODE)).ok()?) {
             return None;
         }
         let [offset, segment]: [u16; 2] = memory.read_obj(GuestAddress(FONT_VECTOR)).ok()?;
@@ -87,7 +94,7 @@ impl TextRegisters {
         };
         let cell = |at: usize| usize::from(u16::from_be_bytes([self.values[at], self.values[at + 1]]));
         Some(TextScreen {
-            cells: read(CELLS, CELLS_BYTES)?,
+            cells: read(CELLS, CELLS_BYTES).filter(|cells| cells[..] != [0; CELLS_BYTES])?,
             font: read(u64::from(segment) * 16 + u64::from(offset), 256 * GLYPH_HEIGHT)?,
             first_cell: cell(FIRST_CELL),
             cursor_cell: (self.values[CURSOR_SHAPE] & CURSOR_OFF == 0).then(|| cell(CURSOR_CELL)),
@@ -99,7 +106,6 @@ impl TextRegisters {
         TextSave {
             registers: self.values.to_vec(),
             index: self.index.into(),
-            used: self.is_used,
         }
     }
 
@@ -109,7 +115,6 @@ impl TextRegisters {
         Ok(Self {
             values: saved.registers.as_slice().try_into().map_err(wrong)?,
             index: narrow("text.index", saved.index)?,
-            is_used: saved.used,
         })
     }
 }
@@ -146,16 +151,16 @@ mod tests {
     use crate::memory::Memory;
 
     #[test]
-    fn text_is_shown_once_the_guest_moves_its_cursor_and_until_the_bios_leaves_text_mode() {
+    fn text_is_shown_once_the_guest_has_written_some_and_until_the_bios_leaves_text_mode() {
         let memory = Memory::new(1 << 20, false).unwrap();
         let put = |gpa: u64, bytes: &[u8]| memory.mapped().write_slice(bytes, GuestAddress(gpa)).unwrap();
         put(VIDEO_MODE, &[3]);
         put(FONT_VECTOR, &[0x10, 0, 0, 0xc0]);
         put(0xc_0010 + u64::from(b'A') * 16 + 1, &[0x80]);
-        // Yellow on blue, in the second row, which scrolling makes the first.
-        put(CELLS + 160, &[b'A', 0x1e]);
         let mut registers = TextRegisters::default();
         assert!(registers.screen(memory.mapped()).is_none());
+        // Yellow on blue, in the second row, which scrolling makes the first.
+        put(CELLS + 160, &[b'A', 0x1e]);
         registers.write(INDEX, &[0x0d, 80]);
         let registers = TextRegisters::saved(&registers.save()).unwrap();
         let mut row = vec![0; SIZE.0 * PIXEL_BYTES];

@@ -76,7 +76,6 @@ impl Viewers {
                     devices.keyboard.key(code, true);
                 }
             },
-            Some(Kind::Pointer(_)) if devices.tablet.is_some_and(Tablet::is_busy) => return false,
             Some(Kind::Pointer(pointer)) => {
                 self.point(viewer, Some((pointer.x, pointer.y)), pointer.buttons, devices);
             }

@@ -1,6 +1,6 @@
 //! An input device (5.8) that reports the pointer's absolute position, three buttons and a wheel, as events of Linux's evdev.
 //!
-//! Without a driver, as under firmware and boot loaders, events are dropped.
+//! Without a driver events are dropped. A driver that falls behind gets the pointer's present state instead of its path.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -42,9 +42,9 @@ const CFG_EVENT_BITS: u8 = 0x11;
 const CFG_AXIS: u8 = 0x12;
 const BUS_VIRTUAL: u8 = 6;
 
-/// Unread events from which on the pointer does not move. The rest of the queue is for releasing buttons.
-const EVENTS_BUSY: usize = 448;
+/// Most unread events, and most of one report: two axes, buttons, wheel, and its end.
 const EVENTS_MAX: usize = 512;
+const REPORT_EVENTS_MAX: usize = 2 + BUTTONS.len() + WHEEL.len() + 1;
 
 #[derive(Default)]
 struct State {
@@ -93,11 +93,6 @@ impl Tablet {
         self.rx_event.set_pending(!state.events.is_empty());
     }
 
-    /// Whether the guest has so much to read that the pointer may not move.
-    pub fn is_busy(&self) -> bool {
-        self.state().events.len() >= EVENTS_BUSY
-    }
-
     /// Moves the pointer, and changes its buttons from `before` to `now`, which have the bits of a `PointerEvent`.
     pub fn report(&self, at: Option<(u32, u32)>, before: u32, now: u32) {
         let axes = at.into_iter().flat_map(|(x, y)| [(0, x), (1, y)]);
@@ -105,12 +100,18 @@ impl Tablet {
         let mut events: Vec<Event> = axes
             .map(|(axis, value)| event(EV_ABS, axis, position(value)))
             .collect();
-        let changed = BUTTONS.iter().filter(|(bit, _)| (before ^ now) & bit != 0);
-        events.extend(changed.map(|(bit, code)| event(EV_KEY, *code, (now & bit != 0).into())));
-        let turned = WHEEL.iter().filter(|(bit, _)| now & !before & bit != 0);
-        events.extend(turned.map(|(_, step)| event(EV_REL, REL_WHEEL, *step)));
         self.change(|state| {
-            if state.driver_ready && !events.is_empty() && state.events.len() + events.len() < EVENTS_MAX {
+            let is_behind = state.events.len() + REPORT_EVENTS_MAX > EVENTS_MAX;
+            if is_behind {
+                state.events.clear();
+            }
+            let changed = BUTTONS
+                .iter()
+                .filter(|(bit, _)| is_behind || (before ^ now) & bit != 0);
+            events.extend(changed.map(|(bit, code)| event(EV_KEY, *code, (now & bit != 0).into())));
+            let turned = WHEEL.iter().filter(|(bit, _)| now & !before & bit != 0);
+            events.extend(turned.map(|(_, step)| event(EV_REL, REL_WHEEL, *step)));
+            if state.driver_ready && !events.is_empty() {
                 state.events.extend(events);
                 state.events.push_back(event(EV_SYN, 0, 0));
             }

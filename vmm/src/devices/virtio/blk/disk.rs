@@ -259,6 +259,15 @@ impl Disk {
         self.backend.write_at(data, at)
     }
 
+    /// [`Self::write_at`] that waits while the storage is full, like a guest's request. `Interrupted`: the VM was paused.
+    pub fn write_when_possible(&self, data: &[u8], at: u64, permit: &IoPermit<'_>) -> io::Result<()> {
+        let written = self.execute(permit, || Ok(self.write_at(data, at)?));
+        written.map_err(|error| match error {
+            RequestError::Io(error) => error,
+            _ => io::ErrorKind::Interrupted.into(),
+        })
+    }
+
     /// The file behind it, if there is one, for reading at any offset.
     pub fn file_to_read(&self) -> io::Result<Option<&File>> {
         self.backend.file(false)

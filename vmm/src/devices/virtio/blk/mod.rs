@@ -70,6 +70,8 @@ const SEGMENT_BYTES_MAX: u32 = 128 << 10;
 const SEGMENTS_MAX: u32 = 126;
 /// Most bytes of a request's data.
 const DATA_BYTES_MAX: u64 = SEGMENT_BYTES_MAX as u64 * SEGMENTS_MAX as u64;
+/// Most bytes of a read by a driver that has not accepted these limits: OVMF reads a whole file at once.
+const LONG_READ_BYTES_MAX: u64 = 1 << 30;
 /// Largest range of a discard or a request for zeroes, sectors: 32 MiB, since zeroes may have to be written.
 const RANGE_SECTORS_MAX: u32 = 1 << 16;
 /// Most ranges in one request.
@@ -164,7 +166,7 @@ impl Device for Blk {
         features: u64,
         permit: &IoPermit<'_>,
     ) -> Result<u32, DriverError> {
-        request::serve(&self.disk, chain, memory, features & F_FLUSH != 0, permit)
+        request::serve(&self.disk, chain, memory, features, permit)
     }
 
     fn save(&self) -> SavedDevice {

@@ -9,7 +9,10 @@ use drover_vmm_config::SERIAL_BYTES_MAX;
 use super::direct::{self, Direction};
 use super::disk::Disk;
 use super::request_error::{RequestError, Status};
-use super::{DATA_BYTES_MAX, DISCARD_ALIGNMENT, RANGE_SECTORS_MAX, RANGES_MAX, SECTOR};
+use super::{
+    DATA_BYTES_MAX, DISCARD_ALIGNMENT, F_FLUSH, F_SIZE_MAX, LONG_READ_BYTES_MAX, RANGE_SECTORS_MAX,
+    RANGES_MAX, SECTOR,
+};
 use crate::devices::gate::IoPermit;
 use crate::devices::guest_log::log_guest_error;
 use crate::devices::virtio::buffers::Cursor;
@@ -33,15 +36,16 @@ const CHUNK: usize = 256 << 10;
 const IO_ERROR: RequestError = RequestError::Status(Status::IoError);
 const UNSUPPORTED: RequestError = RequestError::Status(Status::Unsupported);
 
-/// Executes the request in `chain`; `driver_flushes`: the driver supports flushes. Returns how many bytes were
+/// Executes the request in `chain`; the driver has accepted `features`. Returns how many bytes were
 /// written to the guest.
 pub fn serve(
     disk: &Disk,
     chain: &Chain,
     memory: &Mapped,
-    driver_flushes: bool,
+    features: u64,
     permit: &IoPermit<'_>,
 ) -> Result<u32, DriverError> {
+    let driver_flushes = features & F_FLUSH != 0;
     let mut readable = Cursor::new(memory, &chain.readable);
     let mut writable = Cursor::new(memory, &chain.writable);
     let Some(room) = writable.left().checked_sub(1) else {
@@ -56,6 +60,9 @@ pub fn serve(
     readable.read(&mut header)?;
     let (kind, sector) = (u32_at(&header, 0), sector_at(&header, 8));
     let done = match kind {
+        IN if features & F_SIZE_MAX == 0 && room > DATA_BYTES_MAX => {
+            read_long(disk, sector, &mut writable, room, permit)
+        }
         IN => read(disk, sector, &mut writable, room),
         // A repeated request reads its buffers from the beginning.
         OUT => disk.execute(permit, || {
@@ -136,6 +143,27 @@ fn read(disk: &Disk, sector: u64, to: &mut Cursor<'_>, bytes: u64) -> Result<u64
         disk.read_at(chunk, at)?;
         Ok(to.write(chunk)?)
     })?;
+    Ok(bytes)
+}
+
+/// Reads in parts of the usual size. If the VM is paused in between, the request begins again later.
+fn read_long(
+    disk: &Disk,
+    sector: u64,
+    to: &mut Cursor<'_>,
+    bytes: u64,
+    permit: &IoPermit<'_>,
+) -> Result<u64, RequestError> {
+    if bytes > LONG_READ_BYTES_MAX {
+        return Err(IO_ERROR);
+    }
+    for done in (0..bytes).step_by(DATA_BYTES_MAX as usize) {
+        if !permit.may_continue() {
+            return Err(RequestError::Postponed);
+        }
+        // The part before has ended within the disk, so the sum does not overflow.
+        read(disk, sector + done / SECTOR, to, DATA_BYTES_MAX.min(bytes - done))?;
+    }
     Ok(bytes)
 }
 
