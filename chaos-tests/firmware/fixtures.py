@@ -23,7 +23,7 @@ from cluster import Cluster, dev_up, development_cluster
 from guest_images import guest
 from machine import has_kvm, leave_network, until
 
-pytest.register_assert_rewrite("grub", "vms")
+pytest.register_assert_rewrite("grub", "memtest", "vms")
 
 
 def runs_firmware_natively() -> bool:

@@ -5,12 +5,18 @@ import pytest
 from cluster import Cluster
 from grub import check_grub_on_cd
 from guest_images import guest
+from memtest import check_memtest
 from vms import new_vm
 
 
 @pytest.mark.guests("grub.iso")
 def test_grub_boots_from_a_cd_by_bios(cluster: Cluster) -> None:
     check_grub_on_cd(cluster, "bios", "pc")
+
+
+@pytest.mark.guests("memtest.iso")
+def test_memtest_runs_by_bios(cluster: Cluster) -> None:
+    check_memtest(cluster, "bios")
 
 
 def test_an_imported_ova_boots(cluster: Cluster) -> None:

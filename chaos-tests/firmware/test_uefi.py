@@ -4,7 +4,8 @@ import pytest
 
 from cluster import Cluster
 from grub import check_grub_on_cd
-from vms import SLOW_PATIENCE_S, new_vm
+from memtest import check_memtest
+from vms import new_vm
 
 
 @pytest.mark.guests("grub.iso")
@@ -13,17 +14,8 @@ def test_grub_boots_from_a_cd_by_uefi(cluster: Cluster) -> None:
 
 
 @pytest.mark.guests("memtest.iso")
-def test_memtest_runs_and_opens_its_menu(cluster: Cluster) -> None:
-    """Under BIOS it writes to VGA text memory, which the screen does not show."""
-    with new_vm(cluster, "memtest") as vm:
-        vm.create("--boot=uefi", "--cdrom=memtest.iso", "--memory=128MiB")
-        with vm.screen() as screen:
-            screen.wait_for("Status: Testing", SLOW_PATIENCE_S)
-            text = screen.text()
-            assert "Memtest86+" in text
-            assert "Errors: 0" in text
-            screen.press("f1")
-            screen.wait_for("Test selection", SLOW_PATIENCE_S)
+def test_memtest_runs_by_uefi(cluster: Cluster) -> None:
+    check_memtest(cluster, "uefi")
 
 
 @pytest.mark.guests("debian.qcow2")
