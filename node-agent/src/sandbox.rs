@@ -99,10 +99,12 @@ pub fn user(name: Option<&str>) -> Result<Option<Ids>, String> {
 }
 
 /// The user that opens TAPs, which is the VMMs' user. `name`: the user in the configuration.
-pub fn tap_owner(mode: SandboxMode, name: Option<&str>) -> u32 {
-    let user = user(name).unwrap_or_default();
-    let user = user.filter(|_| mode != SandboxMode::Off);
-    user.map_or_else(|| geteuid().as_raw(), |user| user.uid)
+///
+/// # Errors
+/// Those of [`user`].
+pub fn tap_owner(mode: SandboxMode, name: Option<&str>) -> Result<u32, String> {
+    let user = user(name)?.filter(|_| mode != SandboxMode::Off);
+    Ok(user.map_or_else(|| geteuid().as_raw(), |user| user.uid))
 }
 
 impl Sandbox {
@@ -382,6 +384,12 @@ pub async fn pass_migration_fds(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn taps_never_belong_to_root_because_the_user_is_unknown() {
+        let owner = tap_owner(SandboxMode::Required, Some("no-such-user")).ok();
+        assert_eq!(owner, Some(geteuid().as_raw()).filter(|uid| *uid != 0));
+    }
 
     #[test]
     fn a_vmm_is_told_nothing_of_a_sandbox_only_if_it_says_that_it_knows_none() {

@@ -14,7 +14,7 @@ use super::support::{HostDevices, NetworkSupport};
 use super::{DesiredNetworks, NetworkDevices, gateway, packet, rules, tap};
 use crate::config::Config;
 use crate::host::capabilities;
-use crate::sandbox;
+use crate::sandbox::{self, SandboxMode};
 
 /// Unchanged rules are written again after this time: a reloaded firewall may have flushed them.
 const RULES_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,8 +33,9 @@ pub(super) struct LinuxDevices {
 
 /// The connection to the kernel, and the last applied rules and checks.
 struct KernelAccess {
-    /// The user that owns the TAPs.
-    tap_owner: u32,
+    /// With `vmm_user`, decides which user owns the TAPs.
+    sandbox: SandboxMode,
+    vmm_user: Option<String>,
     kernel: Option<Kernel>,
     rules: AppliedRules,
     /// Whether `nft` has accepted a sample of the rules.
@@ -156,7 +157,8 @@ impl LinuxDevices {
             names: Names::new(&config.cluster_id, &config.name),
             listeners: Listeners::default(),
             kernel: tokio::sync::Mutex::new(KernelAccess {
-                tap_owner: sandbox::tap_owner(config.sandbox, config.vmm_user.as_deref()),
+                sandbox: config.sandbox,
+                vmm_user: config.vmm_user.clone(),
                 kernel: None,
                 rules: AppliedRules::default(),
                 can_filter: false,
@@ -337,7 +339,9 @@ impl KernelAccess {
 
     fn kernel(&mut self) -> io::Result<&Kernel> {
         if self.kernel.is_none() {
-            self.kernel = Some(Kernel::connect(self.tap_owner)?);
+            let tap_owner = sandbox::tap_owner(self.sandbox, self.vmm_user.as_deref())
+                .map_err(|problem| io::Error::other(format!("vmm_user: {problem}")))?;
+            self.kernel = Some(Kernel::connect(tap_owner)?);
         }
         self.kernel
             .as_ref()
