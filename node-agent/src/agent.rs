@@ -284,6 +284,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         supports_unplugged_nics: true,
         supports_content_ids: true,
         supports_disk_boot: true,
+        supports_firmware: true,
         snapshots: true,
         installation: installation.to_owned(),
         ..HostSpec::default()

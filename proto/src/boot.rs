@@ -9,6 +9,8 @@ pub const FEATURE_LEVEL: u32 = 2;
 pub const DEFAULT_ORDER: [BootDevice; 2] = [BootDevice::Disk, BootDevice::Cdrom];
 /// The `Image.kind` of a CD.
 pub const ISO_KIND: &str = "iso";
+/// With less memory OVMF hangs without a message, MiB.
+const UEFI_MEMORY_MIB_MIN: u64 = 128;
 
 /// A firmware that a host may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +74,19 @@ pub fn check_supported(feature_level: u32) -> Result<(), ApiError> {
     Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
+/// Refuses a VM with UEFI and too little memory for it.
+///
+/// # Errors
+/// `invalid_argument`, of `field`.
+pub fn check_uefi_memory(field: &str, memory_mib: u64) -> Result<(), ApiError> {
+    if memory_mib >= UEFI_MEMORY_MIB_MIN {
+        return Ok(());
+    }
+    let message =
+        format!("{field} is {memory_mib}, but UEFI needs {UEFI_MEMORY_MIB_MIN} MiB: give the VM more memory");
+    Err(ApiError::new(Code::InvalidArgument, message).field(field))
+}
+
 impl VmSpec {
     /// The firmware that boots the VM.
     pub fn firmware(&self) -> Option<Firmware> {
@@ -96,12 +111,17 @@ impl VmSpec {
         disk.map(|disk| disk.volume.as_str())
     }
 
-    /// The boot order, or the default one.
+    /// The boot order, or the default one. It always has the disks: OVMF deletes the boot entries of disks that are not in
+    /// its order, and SeaBIOS hides them.
     pub fn boot_devices(&self) -> Vec<BootDevice> {
-        match self.boot_order.is_empty() {
+        let mut devices = match self.boot_order.is_empty() {
             true => DEFAULT_ORDER.to_vec(),
             false => self.boot_order().collect(),
+        };
+        if !devices.contains(&BootDevice::Disk) {
+            devices.push(BootDevice::Disk);
         }
+        devices
     }
 
     /// The boot order with `boot_once` in front.
@@ -164,5 +184,6 @@ mod tests {
         assert_eq!(next(&[], Cdrom), [Cdrom, Disk]);
         assert_eq!(next(&[Disk], Unspecified), [Disk]);
         assert_eq!(next(&[Disk], Cdrom), [Cdrom, Disk]);
+        assert_eq!(next(&[Cdrom], Unspecified), [Cdrom, Disk]);
     }
 }

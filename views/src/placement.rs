@@ -73,7 +73,8 @@ pub struct HostFitView {
     pub best: bool,
     /// Reason why the host is not suitable; null if it is suitable.
     pub obstacle: Option<ReasonView>,
-    /// Number of preferred rules that the host does not meet; 0 if the host is not suitable.
+    /// Number of preferred rules that the host does not meet, plus 1 if the boot mode is `auto` and the host is too old
+    /// for firmware; 0 if the host is not suitable.
     pub unmet_preferences: u32,
     /// Memory left on the host with the VM placed there, in thousandths of its capacity; 0 if the host is not suitable,
     /// or the caller's roles are limited to some VMs.

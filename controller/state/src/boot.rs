@@ -1,7 +1,7 @@
 //! The rules for a VM's boot options, and what its firmware and its CD need of a host. `apply::boot` changes the state.
 
-use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported};
-use drover_proto::v1::{BootDevice, BootMode, Host, Image, UpdateVmRequest, VmSpec};
+use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported, check_uefi_memory};
+use drover_proto::v1::{BootDevice, BootMode, Host, HostSpec, Image, UpdateVmRequest, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{image_name, invalid, quoted};
@@ -58,6 +58,7 @@ pub(crate) fn change(
 /// Checks the options that differ from `now`, gives them one spelling, and decides whether the VM has a drive.
 fn settle(now: &VmSpec, spec: &mut VmSpec) -> Result<(), ApiError> {
     check_values(spec)?;
+    check_memory(spec)?;
     if spec.boot() == BootMode::Auto && !spec.kernel.is_empty() {
         spec.set_boot(BootMode::Direct);
     }
@@ -124,6 +125,14 @@ fn check_values(spec: &VmSpec) -> Result<(), ApiError> {
     }
 }
 
+/// Refuses a VM with too little memory for its firmware.
+pub(crate) fn check_memory(spec: &VmSpec) -> Result<(), ApiError> {
+    match spec.boot() {
+        BootMode::Uefi => check_uefi_memory("spec.memory_mib", spec.memory_mib),
+        _ => Ok(()),
+    }
+}
+
 /// Refuses the options of a direct boot in a VM with firmware, which would ignore them.
 pub(crate) fn check_kernel_options(spec: &VmSpec) -> Result<(), ApiError> {
     let options = [
@@ -142,16 +151,37 @@ pub(crate) fn check_kernel_options(spec: &VmSpec) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// Whether the host's VMM knows the VM's devices, and the host has the firmware if the VM boots. A guest that is migrated
-/// or restored brings its firmware along. The message continues after the host's name.
-pub(crate) fn check_firmware(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
-    let Some(host) = &host.spec else { return Ok(()) };
-    if (spec.cd_drive || spec.variables_volume().is_some()) && host.device_model < MODEL_FIRMWARE {
-        let message = format!(
+/// Whether the host's VMM and agent know firmware and CD-ROM drives. The message continues after the host's name.
+fn check_version(host: &HostSpec) -> Result<(), ApiError> {
+    let message = if host.device_model < MODEL_FIRMWARE {
+        format!(
             "supports device model {}, but firmware and CD-ROM drives need {MODEL_FIRMWARE}; upgrade it first",
             host.device_model
-        );
-        return Err(ApiError::new(Code::NoHostFits, message));
+        )
+    } else if !host.supports_firmware {
+        "its agent is too old for firmware and CD-ROM drives; upgrade the agent first".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(Code::NoHostFits, message))
+}
+
+/// Whether the VM has not chosen its mode, and the host is too old to find out which firmware it needs. Such a host can
+/// still boot it directly.
+pub(crate) fn prefers_newer_host(spec: &VmSpec, host: &Host) -> bool {
+    spec.boot() == BootMode::Auto
+        && host
+            .spec
+            .as_ref()
+            .is_some_and(|host| check_version(host).is_err())
+}
+
+/// Whether the host knows the VM's devices, and has the firmware if the VM boots. A guest that is migrated or restored
+/// brings its firmware along. The message continues after the host's name.
+pub(crate) fn check_firmware(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
+    let Some(host) = &host.spec else { return Ok(()) };
+    if spec.cd_drive || spec.variables_volume().is_some() {
+        check_version(host)?;
     }
     match spec.firmware() {
         Some(firmware) if purpose == Purpose::Start && !firmware.is_in(&host.firmware) => {
@@ -172,11 +202,11 @@ fn usable_cd<'a>(host: &'a Host, name: &str) -> Result<&'a Image, ApiError> {
         return Err(ApiError::new(Code::ImageNotFound, message));
     };
     if image.kind != ISO_KIND {
-        let message = format!(
-            "image {} is of kind {}, not an ISO 9660 image",
-            quoted(name),
-            image.kind
-        );
+        let problem = match host.spec.as_ref().is_some_and(|host| host.supports_firmware) {
+            true => format!("is of kind {}, not an ISO 9660 image", image.kind),
+            false => "cannot be a CD, because the agent is too old; upgrade the agent first".to_owned(),
+        };
+        let message = format!("image {} {problem}", quoted(name));
         return Err(ApiError::new(Code::ImageInvalid, message));
     }
     match image.problem.is_empty() {

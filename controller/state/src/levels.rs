@@ -108,7 +108,7 @@ pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::uses_boot_options) => FIRMWARE,
-        Kind::RegisterHost(spec) if !spec.firmware.is_empty() => FIRMWARE,
+        Kind::RegisterHost(spec) if spec.supports_firmware || !spec.firmware.is_empty() => FIRMWARE,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
         {

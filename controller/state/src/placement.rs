@@ -117,26 +117,32 @@ pub(crate) fn check_feasible(
 ) -> Result<(), ApiError> {
     let mut refusals = Vec::new();
     for host in state.hosts() {
-        let may = check_capacity(spec, host, Usage::default())
-            .and_then(|_| check_pin(spec, purpose, host))
-            .and_then(|()| volumes::check_pools(state, spec, host))
-            .and_then(|()| networks::check_networks(state, spec, host))
-            .and_then(|()| snapshots::check_restore(purpose, host))
-            .and_then(|()| match purpose {
-                // The CD cannot be ejected before the restore.
-                Purpose::Restore { .. } => check_cpu(state, spec, purpose, host)
-                    .and_then(|()| boot::check_cd(state, spec, purpose, host)),
-                // A booting guest adapts to its host's CPU.
-                _ => Ok(()),
-            })
-            .and_then(|()| check_device_model(state, spec, purpose, host))
-            .and_then(|()| more(host));
-        match may {
+        match check_feasible_on(state, spec, purpose, host).and_then(|()| more(host)) {
             Ok(()) => return Ok(()),
             Err(fault) => refusals.push((host_name(host), fault)),
         }
     }
     Err(no_suitable_host(spec, &refusals))
+}
+
+/// Whether the host could run the VM if it were up and empty. Messages continue after the host's name.
+pub(crate) fn check_feasible_on(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    host: &Host,
+) -> Result<(), ApiError> {
+    check_capacity(spec, host, Usage::default())?;
+    check_pin(spec, purpose, host)?;
+    volumes::check_pools(state, spec, host)?;
+    networks::check_networks(state, spec, host)?;
+    snapshots::check_restore(purpose, host)?;
+    // A booting guest adapts to its host's CPU, and its CD can be ejected first.
+    if matches!(purpose, Purpose::Restore { .. }) {
+        check_cpu(state, spec, purpose, host)?;
+        boot::check_cd(state, spec, purpose, host)?;
+    }
+    check_device_model(state, spec, purpose, host)
 }
 
 fn no_suitable_host(spec: &VmSpec, refusals: &[(&str, ApiError)]) -> ApiError {
@@ -183,7 +189,8 @@ fn evaluate_host(
         return Err(ApiError::new(Code::SameHost, "the VM already runs there"));
     }
     let mut score = check_group_capacity(spec, rules, host, usage)?;
-    score.unmet_preferences = Reverse(rules.check(state, host)?);
+    let unmet = rules.check(state, host)? + u32::from(boot::prefers_newer_host(spec, host));
+    score.unmet_preferences = Reverse(unmet);
     // A restored VM does not boot.
     if !matches!(purpose, Purpose::Restore { .. }) {
         check_images(state, spec, host)?;

@@ -15,6 +15,8 @@ const DEFAULT_DIRS: [&str; 6] = [
     "/usr/share/qemu",
 ];
 /// OVMF's code and the template of its variables, the preferred build first. A pair must come from one folder.
+///
+/// The last pair may be a 2 MiB build, whose variables do not fit a 4 MiB one. Fedora has its 4 MiB build only as qcow2.
 const OVMF: [(&str, &str); 3] = [
     ("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"),
     ("OVMF_CODE.4m.fd", "OVMF_VARS.4m.fd"),

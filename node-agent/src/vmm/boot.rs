@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use drover_proto::v1::{BootDevice, BootMode, VmSpec};
+use drover_proto::v1::{BootDevice, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{CdConfig, FirmwareConfig};
 
@@ -71,17 +71,14 @@ pub(super) fn cd_path(context: &Context, vm: &str, image: &str) -> Result<Option
     Err(ApiError::new(Code::ImageNotFound, message).field("cdrom"))
 }
 
-/// Whether only the CD decides the mode of a VM that has not chosen one. The VMM prefers a disk that it can boot, so this
-/// run gets none, not even the seed disk, and ends with the firmware that the CD needs.
-pub(super) fn is_decided_by_cd(spec: &VmSpec) -> bool {
-    let comes_first = spec.next_boot_devices().first() == Some(&BootDevice::Cdrom);
-    let has_no_disk = spec.guest_disks().next().is_none();
-    spec.boot() == BootMode::Auto && (has_no_disk || comes_first && !spec.cdrom.is_empty())
+/// Whether the VM has a CD, and it comes first at the next boot.
+pub(super) fn is_cd_first(spec: &VmSpec) -> bool {
+    !spec.cdrom.is_empty() && spec.next_boot_devices().first() == Some(&BootDevice::Cdrom)
 }
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::VmDisk;
+    use drover_proto::v1::{BootMode, VmDisk};
 
     use super::*;
 
@@ -102,6 +99,8 @@ mod tests {
         spec.push_boot_order(BootDevice::Disk);
         assert_eq!(slots(&spec), [4, 1]);
         spec.set_boot_once(BootDevice::Cdrom);
+        assert_eq!(slots(&spec), [26, 4, 1]);
+        spec.boot_order = vec![BootDevice::Cdrom.into()];
         assert_eq!(slots(&spec), [26, 4, 1]);
 
         let fault = firmware(&[], &spec, true).unwrap_err();

@@ -75,9 +75,7 @@ pub(super) async fn start(
     // An older VMM refuses this key, and can only boot directly.
     config.suggest_firmware =
         boots(desired) && spec.boot() == BootMode::Auto && installed.device_model >= DEVICE_MODEL_FIRMWARE;
-    if config.suggest_firmware && boot::is_decided_by_cd(spec) {
-        config.disks.clear();
-    }
+    config.cd_first = config.suggest_firmware && boot::is_cd_first(spec);
     let (context, vmm) = (context.clone(), vmm.clone());
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         ApiError::new(Code::VmmStartFailed, format!("{what}: {error}"))
@@ -221,6 +219,7 @@ fn vmm_config(
         huge_pages: config.huge_pages,
         firmware: boot::firmware(&config.firmware_dirs, spec, boots(desired))?,
         suggest_firmware: false,
+        cd_first: false,
         cd_drive: boot::cd_drive(context, spec)?,
         // Without a kernel and without firmware, the VM boots from its first disk.
         kernel: image("kernel", &spec.kernel)?,

@@ -79,7 +79,7 @@ pub async fn firmware_that_is_installed_later_is_registered_and_boots_the_vm() {
 }
 
 pub async fn a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first() {
-    for (first, disks) in [(BootDevice::Disk, 1), (BootDevice::Cdrom, 0)] {
+    for (first, cd_first) in [(BootDevice::Disk, Value::Null), (BootDevice::Cdrom, json!(true))] {
         let world = World::new().await;
         std::fs::write(world.config.images_dir.join("setup.iso"), "a CD").unwrap();
         let _agent = world.agent().await;
@@ -91,7 +91,8 @@ pub async fn a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it
             json!([config["suggest_firmware"], config["firmware"]]),
             json!([true, null])
         );
-        assert_eq!(config["disks"].as_array().map_or(0, Vec::len), disks);
+        assert_eq!(config["disks"].as_array().map_or(0, Vec::len), 1);
+        assert_eq!(config["cd_first"], cd_first);
     }
 }
 

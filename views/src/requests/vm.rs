@@ -23,7 +23,8 @@ pub struct NewVm {
     pub memory_mib: u64,
     /// Boot mode. Default: `auto`, which is `direct` with a kernel, and until all controllers support firmware.
     pub boot: Option<BootMode>,
-    /// Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`.
+    /// Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`. If `disk` is omitted, it is tried
+    /// last.
     #[serde(default)]
     pub boot_order: Vec<BootDevice>,
     /// Device that the firmware tries first at the first boot only.

@@ -23,7 +23,7 @@ pub struct VmChange {
     /// Boot mode. Can be changed only while the VM is stopped.
     pub boot: Option<BootMode>,
     /// Devices that the firmware tries, in this order, from the next boot on; null or an empty list selects `disk`, then
-    /// `cdrom`.
+    /// `cdrom`. If `disk` is omitted, it is tried last.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub boot_order: Option<Vec<BootDevice>>,
     /// Device that the firmware tries first at the next boot only; null withdraws it.

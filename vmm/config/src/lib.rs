@@ -78,6 +78,10 @@ pub struct Config {
     /// or CD needs: `uefi_needed`, `bios_needed` or `firmware_needed`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suggest_firmware: bool,
+    /// With `suggest_firmware`: whether the CD comes before the disk. If the CD can be booted, the VM then fails with the
+    /// firmware for it even if its disk could be booted directly.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cd_first: bool,
     /// Its CD-ROM drive, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cd_drive: Option<CdConfig>,

@@ -38,7 +38,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use drover_migration::vm::Layout;
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, slots};
 use vm_memory::{Bytes, GuestAddress};
 
 use self::disk::firmware_needed;
@@ -157,16 +157,8 @@ impl Images {
                     from: None,
                 })
             }
-            Source::FirstDisk => read_disk(config, device_specs).map_err(|fault| {
-                if !config.suggest_firmware || fault.code != Code::BootNotFound {
-                    return fault;
-                }
-                let cd = device_specs.iter().find_map(|(_, spec)| match spec {
-                    DeviceSpec::CdDrive(Some(cd), _) => Some(cd as &dyn Storage),
-                    _ => None,
-                });
-                firmware_needed::explain(first_disk(device_specs).map(|disk| disk as _), cd, &fault.message)
-            }),
+            Source::FirstDisk if config.suggest_firmware => read_disk_or_suggest(config, device_specs),
+            Source::FirstDisk => read_disk(config, device_specs),
         }
     }
 }
@@ -182,10 +174,29 @@ pub struct Bootable {
     from: Option<String>,
 }
 
+/// The first disk, which is never the seed disk.
 fn first_disk(device_specs: &DeviceSpecs) -> Option<&Disk> {
-    device_specs.iter().find_map(|(_, spec)| match spec {
-        DeviceSpec::Disk(disk, _) => Some(disk),
+    device_specs.iter().find_map(|(slot, spec)| match spec {
+        DeviceSpec::Disk(disk, _) if *slot != Some(slots::SEED as usize) => Some(disk),
         _ => None,
+    })
+}
+
+/// [`read_disk`] for a VM that has not chosen its boot mode: the error names the firmware that it needs.
+fn read_disk_or_suggest(config: &Config, device_specs: &DeviceSpecs) -> Result<Bootable, ApiError> {
+    let disk = first_disk(device_specs).map(|disk| disk as &dyn Storage);
+    let cd = device_specs.iter().find_map(|(_, spec)| match spec {
+        DeviceSpec::CdDrive(Some(cd), _) => Some(cd as &dyn Storage),
+        _ => None,
+    });
+    if config.cd_first
+        && let Some(needed) = firmware_needed::for_cd(disk, cd)
+    {
+        return Err(needed);
+    }
+    read_disk(config, device_specs).map_err(|fault| match fault.code {
+        Code::BootNotFound => firmware_needed::explain(disk, cd, &fault.message),
+        _ => fault,
     })
 }
 

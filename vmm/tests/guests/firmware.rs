@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use drover_proto::Code;
 use drover_proto::v1::{OutcomeRequest, VmmState};
+use drover_proto::{Code, slots};
 use drover_vmm::machine::Machine;
 use serde_json::{Value, json};
 
@@ -82,7 +82,35 @@ fn a_firmware_moves_to_a_host_without_it_and_its_last_variable_outlives_the_rebo
         (text(target.console()), reason.code),
         ("0ab".to_owned(), Code::GuestReset.as_str().to_owned())
     );
-    boot(&world, 3, &configure, "r");
+
+    let other_build = world.path().join("other-variables.fd");
+    let template = std::fs::read(world.path().join("variables.fd")).unwrap();
+    std::fs::write(&other_build, template.repeat(2)).unwrap();
+    let refused = world.machine("host1", 3, |config| {
+        configure(config);
+        config["firmware"]["files"]["uefi"]["variables"] = json!(other_build);
+    });
+    let message = refused.info().reason.unwrap().message;
+    assert!(message.contains("install the same OVMF build"), "{message}");
+    drop(refused);
+    boot(&world, 4, &configure, "r");
+}
+
+#[test]
+fn the_seed_disk_is_not_the_boot_disk() {
+    needs_kvm!();
+    let world = World::new();
+    let path = world.path().join("disk.raw");
+    let mut disk = vec![0_u8; 1 << 20];
+    (disk[0], disk[510], disk[511]) = (0xeb, 0x55, 0xaa);
+    std::fs::write(&path, disk).unwrap();
+    for (epoch, slot, code) in [(1, 1, Code::BiosNeeded), (2, slots::SEED, Code::BootNotFound)] {
+        let machine = world.machine("host1", epoch, |config| {
+            (config["kernel"], config["suggest_firmware"]) = (Value::Null, true.into());
+            config["disks"] = json!([{"path": path, "slot": slot, "read_only": true}]);
+        });
+        assert_eq!(machine.info().reason.unwrap().code, code.as_str());
+    }
 }
 
 #[test]

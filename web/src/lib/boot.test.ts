@@ -15,5 +15,5 @@ test("only what differs is sent, so that a VM's user may choose the next boot", 
 });
 
 test("a direct boot is sent without an order", () => {
-  expect(bootChangeOf(BEFORE, { mode: "direct", order: "cdrom", once: "cdrom" })).toEqual({ boot: "direct" });
+  expect(bootChangeOf(BEFORE, { mode: "direct", order: "disk", once: "cdrom" })).toEqual({ boot: "direct" });
 });

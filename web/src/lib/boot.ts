@@ -14,14 +14,12 @@ const ORDERS = {
   "disk, cdrom": ["disk", "cdrom"],
   "cdrom, disk": ["cdrom", "disk"],
   disk: ["disk"],
-  cdrom: ["cdrom"],
 } satisfies Record<string, BootDevice[]>;
 
 export const BOOT_ORDERS = [
   ["disk, cdrom", "disks, then CD"],
   ["cdrom, disk", "CD, then disks"],
   ["disk", "disks only"],
-  ["cdrom", "CD only"],
 ] as const;
 
 export const NEXT_BOOTS = [

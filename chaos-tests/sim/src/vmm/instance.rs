@@ -248,7 +248,8 @@ impl Instance {
 
 /// Whether the VM can boot as it is configured. What the disk of a VM that has not chosen its mode needs is random.
 fn check_bootable(config: &Config) -> Result<(), ApiError> {
-    let has_disk = config.disks.iter().any(|disk| !disk.uefi_variables);
+    let has_disk = (config.disks.iter())
+        .any(|disk| !disk.uefi_variables && disk.slot != Some(drover_proto::slots::SEED));
     let has_cd = config.cd_drive.as_ref().is_some_and(|drive| drive.path.is_some());
     let code = match &config.firmware {
         Some(firmware) if firmware.files.is_none() => Code::FirmwareUnusable,

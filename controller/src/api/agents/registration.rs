@@ -64,6 +64,7 @@ pub(crate) async fn register_host(
         }
         if state.feature_level() < FIRMWARE {
             spec.firmware.clear();
+            spec.supports_firmware = false;
         }
         refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;

@@ -8,15 +8,18 @@
 //! The variables are an ordinary volume of the VM, so that fencing, snapshots and adoption cover them. Unlike other volumes,
 //! it is created and deleted with the VM.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use drover_proto::boot::Firmware;
-use drover_proto::v1::{BootMode, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
+use drover_proto::v1::{BootMode, Host, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
 use drover_proto::{ApiError, Code, slots};
 
 use super::devices::{assign_slots, check_changeable};
 use super::{Tx, reason};
 use crate::affinity::has_labels;
 use crate::fields::invalid;
-use crate::hosts::{check_pool, host_name};
+use crate::hosts::{check_pool, has_pool};
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
 use crate::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
@@ -64,19 +67,43 @@ pub(super) fn new_variables_name(
     })
 }
 
-/// The pool for the VM's variables: preferably one that it needs anyway.
+/// The hosts that could run the VM if they were up and empty.
+fn feasible_hosts<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Host> {
+    let could_run = |host: &&Host| {
+        has_labels(spec, host).is_ok()
+            && placement::check_feasible_on(state, spec, Purpose::Start, host).is_ok()
+    };
+    state.hosts().filter(could_run).collect()
+}
+
+/// The pool for the VM's variables: one that it needs anyway, or else the most common one on the hosts that could run it.
 fn variables_pool(state: &State, spec: &VmSpec) -> Result<String, ApiError> {
     let pool_of = |disk: &VmDisk| {
         let volume = state.volume(&disk.volume).filter(|volume| !volume.is_on_export());
         volume.map(|volume| &volume.pool)
     };
-    let hosts = state
-        .hosts()
-        .filter(|host| spec.host.is_empty() || host_name(host) == spec.host);
-    let offered = hosts.flat_map(|host| &host.spec).flat_map(|host| &host.pools);
-    let pool = (spec.disks.iter().filter(|disk| !disk.read_only).find_map(pool_of))
-        .or_else(|| spec.disks.iter().find_map(pool_of))
-        .or_else(|| offered.min_by_key(|pool| (*pool != POOL_DEFAULT, *pool)));
+    let needed = (spec.disks.iter().filter(|disk| !disk.read_only).find_map(pool_of))
+        .or_else(|| spec.disks.iter().find_map(pool_of));
+    if let Some(pool) = needed {
+        return Ok(pool.clone());
+    }
+    // Hosts that lack only the firmware count second: a VM can wait until it is installed.
+    let mut without_firmware = spec.clone();
+    without_firmware.clear_boot_options();
+    check_feasible(state, &without_firmware, Purpose::Start, None)?;
+    let now = feasible_hosts(state, spec);
+    let later = feasible_hosts(state, &without_firmware);
+    let rank =
+        |hosts: &[&Host], pool: &str| Reverse(hosts.iter().filter(|host| has_pool(host, pool)).count());
+    let offered = later
+        .iter()
+        .flat_map(|host| &host.spec)
+        .flat_map(|host| &host.pools);
+    let offered: BTreeSet<&String> = offered.collect();
+    // Of equal pools, the first by name wins.
+    let pool = offered
+        .into_iter()
+        .min_by_key(|pool| (rank(&now, pool), rank(&later, pool), *pool != POOL_DEFAULT));
     pool.cloned().ok_or_else(|| {
         let message = format!(
             "UEFI needs a pool for the variables of {}, but no host that could run it has one: add a pool to the agents' configuration, or choose the boot mode bios",
@@ -205,6 +232,7 @@ fn with_firmware(
         ..now.clone()
     };
     boot::check_kernel_options(&spec)?;
+    boot::check_memory(&spec)?;
     check_drive_slots(now, &spec, "spec.boot")?;
     let variables = add_variables(state, &mut spec)?;
     Ok((spec, variables))
@@ -245,6 +273,21 @@ impl Tx<'_> {
         self.state.volumes.insert(name.clone(), volume);
         let message = format!("{name} was created for the UEFI variables of {vm}");
         self.event("volume.created", format!("volume/{name}"), message);
+    }
+
+    /// Gives new variables to a VM with UEFI that has lost them in a restore of the cluster.
+    pub(super) fn replace_lost_variables(&mut self, name: &str) -> Result<(), ApiError> {
+        let vm = self.known_vm("name", name)?;
+        if occupies(vm) || vm.restore.is_some() {
+            return Ok(());
+        }
+        let mut spec = spec_of(vm).clone();
+        let variables = add_variables(self.state, &mut spec).map_err(|fault| fault.field("name"))?;
+        if variables.is_some() {
+            self.create_variables(name, variables);
+            self.vm_mut(name).spec = Some(spec);
+        }
+        Ok(())
     }
 
     /// Deletes the variables of `old`, a specification that no longer applies, unless a VM still has the volume.

@@ -3,7 +3,7 @@
 //! `UpdateVm` makes all checks of `ChangeVm`, `SetVmAvailability` and `SetVmMemory` before it stores anything. Those three
 //! remain for released clients and logs.
 
-use drover_proto::v1::{BootMode, ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec, Volume};
+use drover_proto::v1::{ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use super::availability::check_availability;
@@ -42,8 +42,7 @@ impl Tx<'_> {
         check_drive_slots(now, &spec, if now.boot == spec.boot { "cdrom" } else { "boot" })?;
         self.check_boot_change(now, &spec)
             .map_err(with_field_of_request)?;
-        // A VM that has lost its variables, after a restore of the cluster, gets new ones by asking for UEFI again.
-        let variables = match asked.boot() == BootMode::Uefi && !occupies(vm) && vm.restore.is_none() {
+        let variables = match now.boot != spec.boot {
             true => add_variables(self.state, &mut spec).map_err(with_field_of_request)?,
             false => None,
         };

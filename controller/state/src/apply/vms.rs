@@ -106,8 +106,9 @@ impl Tx<'_> {
     pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
         check_not_deleting("name", vm)?;
-        let state = vm.state();
-        if vm.desired_running && state != VmState::Failed {
+        let (state, is_desired) = (vm.state(), vm.desired_running);
+        self.replace_lost_variables(name)?;
+        if is_desired && state != VmState::Failed {
             return Ok(self.vm_response(name, true));
         }
         let vm = self.vm_mut(name);

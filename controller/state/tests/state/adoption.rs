@@ -173,6 +173,33 @@ fn the_variables_and_the_cd_that_a_vm_got_after_the_backup_are_adopted() {
 }
 
 #[test]
+fn a_vm_whose_variables_were_deleted_after_the_backup_starts_with_new_ones() {
+    let mut lost = with_one();
+    lost.ok(Kind::RegisterHost(host_with_firmware("host1")));
+    end(&mut lost, "one", stop);
+    lost.ok(update("one", |asked| {
+        asked.set_boot(drover_proto::v1::BootMode::Uefi);
+        asked.kernel = Some(String::new());
+    }));
+    lost.ok(start("one"));
+    lost.run("one", "host1");
+    let backup = lost.state.clone();
+    end(&mut lost, "one", delete);
+    let gone = PoolVolume {
+        files: Vec::new(),
+        ..folder(&backup, "one-efivars")
+    };
+    let mut c = restored(&backup, &lost);
+    report_pool(&mut c, "host1", vec![gone]);
+    recover(&mut c, &HOSTS, &lost);
+    let has_variables = |c: &Cluster| c.vm("one").spec.as_ref().unwrap().variables_volume().is_some();
+    assert!(!has_variables(&c));
+    c.ok(start("one"));
+    assert!(has_variables(&c));
+    assert_ne!(content(&c.state, "one-efivars"), content(&backup, "one-efivars"));
+}
+
+#[test]
 fn a_deleted_vm_is_held_and_its_successor_keeps_the_volume() {
     for hosts in [["host1", "host2", "host3"], ["host3", "host2", "host1"]] {
         let mut old = with_one();

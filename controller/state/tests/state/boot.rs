@@ -352,6 +352,71 @@ fn the_variables_get_a_free_name_and_a_pool_that_the_vm_needs_anyway() {
 }
 
 #[test]
+fn without_a_disk_the_variables_go_to_the_most_common_pool_of_suitable_hosts() {
+    let pool_with = |change: fn(&mut HostSpec)| {
+        let mut c = cluster();
+        register(&mut c, "host1", |host| host.pools = vec!["local".into()]);
+        for host in ["host2", "host3"] {
+            register(&mut c, host, |host| {
+                host.pools = vec!["shared".into()];
+                change(host);
+            });
+        }
+        c.ok(new_vm(BootMode::Uefi, |spec| spec.disks.clear()));
+        c.state.volume("vm1-efivars").unwrap().pool.clone()
+    };
+    assert_eq!(pool_with(|_| ()), "shared");
+    assert_eq!(pool_with(|host| host.firmware.clear()), "local");
+    assert_eq!(
+        pool_with(|host| host.capacity.as_mut().unwrap().memory_mib = 128),
+        "local"
+    );
+}
+
+#[test]
+fn uefi_needs_128_mib_and_auto_takes_bios_with_less() {
+    let mut c = cluster();
+    let fault = c.fault(new_vm(BootMode::Uefi, |spec| spec.memory_mib = 127));
+    assert_eq!(fault.field, "spec.memory_mib");
+    c.ok(new_vm(BootMode::Auto, |spec| spec.memory_mib = 127));
+    assert_eq!(c.fault(set_mode(BootMode::Uefi)).field, "memory_mib");
+    begin_run(&mut c);
+    let mut only_uefi = c.clone();
+    only_uefi.ok(fails(&c, Code::UefiNeeded));
+    let why = only_uefi.vm("vm1").reason.as_ref().unwrap();
+    assert!(why.message.contains("UEFI needs 128 MiB"), "{why:?}");
+    c.ok(fails(&c, Code::FirmwareNeeded));
+    assert_eq!(spec(&c).boot(), BootMode::Bios);
+}
+
+#[test]
+fn auto_prefers_a_host_that_can_suggest_firmware() {
+    let changes: [fn(&mut HostSpec); 2] = [
+        |host| host.device_model = 10,
+        |host| host.supports_firmware = false,
+    ];
+    for make_old in changes {
+        let mut c = cluster_with(make_old);
+        c.ok(new_vm(BootMode::Auto, |_| ()));
+        assert_eq!(select_host(&c.state, spec(&c), Purpose::Start).unwrap(), "host1");
+        register(&mut c, "host3", |_| ());
+        assert_eq!(select_host(&c.state, spec(&c), Purpose::Start).unwrap(), "host3");
+    }
+}
+
+#[test]
+fn an_iso_image_on_an_old_agent_asks_for_an_upgrade() {
+    let mut c = cluster_with(|host| {
+        host.supports_firmware = false;
+        host.images
+            .iter_mut()
+            .for_each(|image| image.kind = "disk".into());
+    });
+    let fault = c.fault(new_vm(BootMode::Auto, |spec| spec.cdrom = "setup.iso".into()));
+    assert!(fault.message.contains("upgrade the agent"), "{fault}");
+}
+
+#[test]
 fn the_variables_belong_to_the_cluster() {
     let mut c = cluster();
     c.ok(new_vm(BootMode::Uefi, |spec| spec.disks[0].uefi_variables = true));
@@ -481,7 +546,8 @@ fn only_a_boot_needs_the_firmware_and_every_run_the_device_model_and_the_cd() {
     let mut c = running(BootMode::Uefi);
     let id = snapshot(&mut c, "before");
     type Change = fn(&mut HostSpec);
-    let changes: [(Change, &str); 4] = [
+    let changes: [(Change, &str); 5] = [
+        (|host| host.supports_firmware = false, "upgrade the agent"),
         (|host| host.device_model = 10, "need 11"),
         (
             |host| host.images.retain(|image| image.kind != "iso"),

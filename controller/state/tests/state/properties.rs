@@ -878,6 +878,7 @@ fn cluster() -> State {
     // VMs can migrate to the third one, unless they have a CD.
     cluster.ok(Kind::RegisterHost(HostSpec {
         device_model: 11,
+        supports_firmware: true,
         ..host_spec("host3")
     }));
     cluster.state

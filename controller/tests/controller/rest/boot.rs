@@ -19,6 +19,7 @@ async fn an_operator_of_some_vms_creates_one_with_uefi_and_changes_its_cd_and_bo
     let mut spec = v1::HostSpec {
         pools: vec!["default".into()],
         device_model: 11,
+        supports_firmware: true,
         firmware: vec!["uefi".into()],
         ..host_spec("host1", "127.0.0.1:1")
     };
@@ -46,7 +47,7 @@ async fn an_operator_of_some_vms_creates_one_with_uefi_and_changes_its_cd_and_bo
         json!(keys.map(|key| vm["spec"][key].clone()))
     };
 
-    let new = json!({"name": "web", "memory_mib": 64, "labels": ["team=web"], "boot": "uefi", "cdrom": "setup.iso"});
+    let new = json!({"name": "web", "memory_mib": 128, "labels": ["team=web"], "boot": "uefi", "cdrom": "setup.iso"});
     assert_eq!(
         boot(ada.post("/vms", new).await.done()),
         json!(["uefi", ["disk", "cdrom"], null, "setup.iso", "web-efivars", []])
@@ -54,7 +55,7 @@ async fn an_operator_of_some_vms_creates_one_with_uefi_and_changes_its_cd_and_bo
     let change = json!({"cdrom": null, "boot_order": ["cdrom"], "boot_once": "disk"});
     assert_eq!(
         boot(ada.patch("/vms/web", change).await.done()),
-        json!(["uefi", ["cdrom"], "disk", null, "web-efivars", []])
+        json!(["uefi", ["cdrom", "disk"], "disk", null, "web-efivars", []])
     );
     let change = json!({"boot_order": null, "boot_once": null});
     assert_eq!(

@@ -23,7 +23,8 @@ pub struct BootArgs {
     /// ISO image for the CD-ROM drive (see `ctl image list`)
     #[arg(long, value_name = "IMAGE", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = BOOT)]
     pub cdrom: Option<String>,
-    /// Devices that the firmware tries, in this order: disk, cdrom or both; disk,cdrom for a new VM
+    /// Devices that the firmware tries, in this order: disk, cdrom or both; disk,cdrom for a new VM. cdrom alone
+    /// means cdrom,disk
     #[arg(long, value_enum, hide_possible_values = true, value_delimiter = ',', value_name = "DEVICES", help_heading = BOOT)]
     pub boot_order: Vec<BootDevice>,
     /// Device that the firmware tries first at the next boot only: disk or cdrom

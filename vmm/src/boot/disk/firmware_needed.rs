@@ -30,6 +30,28 @@ struct Loaders {
     is_windows: bool,
 }
 
+impl Loaders {
+    fn of(storage: Option<&dyn Storage>, find: fn(&Window<'_>) -> Self) -> Self {
+        storage.map_or_else(Self::default, |storage| {
+            find(&BoundedStorage::new(storage).whole())
+        })
+    }
+
+    fn can_boot(self) -> bool {
+        (self.uefi || self.bios) && !self.is_windows
+    }
+
+    /// The error that asks for the firmware of these loaders on `what`.
+    fn needed(self, what: &str) -> ApiError {
+        let (code, firmware) = match (self.uefi, self.bios) {
+            (true, true) => (Code::FirmwareNeeded, "UEFI or BIOS"),
+            (true, false) => (Code::UefiNeeded, "UEFI"),
+            (false, _) => (Code::BiosNeeded, "BIOS"),
+        };
+        ApiError::new(code, format!("the {what} boots by {firmware}")).field("boot")
+    }
+}
+
 fn on_disk(disk: &Window<'_>) -> Loaders {
     let partitions = partitions::read(disk);
     let contents = partitions.iter().take(PARTITIONS_MAX);
@@ -71,14 +93,8 @@ fn on_cd(cd: &Window<'_>) -> Loaders {
 /// The error of a VM that cannot boot directly, for the reason `direct`: the firmware that its first disk needs, or else its
 /// CD; `boot_not_found` if none would help.
 pub fn explain(disk: Option<&dyn Storage>, cd: Option<&dyn Storage>, direct: &str) -> ApiError {
-    let look = |storage: Option<&dyn Storage>, at: fn(&Window<'_>) -> Loaders| {
-        storage.map_or_else(Loaders::default, |storage| {
-            at(&BoundedStorage::new(storage).whole())
-        })
-    };
-    let (on_disk, on_cd) = (look(disk, on_disk), look(cd, on_cd));
-    let can_boot = |loaders: &Loaders| (loaders.uefi || loaders.bios) && !loaders.is_windows;
-    let (what, loaders) = match (can_boot(&on_disk), can_boot(&on_cd)) {
+    let (on_disk, on_cd) = (Loaders::of(disk, on_disk), Loaders::of(cd, on_cd));
+    let (what, loaders) = match (on_disk.can_boot(), on_cd.can_boot()) {
         // A disk that takes either firmware leaves the choice to the CD.
         (true, true) if on_disk.uefi && on_disk.bios => ("CD", on_cd),
         (true, _) => ("disk", on_disk),
@@ -95,12 +111,22 @@ pub fn explain(disk: Option<&dyn Storage>, cd: Option<&dyn Storage>, direct: &st
             return ApiError::new(Code::BootNotFound, message).field("disks");
         }
     };
-    let (code, firmware) = match (loaders.uefi, loaders.bios) {
-        (true, true) => (Code::FirmwareNeeded, "UEFI or BIOS"),
-        (true, false) => (Code::UefiNeeded, "UEFI"),
-        (false, _) => (Code::BiosNeeded, "BIOS"),
+    loaders.needed(what)
+}
+
+/// The error of a VM whose CD comes first: the firmware that boots both the CD and the disk, or else the CD. `None` if the
+/// CD cannot be booted.
+pub fn for_cd(disk: Option<&dyn Storage>, cd: Option<&dyn Storage>) -> Option<ApiError> {
+    let (on_disk, on_cd) = (Loaders::of(disk, on_disk), Loaders::of(cd, on_cd));
+    let common = Loaders {
+        uefi: on_disk.uefi && on_cd.uefi,
+        bios: on_disk.bios && on_cd.bios,
+        ..on_disk
     };
-    ApiError::new(code, format!("the {what} boots by {firmware}")).field("boot")
+    on_cd.can_boot().then(|| match common.can_boot() {
+        true => common.needed("CD, like the disk,"),
+        false => on_cd.needed("CD"),
+    })
 }
 
 #[cfg(test)]
@@ -166,6 +192,20 @@ mod tests {
             assert_eq!(explained(&disk, &cd).code, code);
         }
         assert!(explained(&blank, &[]).message.contains("ctl vm insert"));
+    }
+
+    #[test]
+    fn a_cd_that_comes_first_takes_the_disks_firmware_if_it_can() {
+        let needed = |disk: &[u8], cd: &[u8]| for_cd(Some(&disk), Some(&cd)).map(|fault| fault.code);
+        let bios_disk = disk(b"\xeb\x63", 0x83, b"XFSB");
+        let either = cd(&[PLATFORM_BIOS, PLATFORM_UEFI], b"");
+        assert_eq!(needed(&bios_disk, &either), Some(Code::BiosNeeded));
+        assert_eq!(
+            needed(&bios_disk, &cd(&[PLATFORM_UEFI], b"")),
+            Some(Code::UefiNeeded)
+        );
+        assert_eq!(needed(&[0; 4096], &either), Some(Code::FirmwareNeeded));
+        assert_eq!(needed(&bios_disk, &cd(&[], b"")), None);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use drover_migration::vm::Layout;
+use drover_proto::boot::check_uefi_memory;
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{Config, FirmwareConfig, FirmwareFiles};
 
@@ -31,8 +32,6 @@ use crate::memory::{FIRMWARE, KVM_PAGES, Memory};
 const REGION_BYTES: usize = (FIRMWARE.end - FIRMWARE.start) as usize;
 /// The largest BIOS: it is copied to the 256 KiB below 1 MiB.
 const BIOS_BYTES_MAX: usize = 256 << 10;
-/// With less memory OVMF hangs without a message, MiB.
-const UEFI_MEMORY_MIB_MIN: u64 = 128;
 /// The signature in the header of a firmware volume, which both of OVMF's files begin with, and its offset.
 const VOLUME_SIGNATURE: (&[u8], usize) = (b"_FVH", 40);
 
@@ -123,7 +122,7 @@ impl Files {
         })?;
         match stored {
             Some(stored) if stored.len() != first.len() => Err(unusable(format!(
-                "the VM's UEFI variables have {} bytes, but this host's OVMF is built for {} ({}); start the VM on a host with the OVMF of its first boot",
+                "the VM's UEFI variables have {} bytes, but this host's OVMF is built for {} ({}); install the same OVMF build on all hosts, pin the VM to a host with its build, or discard the variables: set the boot mode bios, detach their volume, and set uefi again",
                 stored.len(),
                 first.len(),
                 self.second.path.display()
@@ -143,13 +142,7 @@ impl Files {
         let mut files = description(config, memory);
         let mut add = |name: &str, content: &[u8]| files.insert(name.to_owned(), content.to_vec());
         let image = if self.is_uefi {
-            if config.memory_mib < UEFI_MEMORY_MIB_MIN {
-                let message = format!(
-                    "the VM has {} MiB of memory, but UEFI needs {UEFI_MEMORY_MIB_MIN}: give it more",
-                    config.memory_mib
-                );
-                return Err(ApiError::new(Code::InvalidArgument, message).field("memory_mib"));
-            }
+            check_uefi_memory("memory_mib", config.memory_mib)?;
             let variables = self.variables(stored)?;
             let code = self.code.read(REGION_BYTES - variables.len(), VOLUME_SIGNATURE)?;
             let start = REGION_BYTES - variables.len() - code.len();

@@ -56,6 +56,7 @@ pub fn host_spec(name: &str) -> HostSpec {
 pub fn host_with_firmware(name: &str) -> HostSpec {
     let mut spec = HostSpec {
         device_model: 11,
+        supports_firmware: true,
         firmware: vec!["bios".into(), "uefi".into()],
         ..host_spec(name)
     };
