@@ -15,6 +15,7 @@ mod context;
 mod dev;
 mod failure;
 mod help;
+mod interrupt;
 mod output;
 mod setup;
 mod support;

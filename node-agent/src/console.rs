@@ -13,7 +13,7 @@ use drover_proto::v1::{
     ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, HostChecks, ImportImageRequest,
     InspectHostRequest, InspectHostResponse, LookAtExportRequest, LookAtExportResponse, ProbeHostRequest,
     ReadConsoleRequest, ReadConsoleResponse, RemoveImageRequest, RemoveImageResponse, StoreImageResponse,
-    WriteConsoleRequest, WriteConsoleResponse,
+    VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -24,6 +24,7 @@ use crate::checks;
 use crate::context::Context;
 use crate::image_transfer;
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle};
+use crate::volume_export;
 
 /// Longest time that a reader may wait for console output, ms.
 const WAIT_MS_MAX: u32 = 30_000;
@@ -199,6 +200,17 @@ impl Agent for Console {
         self.only_controllers(&request)?;
         let existed = self.context.storage.remove_image(&request.get_ref().name).await?;
         Ok(Response::new(RemoveImageResponse { existed }))
+    }
+
+    type ExportVolumeStream = volume_export::ResponseStream;
+
+    async fn export_volume(
+        &self,
+        request: Request<VolumeContent>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        self.only_controllers(&request)?;
+        let responses = volume_export::export(&*self.context.storage, request.into_inner()).await?;
+        Ok(Response::new(responses))
     }
 
     async fn forecast(&self, request: Request<ForecastRequest>) -> Result<Response<Forecast>, Status> {

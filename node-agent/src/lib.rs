@@ -47,6 +47,7 @@ pub mod supervisor;
 pub mod vmm;
 pub mod vmm_handle;
 pub mod vmm_id;
+mod volume_export;
 
 pub use agent::{Agent, AgentError};
 pub use config::Config;

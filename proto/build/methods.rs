@@ -15,7 +15,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
         let operation = Options::of(pool, "operation", name, &method.options())?;
         code += &marker(&method, &operation)?;
         write!(all, "{name}::METHOD, ")?;
-        if !method.is_client_streaming() {
+        if !method.is_client_streaming() && !method.is_server_streaming() {
             write!(unary, "{name} {}, ", name.to_snake_case())?;
         }
         match operation.word("scope").as_str() {

@@ -75,6 +75,9 @@ pub const BEFORE_IMPORT: &str = "agent.before_fill";
 /// See [`BEFORE_IMPORT`].
 pub const AFTER_IMPORT: &str = "agent.after_fill";
 
+/// The agent's point before it sends the last response of a volume's export.
+pub const BEFORE_EXPORT_END: &str = "agent.before_export_end";
+
 /// The agent's point between the copy of a restored VM's disks and the start of its VMM.
 pub const AFTER_RESTORE_COPY: &str = "agent.after_restore_copy";
 

@@ -49,6 +49,7 @@ mod socket;
 mod sso;
 mod unread_body;
 mod vms;
+mod volume_export;
 mod volumes;
 mod web;
 
@@ -102,6 +103,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("hosts", hosts::routes()),
         ("hosts", bmc::routes()),
         ("volumes", volumes::routes()),
+        ("volumes", volume_export::routes()),
         ("networks", networks::routes()),
         ("images", images::routes()),
         ("snapshots", snapshots::routes()),

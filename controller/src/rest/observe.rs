@@ -17,6 +17,7 @@ use super::Rest;
 use super::error::RestError;
 use super::file_body::is_upload;
 use super::unread_body::discard_when_dropped;
+use super::volume_export::is_export;
 use crate::request_id;
 
 /// How long an answer may take to begin; streams go on after that.
@@ -71,9 +72,10 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     response
 }
 
-/// gRPC has limits of its own. An upload is answered only after its last byte, and ends when it stalls.
+/// gRPC has limits of its own. An upload is answered only after its last byte, and an export only after its
+/// volume was scanned; both end when they stall.
 fn time_limit(request: &Request) -> Option<Duration> {
-    let is_limited = request.uri().path().starts_with("/api/") && !is_upload(request);
+    let is_limited = request.uri().path().starts_with("/api/") && !is_upload(request) && !is_export(request);
     is_limited.then_some(ANSWER_TIMEOUT)
 }
 
@@ -114,11 +116,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_uploads_and_grpc_have_no_time_limit() {
+    fn only_uploads_exports_and_grpc_have_no_time_limit() {
         for (method, path, is_limited) in [
             ("POST", "/drover.v1.Controller/ImportImage", false),
             ("POST", "/api/v1/images/a.raw", false),
             ("POST", "/api/v1/cluster/restore", false),
+            ("GET", "/api/v1/volumes/data/content", false),
+            ("GET", "/api/v1/volumes/content", true),
             ("DELETE", "/api/v1/images/a.raw", true),
             ("POST", "/api/v1/vms", true),
         ] {

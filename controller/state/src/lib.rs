@@ -53,6 +53,7 @@ mod subjects;
 mod validate;
 mod vm_checks;
 mod vm_uuid;
+mod volume_content;
 mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
@@ -79,6 +80,7 @@ pub use state_codec::DecodeError;
 pub use subjects::action_and_subject;
 pub use validate::export;
 pub use vm_uuid::uuid_of;
+pub use volume_content::{check_content_unchanged, content_hosts, exported_snapshot, volume_content};
 pub use volumes::{check_nbd_support, is_importing};
 
 /// Checks the name of a new image by the rule for the images of VMs and volumes.

@@ -471,6 +471,29 @@ impl Agent for Console {
         }))
     }
 
+    type ExportVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::ExportVolumeResponse, Status>> + Send>>;
+
+    /// Sends the file "qcow2", but the end of the volume `slow` only after [`EXPORT_MAY_END`].
+    async fn export_volume(
+        &self,
+        request: Request<v1::VolumeContent>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        let is_slow = request.into_inner().volume.unwrap().name == "slow";
+        let parts = [(0, "", ""), (5, "qc", ""), (5, "ow2", "digest")];
+        let respond = move |(file_bytes, data, blake3): (u64, &'static str, &'static str)| async move {
+            if is_slow && !blake3.is_empty() {
+                EXPORT_MAY_END.notified().await;
+            }
+            Ok(v1::ExportVolumeResponse {
+                file_bytes,
+                data: data.into(),
+                blake3: blake3.into(),
+                ..Default::default()
+            })
+        };
+        Ok(Response::new(Box::pin(tokio_stream::iter(parts).then(respond))))
+    }
+
     /// Takes everything, but knows no image `full`.
     async fn store_image(
         &self,
@@ -521,6 +544,7 @@ impl Agent for Console {
 /// The agents here tell when the input of a connection to this port has ended.
 pub const NOTED_PORT: u32 = 8;
 pub static INPUT_ENDED: Notify = Notify::const_new();
+pub static EXPORT_MAY_END: Notify = Notify::const_new();
 
 /// Serves [`Console`] with the certificate of `host`; the address.
 pub async fn serve_console(cluster: &Cluster, host: &str) -> String {

@@ -1,4 +1,4 @@
-//! The calls with streams: to ports of guests, and of images.
+//! The calls with streams: to ports of guests, of images, and of volumes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,6 +14,9 @@ use crate::failure::{CliError, Exit, Result};
 
 /// How long a guest may take to answer, and everybody between.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a controller may take to find a host that can read a volume.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A stream to a port of a guest.
 pub struct Stream {
@@ -53,6 +56,18 @@ impl Client {
         let mut grpc = ControllerClient::new(peer.service.clone());
         let answer = grpc.import_image(ReceiverStream::new(pieces)).await;
         Ok(answer.map_err(|status| broken(&status))?.into_inner())
+    }
+
+    /// The stream of a volume's content.
+    pub async fn export_volume(
+        &self,
+        request: &v1::ExportVolumeRequest,
+    ) -> Result<Streaming<v1::ExportVolumeResponse>> {
+        let ask = |service: Service| -> Attempt<Streaming<v1::ExportVolumeResponse>> {
+            let request = request.clone();
+            Box::pin(async move { ControllerClient::new(service).export_volume(request).await })
+        };
+        self.call(RetryPolicy::default(), EXPORT_TIMEOUT, &ask).await
     }
 }
 

@@ -17,6 +17,7 @@ pub mod token;
 pub mod user;
 pub mod vm;
 pub mod volume;
+pub mod volume_export;
 
 use std::path::PathBuf;
 use std::time::Instant;

@@ -1,11 +1,11 @@
-//! `ctl volume create|resize|list|delete`.
+//! `ctl volume create|resize|list|delete`; `export` is in [`volume_export`].
 
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
-use super::Session;
+use super::{Session, volume_export};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::parse_mib;
@@ -27,6 +27,8 @@ pub enum VolumeCommand {
     /// List volumes and the VMs that use them
     #[command(alias = "ls")]
     List,
+    /// Save a volume of a stopped VM, or of a snapshot, as a qcow2 file
+    Export(volume_export::ExportArgs),
     /// Delete a volume and its data, unless a VM uses it or a snapshot needs it; an NBD export keeps its data
     #[command(alias = "rm")]
     Delete {
@@ -95,6 +97,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
             space.lines().iter().for_each(|line| session.out.note(line));
             Ok(())
         }
+        VolumeCommand::Export(args) => volume_export::run(session, &args).await,
         VolumeCommand::Delete { volume, keep_data } => {
             let view = delete(session, &volume, !keep_data).await?;
             let VolumeView { name, pool, .. } = &view;
@@ -154,7 +157,8 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
     Ok(())
 }
 
-async fn delete(session: &Session, name: &str, remove_content: bool) -> Result<VolumeView> {
+/// Deletes a volume, with or without its data.
+pub async fn delete(session: &Session, name: &str, remove_content: bool) -> Result<VolumeView> {
     let request = v1::DeleteVolumeRequest {
         request_id: String::new(),
         name: name.to_owned(),
@@ -182,7 +186,7 @@ async fn warn_if_promised(session: &Session, changed: &VolumeView) {
 }
 
 /// Waits until the image is copied into the volume. Ctrl-C ends that, and deletes the volume.
-async fn imported(session: &Session, created: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
+pub async fn imported(session: &Session, created: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
     let name = &created.name;
     let ask = async || {
         let mut views = session.client.volumes().await?.into_iter().map(VolumeView::from);

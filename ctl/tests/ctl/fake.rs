@@ -95,6 +95,8 @@ pub struct State {
     pub images: Vec<(v1::ImportImageRequest, Vec<u8>)>,
     /// What becomes of an image on the hosts, when it is imported or deleted.
     pub on_hosts: Vec<v1::ImageOnHost>,
+    /// The responses to each export of a volume. The stream then stays open.
+    pub export: Vec<Result<v1::ExportVolumeResponse, ApiError>>,
     /// Users that were created, each with its password.
     pub users: Vec<(v1::User, String)>,
     /// Changes of users.
@@ -1100,6 +1102,14 @@ impl Controller for Service {
             .images
             .push((first, content));
         Ok(Response::new(answer))
+    }
+
+    type ExportVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::ExportVolumeResponse, Status>> + Send>>;
+
+    async fn export_volume(&self, _: Request<v1::ExportVolumeRequest>) -> Answer<Self::ExportVolumeStream> {
+        let responses = tokio_stream::iter(self.enter("export_volume", "")?.export.clone());
+        let responses = responses.map(|response| response.map_err(Status::from));
+        Ok(Response::new(Box::pin(responses.chain(tokio_stream::pending()))))
     }
 
     async fn note_import(&self, _: Request<v1::NoteImportRequest>) -> Answer<v1::NoteImportResponse> {

@@ -25,4 +25,5 @@ mod support;
 mod terminal;
 mod vm;
 mod volume;
+mod volume_export;
 mod wait;

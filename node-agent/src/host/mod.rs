@@ -10,6 +10,7 @@ pub mod image_store;
 pub mod owner;
 pub mod pools;
 pub mod process;
+pub mod qcow2_export;
 pub mod raw_disk;
 pub mod seed;
 pub mod snapshots;

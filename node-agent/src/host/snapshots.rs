@@ -41,6 +41,19 @@ pub fn disk_name(slot: u32) -> String {
     format!("disk-{slot}.raw")
 }
 
+/// Opens the content of the disk in `slot` for reading. It must have `size_bytes`.
+pub fn open_disk(folder: &Path, slot: u32, size_bytes: u64) -> io::Result<File> {
+    let path = folder.join(disk_name(slot));
+    let named = |what: String| io::Error::other(format!("{}: {what}", path.display()));
+    let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
+    match opened.map_err(|error| named(error.to_string()))? {
+        (bytes, file) if bytes == size_bytes => Ok(file),
+        (bytes, _) => Err(named(format!(
+            "it has {bytes} bytes, but the volume had {size_bytes}"
+        ))),
+    }
+}
+
 /// Creates the folder unless it exists.
 pub fn make(pool: &Path, cluster: &str, id: &str) -> io::Result<PathBuf> {
     let folder = folder(pool, cluster, id)?;

@@ -51,6 +51,9 @@ fn content_of(file: &str) -> Option<u64> {
 const WRITER: &str = "writer";
 /// Locked while a file grows on storage that cannot do that in one step.
 const GROW_LOCK: &str = "grows";
+/// The problem of a volume whose file must exist.
+const MISSING: &str =
+    "the file is missing, but the volume was used before: is the pool's storage mounted on this host?";
 
 /// The files of a volume that a VMM opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -266,6 +269,36 @@ pub fn import_image(
     Err(not_desired())
 }
 
+/// Opens the volume's file for reading and changes nothing; blocks on storage. `None`: no VM has needed the file yet. The
+/// file is shorter than the volume if no VM has used it since a resize.
+///
+/// # Errors
+/// `disk_unusable`, with the reason.
+pub fn open_content(pool: &Path, volume: &Volume) -> Result<Option<File>, ApiError> {
+    let path = path(pool, volume);
+    let unusable = |what: &str| unusable(volume, &path, what).field("volume");
+    let failed = |error: io::Error| unusable(&explained(&error));
+    if !is_name(&volume.name) {
+        return Err(unusable("invalid volume name"));
+    }
+    let least = match volume.initial_bytes {
+        0 => volume.size_bytes,
+        bytes => bytes,
+    };
+    match probe(&path).map_err(failed)? {
+        Some(Found::File(bytes)) if (least..=volume.size_bytes).contains(&bytes) => {
+            File::open(&path).map(Some).map_err(failed)
+        }
+        Some(Found::File(bytes)) => Err(unusable(&format!(
+            "the file has {bytes} bytes, but the volume has {}",
+            volume.size_bytes
+        ))),
+        Some(Found::Other) => Err(unusable("not a regular file")),
+        None if volume.initialized || !volume.image.is_empty() => Err(unusable(MISSING)),
+        None => Ok(None),
+    }
+}
+
 /// The volumes in the folder of the pool `name`, for a cluster that was restored; blocks on storage. Changes nothing.
 ///
 /// # Errors
@@ -361,8 +394,7 @@ pub fn ensure(pool: &Path, volume: &Volume, host: &str, creator: &VmmId) -> Resu
     let mut found = probe(&path).map_err(failed)?;
     if found.is_none() {
         if volume.initialized || !volume.image.is_empty() || creator.migration().is_some() {
-            let why = "the file is missing, but the volume was used before: is the pool's storage mounted on this host?";
-            return Err(unusable(why.to_owned()));
+            return Err(unusable(MISSING.to_owned()));
         }
         let numbered = || match volume.content_id {
             0 => numbered_content(pool, volume),

@@ -6,6 +6,7 @@
 mod processes;
 mod storage;
 
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
     HostCapacity, HostCheck, HostSpec, ImportImageRequest, LookAtExportResponse, PoolStatus, PoolVolume,
-    ProbeHostRequest, Reason, Removal, Snapshot, StartOutgoingRequest, Volume,
+    ProbeHostRequest, Reason, Removal, Snapshot, StartOutgoingRequest, Volume, VolumeContent,
 };
 use drover_vmm_config::{Config as VmmConfig, SandboxConfig};
 use tokio::sync::mpsc;
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 
 use self::processes::LinuxProcesses;
 pub use self::storage::LinuxStorage;
+pub(crate) use self::storage::blocking;
 use crate::checks::LinuxInspector;
 use crate::config::Config;
 use crate::host::convert::confined::Confinement;
@@ -230,6 +232,9 @@ pub trait Storage: Send + Sync {
         creator: &VmmId,
         may_continue: MayContinue,
     ) -> Result<(), ApiError>;
+
+    /// Opens a volume's file, or its copy in a snapshot, for reading. See [`crate::host::volumes::open_content`].
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<File>, ApiError>;
 
     /// The path of the snapshot's folder.
     fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;

@@ -1,12 +1,13 @@
 //! [`Storage`] on Linux: finds the folders, and runs the file operations of [`crate::host`] on threads, because storage may
 //! hang.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_proto::v1::{
-    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{OnceCell, mpsc};
@@ -40,7 +41,7 @@ pub struct LinuxStorage {
 }
 
 /// Runs work that blocks on storage.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let ended = spawn_blocking(work).await;
@@ -204,6 +205,23 @@ impl Storage for LinuxStorage {
             let folder = pool.claim(Code::DiskUnusable)?;
             volumes::restore_content(folder, &volume, &source, (&config.name, &creator), &*may_continue)
                 .map(drop)
+        })
+        .await
+    }
+
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<File>, ApiError> {
+        let volume = content.volume.clone().unwrap_or_default();
+        let pool = self.pool_of_volume(&volume)?;
+        let (config, id, slot) = (self.config.clone(), content.snapshot.clone(), content.slot);
+        blocking(move || {
+            let pool = pool.claim(Code::DiskUnusable)?;
+            if id.is_empty() {
+                return volumes::open_content(pool, &volume);
+            }
+            snapshots::folder(pool, &config.cluster_id, &id)
+                .and_then(|folder| snapshots::open_disk(&folder, slot, volume.size_bytes))
+                .map(Some)
+                .map_err(|error| ApiError::new(Code::SnapshotDamaged, error.to_string()))
         })
         .await
     }

@@ -243,6 +243,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("resize::"),
             cluster!("sandbox::"),
             cluster!("snapshots::"),
+            cluster!("volume_export::"),
             cluster!("volumes::"),
         ]),
     },

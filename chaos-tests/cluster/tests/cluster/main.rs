@@ -32,11 +32,13 @@ mod released;
 mod resize;
 mod restarts;
 mod sandbox;
+mod scratch;
 mod snapshots;
 mod soak;
 mod switchover;
 mod tour;
 mod upgrade;
+mod volume_export;
 mod volumes;
 
 use drover_capabilities::{Capability, require};

@@ -17,7 +17,7 @@ use drover_node_agent::inventory::images::Images;
 use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
-    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
@@ -118,6 +118,10 @@ impl Storage for Folders {
         self.real
             .restore_content(volume, source, creator, may_continue)
             .await
+    }
+
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<fs::File>, ApiError> {
+        self.real.open_content(content).await
     }
 
     fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use drover_proto::rpc::{self, Rpc};
-use drover_proto::v1::{Role, UpdateVmRequest, Vm, VmSpec};
+use drover_proto::v1::{Role, Snapshot, UpdateVmRequest, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 use drover_state::limits::{DISKS_MAX, NICS_MAX};
-use drover_state::{State, changed_labels, labels_of_snapshot};
+use drover_state::{State, changed_labels, exported_snapshot, labels_of_snapshot};
 
 use super::visible::labels_of;
 use crate::api::calls::shown::not_found;
@@ -148,6 +148,16 @@ impl Scoped for rpc::ResizeVolume {
     }
 }
 
+impl Scoped for rpc::ExportVolume {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        if request.snapshot.is_empty() {
+            return Scope::Vms(vec![volume(state, "volume", &request.volume)]);
+        }
+        let known = exported_snapshot(state, &request.snapshot).ok();
+        Scope::Vms(vec![of_snapshot(state, known, "snapshot", &request.snapshot)])
+    }
+}
+
 impl Scoped for rpc::GetSnapshot {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
         Scope::Vms(vec![snapshot(state, &request.vm, "name", &request.name)])
@@ -216,7 +226,10 @@ fn network<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
 }
 
 fn snapshot<'a>(state: &'a State, vm: &str, field: &str, name: &str) -> Target<'a> {
-    let known = state.snapshot_of(vm, name, field).ok();
+    of_snapshot(state, state.snapshot_of(vm, name, field).ok(), field, name)
+}
+
+fn of_snapshot<'a>(state: &'a State, known: Option<&'a Snapshot>, field: &str, name: &str) -> Target<'a> {
     let labels = known.map(|snapshot| Cow::Borrowed(labels_of_snapshot(state, snapshot)));
     Target {
         vms: labels.into_iter().collect(),

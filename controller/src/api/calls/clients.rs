@@ -18,7 +18,7 @@ use crate::api::Api;
 use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
 use crate::api::cluster::{admission, authority, backup, bmc, controllers, events, host_checks, hosts};
 use crate::api::guests::{connect, console, forecast, migrations, snapshots, vms};
-use crate::api::storage::{exports, images, volumes};
+use crate::api::storage::{exports, images, volume_export, volumes};
 
 /// A method without a stream, and its handler.
 trait Handled: Rpc {
@@ -184,6 +184,15 @@ macro_rules! service {
                 request: Request<Streaming<v1::ImportImageRequest>>,
             ) -> Answer<v1::ImportImageResponse> {
                 images::import(self, request).await
+            }
+
+            type ExportVolumeStream = volume_export::ResponseStream;
+
+            async fn export_volume(
+                &self,
+                request: Request<v1::ExportVolumeRequest>,
+            ) -> Answer<volume_export::ResponseStream> {
+                volume_export::export(self, request).await
             }
         }
     };

@@ -318,7 +318,7 @@ async fn store(
 }
 
 /// The error of an agent that does not know a call.
-fn too_old(status: &Status) -> Option<Status> {
+pub(super) fn too_old(status: &Status) -> Option<Status> {
     let is_unknown = status.code() == GrpcCode::Unimplemented && status.metadata().get(CODE_KEY).is_none();
     is_unknown.then(|| ApiError::new(Code::ProtocolVersion, "agent too old for this; upgrade it").into())
 }

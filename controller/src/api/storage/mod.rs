@@ -3,9 +3,11 @@
 //! | file | what |
 //! | --- | --- |
 //! | `volumes` | volumes |
+//! | `volume_export` | streams a volume's content as a qcow2 file |
 //! | `exports` | probes NBD exports for new volumes |
 //! | `images` | brings images to the hosts and removes them |
 
 pub(super) mod exports;
 pub(super) mod images;
+pub(super) mod volume_export;
 pub(super) mod volumes;

@@ -35,4 +35,5 @@ mod releases;
 mod restarts;
 mod snapshots;
 mod upgrade;
+mod volume_content;
 mod volumes;

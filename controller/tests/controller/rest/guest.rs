@@ -174,6 +174,15 @@ impl Agent for Guest {
         Err(Status::unimplemented("no export"))
     }
 
+    type ExportVolumeStream = Answers<v1::ExportVolumeResponse>;
+
+    async fn export_volume(
+        &self,
+        _: Request<v1::VolumeContent>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn store_image(
         &self,
         request: Request<Streaming<v1::ImportImageRequest>>,

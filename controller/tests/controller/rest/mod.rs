@@ -15,6 +15,7 @@ mod log;
 mod refusals;
 mod routes;
 mod socket;
+mod volume_export;
 
 use std::time::Duration;
 

@@ -144,6 +144,9 @@ async fn files(program: &mut Program) {
     let imported = upload(&program.http, "/images/a.raw", "content").await;
     program.note("POST /images/{image}", &imported.headers);
     assert_eq!(imported.done()["hosts"][1]["host"], "host2");
+    let (headers, content) = download(&program.http, "/volumes/data/content").await;
+    program.note("GET /volumes/{volume}/content", &headers);
+    assert_eq!(content, "qcow2");
     let (headers, backup) = download(&program.http, "/cluster/backup").await;
     program.note("GET /cluster/backup", &headers);
     let restored = upload(&program.http, "/cluster/restore", backup).await;

@@ -1,0 +1,178 @@
+//! Exports of volumes: any controller forwards the qcow2 file from an agent that has the pool.
+//!
+//! ```text
+//!   catch up ─► no writer? ─► agent's responses … ─► catch up ─► unchanged? ─► last response
+//!                               └ a change of the volume or of the caller's roles ends the stream early
+//! ```
+//!
+//! An export may last longer than a leadership, so this controller decides by its own state, after that has caught up with
+//! the leader's. The last response has the end of the file, so no client gets a whole file that is inconsistent.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use drover_pki::host_dns;
+use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{ExportVolumeRequest, ExportVolumeResponse, GetClusterRequest, VolumeContent};
+use drover_proto::{ApiError, Code, rpc};
+use drover_state::{check_content_unchanged, content_hosts, volume_content};
+use futures_util::stream::try_unfold;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::images::too_old;
+use crate::api::Api;
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::channels::agent_at;
+use crate::api::calls::requests::Answer;
+use crate::api::guests::console::{VmLocation, agent_answer};
+
+/// How long an agent may take to open the file.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an agent may send nothing. It responds after every few MiB that it reads.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// How long this controller may take to apply the entries that the leader has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The responses to the client.
+pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ExportVolumeResponse, Status>> + Send>>;
+
+/// An agent that sends the file.
+struct Source {
+    location: VmLocation,
+    responses: Streaming<ExportVolumeResponse>,
+    _connection: DedicatedConnection,
+}
+
+/// An export in progress.
+struct Export {
+    api: Api,
+    caller: Caller,
+    asked: ExportVolumeRequest,
+    content: VolumeContent,
+    changed: watch::Receiver<u64>,
+    source: Source,
+}
+
+pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> Answer<ResponseStream> {
+    let shared = &api.shared;
+    let caller = Caller::from_request(&request, &shared.cluster, Service::Controller)?;
+    let asked = request.into_inner();
+    catch_up(api).await?;
+    let changed = shared.consensus.changed();
+    shared.admit::<rpc::ExportVolume>(&caller, &asked)?;
+    let content = shared.consensus.read(|state| volume_content(state, &asked))?;
+    let source = find_source(api, &content).await?;
+    tracing::info!(
+        caller = caller.audit_name(),
+        volume = asked.volume,
+        snapshot = content.snapshot,
+        host = source.location.host,
+        "exporting a volume"
+    );
+    let export = Export {
+        api: api.clone(),
+        caller,
+        asked,
+        content,
+        changed,
+        source,
+    };
+    Ok(Response::new(Box::pin(try_unfold(Some(export), step))))
+}
+
+/// The next response, and the export unless that was its last.
+async fn step(export: Option<Export>) -> Result<Option<(ExportVolumeResponse, Option<Export>)>, Status> {
+    let Some(mut export) = export else { return Ok(None) };
+    let response = export.next_response().await?;
+    if response.blake3.is_empty() {
+        return Ok(Some((response, Some(export))));
+    }
+    catch_up(&export.api).await?;
+    export.check()?;
+    Ok(Some((response, None)))
+}
+
+impl Export {
+    async fn next_response(&mut self) -> Result<ExportVolumeResponse, ApiError> {
+        let until = Instant::now() + SILENCE_MAX;
+        loop {
+            let answer = tokio::select! {
+                biased;
+                Ok(()) = self.changed.changed() => None,
+                answer = timeout_at(until, self.source.responses.message()) => Some(answer),
+            };
+            let Some(answer) = answer else {
+                self.check()?;
+                continue;
+            };
+            return agent_answer(&self.source.location, answer)?.ok_or_else(|| {
+                let host = &self.source.location.host;
+                let message = format!("the agent on {host} ended the export early; try again");
+                ApiError::new(Code::HostUnreachable, message)
+            });
+        }
+    }
+
+    fn check(&self) -> Result<(), ApiError> {
+        let shared = &self.api.shared;
+        shared
+            .consensus
+            .read(|state| check_content_unchanged(state, &self.content))?;
+        shared.admit::<rpc::ExportVolume>(&self.caller, &self.asked)?;
+        Ok(())
+    }
+}
+
+/// Returns when this controller has applied every entry that was committed before the call.
+async fn catch_up(api: &Api) -> Result<(), Status> {
+    // The caller's own roles may not cover the cluster.
+    let mut request = Request::new(GetClusterRequest::default());
+    request.extensions_mut().insert(api.own_caller());
+    let leader_applied = api.get_cluster(request).await?.into_inner().applied;
+    let mut applied = api.shared.consensus.changed();
+    let caught_up = applied.wait_for(|applied| *applied >= leader_applied);
+    if matches!(timeout(CATCH_UP_TIMEOUT, caught_up).await, Ok(Ok(_))) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::NoLeader,
+        "this controller lags behind the leader; try again",
+    )
+    .into())
+}
+
+/// The first host that can open the content.
+async fn find_source(api: &Api, content: &VolumeContent) -> Result<Source, ApiError> {
+    let locations: Vec<VmLocation> = api
+        .shared
+        .consensus
+        .read(|state| content_hosts(state, content).map(VmLocation::of_host).collect());
+    let pool = content.volume.as_ref().map_or("", |volume| &volume.pool);
+    let mut fault = ApiError::new(Code::PoolNotFound, format!("no host that is up has pool {pool}"));
+    for location in locations {
+        let host = location.host.clone();
+        match open(api, location, content).await {
+            Ok(source) => return Ok(source),
+            Err(refused) => fault = ApiError::new(refused.code, format!("{host}: {}", refused.message)),
+        }
+    }
+    Err(fault)
+}
+
+async fn open(api: &Api, location: VmLocation, content: &VolumeContent) -> Result<Source, ApiError> {
+    let (channels, addr) = (&api.shared.channels, &location.agent_addr);
+    let (connection, dns_name) = (DedicatedConnection::default(), host_dns(&location.host));
+    let endpoint = channels.endpoint(&dns_name, addr)?.executor(connection.tasks());
+    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, addr)?);
+    let answer = timeout(OPEN_TIMEOUT, agent.export_volume(content.clone())).await;
+    let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
+    Ok(Source {
+        responses: agent_answer(&location, answer)?.into_inner(),
+        location,
+        _connection: connection,
+    })
+}
