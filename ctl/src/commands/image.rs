@@ -18,7 +18,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::units::bytes;
 use drover_views::{BytesView, ImageChangeView, ImageView, ReasonView};
 use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Take};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -27,6 +27,7 @@ use super::{Session, host};
 use crate::bar::Bar;
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
+use crate::interrupt::Interrupts;
 use crate::units::parse_duration;
 use crate::wait::{Deadline, Wait, WaitStatus};
 
@@ -104,33 +105,57 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
                 _ = tokio::signal::ctrl_c() => Err(CliError::interrupted("import cancelled")),
             }
         }
-        ImageCommand::Delete { image } => {
-            let request = v1::DeleteImageRequest {
-                request_id: String::new(),
-                name: image.clone(),
-            };
-            let client = &session.client;
-            let answer = client.ask_with::<rpc::DeleteImage>(request, RetryPolicy::default(), REMOVE_TIMEOUT);
-            let view = ImageChangeView::new(image, answer.await?.hosts, Vec::new());
-            finish(session, &view, "deleted from")
-        }
+        ImageCommand::Delete { image } => finish(session, &delete(session, &image).await?, "deleted from"),
     }
 }
 
-async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
-    let name = name_of(args)?;
-    // Also finds a controller that answers: the image is sent only once.
-    session.client.hosts(RetryPolicy::default()).await?;
-    let mut import = Import {
-        session,
-        args,
-        bar: Bar::new(session.out, &name),
-        name,
+/// Deletes an image from all hosts.
+pub async fn delete(session: &Session, name: &str) -> Result<ImageChangeView> {
+    let request = v1::DeleteImageRequest {
+        request_id: String::new(),
+        name: name.to_owned(),
     };
+    let client = &session.client;
+    let answer = client.ask_with::<rpc::DeleteImage>(request, RetryPolicy::default(), REMOVE_TIMEOUT);
+    let hosts = answer.await?.hosts;
+    Ok(ImageChangeView::new(name.to_owned(), hosts, Vec::new()))
+}
+
+/// Sends `content` to the hosts as a new image, and returns the result on each. After the last byte a signal has to wait:
+/// the hosts would store the image anyway.
+pub async fn upload(
+    session: &Session,
+    name: &str,
+    content: Take<File>,
+    interrupts: &mut Interrupts,
+) -> Result<Vec<v1::ImageOnHost>> {
+    let mut import = Import::new(session, name.to_owned(), None, false).await?;
+    let (first, total) = (import.first(""), content.limit());
+    let (sender, pieces) = mpsc::channel(QUEUED_MAX);
+    let send = interrupts.during(async {
+        let sender = sender;
+        sender.send(first).await.map_err(|_| closed())?;
+        let sent = import.send(content, Some(total), &sender, None).await?;
+        if sent.bytes != total {
+            return Err(file_changed());
+        }
+        sender.send(last(&sent)).await.map_err(|_| closed())
+    });
+    let answer = exchange(session, send, pieces).await;
+    import.bar.finish();
+    Ok(answer?.hosts)
+}
+
+fn file_changed() -> CliError {
+    CliError::new(Exit::Failed, "io", "the file has changed during the import")
+}
+
+async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
+    let mut import = Import::new(session, name_of(args)?, args.sha256.as_deref(), args.replace).await?;
     let outcome = if is_url(&args.source) {
-        import.download().await
+        import.download(&args.source).await
     } else {
-        import.file().await
+        import.file(Path::new(&args.source)).await
     };
     import.bar.finish();
     let (answer, blake3) = outcome?;
@@ -163,16 +188,29 @@ fn unusable_warning(image: &v1::Image) -> String {
 /// What an import needs in all its steps.
 struct Import<'a> {
     session: &'a Session,
-    args: &'a ImportArgs,
     name: String,
+    /// The expected digest.
+    sha256: Option<&'a str>,
+    replace: bool,
     bar: Bar,
 }
 
 type Outcome = Result<(v1::ImportImageResponse, String)>;
 
-impl Import<'_> {
-    async fn file(&mut self) -> Outcome {
-        let path = Path::new(&self.args.source);
+impl<'a> Import<'a> {
+    async fn new(session: &'a Session, name: String, sha256: Option<&'a str>, replace: bool) -> Result<Self> {
+        // Also finds a controller that answers: the image is sent only once.
+        session.client.hosts(RetryPolicy::default()).await?;
+        Ok(Self {
+            session,
+            bar: Bar::new(session.out, &name),
+            name,
+            sha256,
+            replace,
+        })
+    }
+
+    async fn file(&mut self, path: &Path) -> Outcome {
         let failed = |error| CliError::io(path.display(), &error);
         let metadata = tokio::fs::metadata(path).await.map_err(failed)?;
         if !metadata.is_file() {
@@ -190,11 +228,7 @@ impl Import<'_> {
             sender.send(first).await.map_err(|_| closed())?;
             let sent = self.send(file, total, &sender, None).await?;
             if sent.blake3 != digest.blake3 {
-                return Err(CliError::new(
-                    Exit::Failed,
-                    "io",
-                    "the file has changed during the import",
-                ));
+                return Err(file_changed());
             }
             sender.send(last(&sent)).await.map_err(|_| closed())
         };
@@ -202,23 +236,23 @@ impl Import<'_> {
         Ok((answer, digest.blake3))
     }
 
-    async fn download(&mut self) -> Outcome {
-        let mut curl = start_curl(&self.args.source)?;
+    async fn download(&mut self, url: &str) -> Outcome {
+        let mut curl = start_curl(url)?;
         let (Some(content), Some(errors)) = (curl.stdout.take(), curl.stderr.take()) else {
             return Err(CliError::new(Exit::Failed, "io", "curl has no output"));
         };
         let first = self.first("");
-        let sha256 = self.args.sha256.clone();
+        let sha256 = self.sha256;
         let (session, (sender, pieces)) = (self.session, mpsc::channel(QUEUED_MAX));
         let mut blake3 = String::new();
         let send = async {
             let sender = sender;
             sender.send(first).await.map_err(|_| closed())?;
-            let sum = sha256.as_ref().map(|_| Sha256Sum::start()).transpose()?;
+            let sum = sha256.map(|_| Sha256Sum::start()).transpose()?;
             let sent = self.send(content, None, &sender, sum).await?;
             let status = curl.wait().await.map_err(|error| CliError::io("curl", &error))?;
             check_curl(status, errors).await?;
-            check_sha256(sha256.as_deref(), &sent)?;
+            check_sha256(sha256, &sent)?;
             blake3.clone_from(&sent.blake3);
             sender.send(last(&sent)).await.map_err(|_| closed())
         };
@@ -229,7 +263,7 @@ impl Import<'_> {
     fn first(&self, blake3: &str) -> v1::ImportImageRequest {
         v1::ImportImageRequest {
             name: self.name.clone(),
-            replace: self.args.replace,
+            replace: self.replace,
             blake3: blake3.to_owned(),
             ..Default::default()
         }
@@ -237,19 +271,14 @@ impl Import<'_> {
 
     /// The digests of a file, checked against the expected one.
     async fn digest(&mut self, mut file: File, total: Option<u64>) -> Result<Digest> {
-        let sum = self
-            .args
-            .sha256
-            .as_ref()
-            .map(|_| Sha256Sum::start())
-            .transpose()?;
+        let sum = self.sha256.map(|_| Sha256Sum::start()).transpose()?;
         let mut hashing = Hashing::new(sum);
         while let Some(data) = read_piece(&mut file).await? {
             hashing.add(&data).await?;
             self.show("checking", hashing.bytes, total);
         }
         let digest = hashing.finish().await?;
-        check_sha256(self.args.sha256.as_deref(), &digest)?;
+        check_sha256(self.sha256, &digest)?;
         Ok(digest)
     }
 

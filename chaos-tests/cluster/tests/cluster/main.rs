@@ -38,6 +38,7 @@ mod soak;
 mod switchover;
 mod tour;
 mod upgrade;
+mod vm_import;
 mod volume_export;
 mod volumes;
 

@@ -8,6 +8,7 @@ mod cloud;
 mod connect;
 mod console;
 mod devices;
+mod import;
 mod snapshot;
 mod spec;
 mod terminal;
@@ -35,7 +36,7 @@ To log in to a guest whose sshd listens on vsock port 22 (by default with system
 
 /// How `ctl vm --help` groups the commands.
 pub const VM_GROUPS: &[Group] = &[
-    ("Create and show", &["create", "list", "show", "delete"]),
+    ("Create and show", &["create", "import", "list", "show", "delete"]),
     (
         "Run",
         &["start", "stop", "shutdown", "restart", "migrate", "upgrade"],
@@ -61,6 +62,8 @@ pub const VM_GROUPS: &[Group] = &[
 pub enum VmCommand {
     /// Create a VM
     Create(spec::CreateArgs),
+    /// Create a VM and its volumes from an OVA or OVF, e.g. of VMware or VirtualBox
+    Import(import::ImportArgs),
     /// List VMs
     #[command(aliases = ["ls", "ps"])]
     List,
@@ -217,6 +220,7 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
     let (client, request_id) = (&session.client, String::new());
     match command {
         VmCommand::Create(args) => spec::create(session, args).await,
+        VmCommand::Import(args) => import::run(session, &args).await,
         VmCommand::List => list(session).await,
         VmCommand::Show { vm, user_data: false } => show(session, &vm).await,
         VmCommand::Show { vm, user_data: true } => cloud::show(session, &vm).await,

@@ -1,0 +1,249 @@
+//! A package on this machine: an OVA, or a descriptor with the files in its folder.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use crate::archive::{Extent, index};
+use crate::descriptor::{Choice, read_machine};
+use crate::error::{Error, Result, listed, quoted, refuse};
+use crate::files::paths_of;
+use crate::machine::{FileRef, Machine};
+use crate::manifest::{Manifest, Verifier};
+use crate::xml::TEXT_BYTES_MAX;
+
+/// The offset of the signature in a tar header.
+const TAR_MAGIC_AT: usize = 257;
+/// Signatures of files that may contain a package, with the command that unpacks each.
+const PACKED: [(&[u8], &str); 4] = [
+    (b"\x1f\x8b", "tar -xzf"),
+    (b"\xfd7zXZ", "tar -xJf"),
+    (b"\x28\xb5\x2f\xfd", "tar --zstd -xf"),
+    (b"PK\x03\x04", "unzip"),
+];
+
+/// A file of a package.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Its path relative to the descriptor.
+    pub name: String,
+    /// The file itself, or its archive.
+    pub path: PathBuf,
+    /// Where its content is in `path`.
+    pub extent: Extent,
+}
+
+impl Member {
+    /// Opens `path` at the content's first byte. The caller must stop after `extent.bytes`.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn open(&self) -> Result<File> {
+        let mut file = File::open(&self.path).map_err(io_error(&self.path))?;
+        let sought = file.seek(SeekFrom::Start(self.extent.offset));
+        sought.map_err(io_error(&self.path))?;
+        Ok(file)
+    }
+
+    /// The content of a descriptor or a manifest.
+    fn read_text(&self) -> Result<Vec<u8>> {
+        let bytes = self.extent.bytes;
+        if bytes > TEXT_BYTES_MAX {
+            refuse!(
+                "{} has {bytes} bytes, but a descriptor or manifest at most {TEXT_BYTES_MAX}; for a disk image, use `ctl image import`",
+                quoted(&self.name)
+            );
+        }
+        let mut text = Vec::new();
+        let read = self.open()?.take(bytes).read_to_end(&mut text);
+        read.map_err(io_error(&self.path))?;
+        Ok(text)
+    }
+}
+
+fn io_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::Io(path.to_owned(), error)
+}
+
+/// Where the files beside the descriptor are.
+#[derive(Debug)]
+enum Location {
+    Folder(PathBuf),
+    /// The archive, and its members by their paths relative to the descriptor.
+    Archive(PathBuf, BTreeMap<String, Extent>),
+}
+
+impl Location {
+    /// The file with this path, which must not lead out of the package.
+    fn find(&self, name: &str) -> Result<Option<Member>> {
+        let found = match self {
+            Self::Archive(path, members) => members.get(name).map(|extent| (path.clone(), *extent)),
+            Self::Folder(folder) => find_in_folder(folder, name)?,
+        };
+        let name = name.to_owned();
+        Ok(found.map(|(path, extent)| Member { name, path, extent }))
+    }
+}
+
+/// A package that somebody else has packed could link to any file of this machine, so no link is followed.
+fn find_in_folder(folder: &Path, name: &str) -> Result<Option<(PathBuf, Extent)>> {
+    let (mut path, mut bytes) = (folder.to_owned(), None);
+    for part in name.split('/') {
+        path.push(part);
+        let metadata = match fs::symlink_metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            metadata => metadata.map_err(io_error(&path))?,
+        };
+        if !metadata.is_file() && !metadata.is_dir() {
+            let name = quoted(name);
+            refuse!("{name} is a link or a special file; put the file itself beside the descriptor");
+        }
+        bytes = metadata.is_file().then_some(metadata.len());
+    }
+    Ok(bytes.map(|bytes| (path, Extent { offset: 0, bytes })))
+}
+
+/// A package whose descriptor has been read, and compared with the manifest if there is one.
+#[derive(Debug)]
+pub struct Package {
+    location: Location,
+    descriptor: Vec<u8>,
+    manifest: Manifest,
+    is_signed: bool,
+}
+
+impl Package {
+    /// Opens an OVA or a descriptor.
+    ///
+    /// # Errors
+    /// It is neither, is damaged, or cannot be read.
+    pub fn open(path: &Path) -> Result<Self> {
+        let (location, descriptor) = locate(path)?;
+        let stem = descriptor
+            .name
+            .rsplit_once('.')
+            .map_or(&*descriptor.name, |(stem, _)| stem);
+        let mut manifest_name = format!("{stem}.mf");
+        if let Location::Archive(_, members) = &location
+            && let [only] = with_ending(members, ".mf")[..]
+        {
+            only.clone_into(&mut manifest_name);
+        }
+        let manifest = match location.find(&manifest_name)? {
+            Some(member) => Manifest::parse(&member.read_text()?)?,
+            None => Manifest::default(),
+        };
+        let text = descriptor.read_text()?;
+        if let Some(mut verifier) = manifest.verifier(std::slice::from_ref(&descriptor.name)) {
+            verifier.update(&text);
+            verifier.finish()?;
+        }
+        Ok(Self {
+            is_signed: location.find(&format!("{stem}.cert"))?.is_some(),
+            location,
+            descriptor: text,
+            manifest,
+        })
+    }
+
+    /// See [`read_machine`].
+    ///
+    /// # Errors
+    /// [`Error::Invalid`].
+    pub fn machine(&self, choice: Choice<'_>) -> Result<Machine> {
+        let mut machine = read_machine(&self.descriptor, choice)?;
+        if self.is_signed {
+            machine.ignored.push("signature, which is not checked".to_owned());
+        }
+        Ok(machine)
+    }
+
+    /// The file that the descriptor refers to, and its check if the manifest has a digest for it.
+    ///
+    /// # Errors
+    /// The file is missing, or is a link.
+    pub fn member(&self, file: &FileRef) -> Result<(Member, Option<Verifier>)> {
+        let paths = paths_of(&file.href)?;
+        for path in &paths {
+            if let Some(member) = self.location.find(path)? {
+                return Ok((member, self.manifest.verifier(&paths)));
+            }
+        }
+        let name = quoted(&file.href);
+        match self.location {
+            Location::Folder(_) => refuse!("file {name} is missing; put it beside the descriptor"),
+            Location::Archive(..) => {
+                refuse!("the archive lacks {name}; copy it again, or export the VM again")
+            }
+        }
+    }
+}
+
+/// The package's files and its descriptor. The content tells an archive, because downloads often get other names.
+fn locate(path: &Path) -> Result<(Location, Member)> {
+    let (shown, failed) = (path.display(), io_error(path));
+    let metadata = fs::metadata(path).map_err(&failed)?;
+    if !metadata.is_file() {
+        refuse!("{shown} is not a regular file, expected FILE.ova or FILE.ovf");
+    }
+    let mut file = File::open(path).map_err(&failed)?;
+    let mut head = Vec::new();
+    let read = file.by_ref().take(512).read_to_end(&mut head);
+    read.and_then(|_| file.rewind()).map_err(&failed)?;
+    if let Some((_, command)) = PACKED.iter().find(|(magic, _)| head.starts_with(magic)) {
+        refuse!("{shown} is compressed; unpack it with `{command}` and import the .ovf or .ova file in it");
+    }
+    let has_magic = head
+        .get(TAR_MAGIC_AT..)
+        .is_some_and(|rest| rest.starts_with(b"ustar"));
+    if has_magic
+        || path
+            .extension()
+            .is_some_and(|ending| ending.eq_ignore_ascii_case("ova"))
+    {
+        return locate_in_archive(path, &index(file, metadata.len())?);
+    }
+    let descriptor = Member {
+        name: path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned(),
+        path: path.to_owned(),
+        extent: Extent {
+            offset: 0,
+            bytes: metadata.len(),
+        },
+    };
+    let folder = path.parent().unwrap_or(Path::new("")).to_owned();
+    Ok((Location::Folder(folder), descriptor))
+}
+
+fn locate_in_archive(path: &Path, members: &BTreeMap<String, Extent>) -> Result<(Location, Member)> {
+    let descriptors = with_ending(members, ".ovf");
+    let [descriptor] = descriptors[..] else {
+        refuse!(
+            "the archive must have one descriptor (.ovf), but has: {}; unpack it with `tar -xf` to see its files",
+            listed(descriptors)
+        );
+    };
+    let (folder, name) = descriptor.split_at(descriptor.rfind('/').map_or(0, |at| at + 1));
+    let beside = |(path, extent): (&String, &Extent)| Some((path.strip_prefix(folder)?.to_owned(), *extent));
+    let location = Location::Archive(path.to_owned(), members.iter().filter_map(beside).collect());
+    let descriptor = Member {
+        name: name.to_owned(),
+        path: path.to_owned(),
+        extent: members[descriptor],
+    };
+    Ok((location, descriptor))
+}
+
+/// The members with this ending, without the metadata that macOS packs as `._NAME`.
+fn with_ending<'a>(members: &'a BTreeMap<String, Extent>, ending: &str) -> Vec<&'a str> {
+    let is_wanted = |path: &&str| {
+        let name = path.rsplit('/').next().unwrap_or_default();
+        !name.starts_with("._") && name.to_ascii_lowercase().ends_with(ending)
+    };
+    members.keys().map(String::as_str).filter(is_wanted).collect()
+}

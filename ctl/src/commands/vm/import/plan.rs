@@ -1,0 +1,303 @@
+//! What an import creates of a descriptor's VM, given the options. It is also the output of a dry run.
+
+use drover_ovf::{FileRef, Firmware, Machine, Member, Nic, Package, Verifier};
+use drover_proto::v1;
+use drover_views::BootMode;
+use drover_views::requests::NewVm;
+use drover_views::units::bytes;
+use serde::{Serialize, Serializer};
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt, Take};
+
+use super::ImportArgs;
+use crate::failure::{CliError, Result};
+use crate::output::Detailed;
+
+/// Longest name of a VM or a volume.
+const NAME_BYTES_MAX: usize = 63;
+/// Endings by which hosts know that an image must have the signature of this format.
+const FORMATS: [&str; 5] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2"];
+/// Endings by which hosts know a compressed image.
+const COMPRESSIONS: [&str; 3] = ["gz", "xz", "zst"];
+
+const VIRTIO_WARNING: &str = "the guest gets virtio disks and NICs with other names (/dev/vda); its initramfs needs the drivers virtio_pci and virtio_blk";
+const UEFI_WARNING: &str = "UEFI boot entries are not imported; if the guest does not boot, choose its boot loader in the firmware's menu (`ctl vm screen`)";
+
+/// The VM to create.
+#[derive(Serialize)]
+pub struct Plan {
+    pub name: String,
+    /// The deployment configuration, if the descriptor has any.
+    pub configuration: Option<String>,
+    pub vcpus: u32,
+    pub memory_mib: u64,
+    pub boot: BootMode,
+    pub pool: String,
+    pub disks: Vec<PlannedDisk>,
+    pub cdrom: Option<Source>,
+    pub nics: Vec<PlannedNic>,
+    pub ignored: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub struct PlannedDisk {
+    pub volume: String,
+    /// The descriptor's capacity in whole MiB. The volume is larger if the file's disk is.
+    pub size_bytes: u64,
+    /// `None`: the disk is empty.
+    pub file: Option<Source>,
+}
+
+#[derive(Serialize)]
+pub struct PlannedNic {
+    pub network: String,
+    /// `None`: the cluster assigns one.
+    pub mac: Option<String>,
+    pub ip: Option<String>,
+    /// The network in the descriptor; `None` for an additional NIC.
+    pub source_network: Option<String>,
+}
+
+/// A file of the package; in JSON its name.
+pub struct Source {
+    pub member: Member,
+    /// The check that is still to be made.
+    pub verifier: Option<Verifier>,
+    is_gzip: bool,
+}
+
+impl Serialize for Source {
+    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.member.name)
+    }
+}
+
+impl Source {
+    fn new(package: &Package, file: &FileRef, warnings: &mut Vec<String>) -> Result<Self> {
+        let (member, verifier) = package.member(file)?;
+        let (name, has) = (&member.name, member.extent.bytes);
+        if verifier.is_none() {
+            let other_size = file.size_bytes.filter(|size| *size != has);
+            warnings.push(match other_size {
+                Some(size) => {
+                    format!("{name:?} has {has} bytes, but the descriptor says {size}; it may be damaged")
+                }
+                None => format!("{name:?} has no digest in a manifest, so damage may go unnoticed"),
+            });
+        }
+        Ok(Self {
+            member,
+            verifier,
+            is_gzip: file.is_gzip,
+        })
+    }
+
+    pub fn open(&self) -> Result<Take<File>> {
+        Ok(File::from_std(self.member.open()?).take(self.member.extent.bytes))
+    }
+
+    /// The ending for the name of this disk's image, such as "vmdk.gz".
+    pub fn ending(&self) -> String {
+        ending(&self.member.name, self.is_gzip)
+    }
+}
+
+fn ending(name: &str, is_gzip: bool) -> String {
+    let name = name.to_ascii_lowercase();
+    let mut endings = name.rsplit('.').peekable();
+    let compression = endings.next_if(|ending| COMPRESSIONS.contains(ending));
+    let format = endings
+        .next_if(|ending| FORMATS.contains(ending))
+        .unwrap_or("raw");
+    match compression.or(is_gzip.then_some("gz")) {
+        Some(compression) => format!("{format}.{compression}"),
+        None => format.to_owned(),
+    }
+}
+
+impl Plan {
+    pub fn new(args: &ImportArgs, package: &Package, machine: Machine) -> Result<Self> {
+        let missing = |what: &str, option: &str| {
+            CliError::usage(format!("the descriptor has no {what}; pass {option}"))
+        };
+        let name = args.name.clone().or_else(|| valid_name(&machine.name));
+        let name = name.ok_or_else(|| missing("name with Latin letters or digits", "--name"))?;
+        let memory_mib = args.memory.or(machine.memory_mib);
+        let mut warnings = vec![VIRTIO_WARNING.to_owned()];
+        let boot = match machine.firmware {
+            Firmware::Bios => BootMode::Bios,
+            Firmware::Uefi => {
+                warnings.push(UEFI_WARNING.to_owned());
+                BootMode::Uefi
+            }
+        };
+        let mut source = |file: &Option<FileRef>| {
+            let source = file
+                .as_ref()
+                .map(|file| Source::new(package, file, &mut warnings));
+            source.transpose()
+        };
+        let mut disks = Vec::new();
+        for (number, disk) in (1..).zip(&machine.disks) {
+            disks.push(PlannedDisk {
+                volume: volume_name(&name, number),
+                size_bytes: whole_mib(disk.capacity_bytes),
+                file: source(&disk.file)?,
+            });
+        }
+        let cdrom = source(&machine.cd)?;
+        let mut ignored = machine.ignored;
+        for (number, nic) in (1..).zip(&machine.nics).skip(args.nics.len()) {
+            ignored.push(format!(
+                "NIC {number} in {:?}: pass --nic NETWORK for it",
+                nic.network
+            ));
+        }
+        Ok(Self {
+            name,
+            configuration: machine.configuration,
+            vcpus: args.vcpus.or(machine.vcpus).unwrap_or_else(NewVm::default_vcpus),
+            memory_mib: memory_mib.ok_or_else(|| missing("memory size", "--memory"))?,
+            boot,
+            pool: args.pool.clone(),
+            disks,
+            cdrom,
+            nics: nics(args, &machine.nics),
+            ignored,
+            warnings,
+        })
+    }
+
+    /// The files to upload.
+    pub fn sources(&mut self) -> impl Iterator<Item = &mut Source> {
+        let disks = self.disks.iter_mut().flat_map(|disk| &mut disk.file);
+        disks.chain(&mut self.cdrom)
+    }
+
+    /// The VM's specification, without the CD. The guest is configured already, so it gets no seed disk for cloud-init.
+    pub fn spec(&self) -> v1::VmSpec {
+        let disk = |(number, disk): (u32, &PlannedDisk)| v1::VmDisk {
+            volume: disk.volume.clone(),
+            // The default, the beginning of the volume's name, could be the same for all.
+            serial: format!("disk{number}"),
+            ..Default::default()
+        };
+        let nic = |nic: &PlannedNic| v1::VmNic {
+            network: nic.network.clone(),
+            mac: nic.mac.clone().unwrap_or_default(),
+            ip: nic.ip.clone().unwrap_or_default(),
+            ..Default::default()
+        };
+        v1::VmSpec {
+            name: self.name.clone(),
+            vcpus: self.vcpus,
+            memory_mib: self.memory_mib,
+            boot: v1::BootMode::from(self.boot).into(),
+            disks: (1..).zip(&self.disks).map(disk).collect(),
+            nics: self.nics.iter().map(nic).collect(),
+            balloon: v1::Balloon::On.into(),
+            ..Default::default()
+        }
+    }
+}
+
+fn nics(args: &ImportArgs, described: &[Nic]) -> Vec<PlannedNic> {
+    let mut described = described.iter();
+    let planned = args.nics.iter().map(|asked| {
+        let original = described.next();
+        let kept = original
+            .and_then(|nic| nic.mac.clone())
+            .filter(|_| !args.new_macs);
+        PlannedNic {
+            network: asked.network.clone(),
+            mac: asked.mac.clone().or(kept),
+            ip: asked.ip.clone(),
+            source_network: original.map(|nic| nic.network.clone()),
+        }
+    });
+    planned.collect()
+}
+
+/// A size rounded up as volumes need it.
+pub fn whole_mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20).saturating_mul(1 << 20)
+}
+
+/// A VM's name from any text; `None` if nothing is left of it.
+fn valid_name(text: &str) -> Option<String> {
+    let words = text.split(|character: char| !character.is_ascii_alphanumeric());
+    let mut name = words
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join("-");
+    name.truncate(NAME_BYTES_MAX);
+    Some(name.trim_end_matches('-').to_ascii_lowercase()).filter(|name| !name.is_empty())
+}
+
+fn volume_name(vm: &str, number: u32) -> String {
+    let end = format!("-disk{number}");
+    let start: String = vm.chars().take(NAME_BYTES_MAX - end.len()).collect();
+    start + &end
+}
+
+impl Detailed for Plan {
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        let mut fields = vec![("name", self.name.clone())];
+        fields.extend(self.configuration.clone().map(|id| ("configuration", id)));
+        fields.push(("vcpus", self.vcpus.to_string()));
+        fields.push(("memory", bytes(self.memory_mib.saturating_mul(1 << 20))));
+        fields.push(("boot", self.boot.to_string()));
+        for disk in &self.disks {
+            let content = disk
+                .file
+                .as_ref()
+                .map(|file| format!("from {}", file.member.name));
+            let content = content.as_deref().unwrap_or("empty");
+            let (volume, size, pool) = (&disk.volume, bytes(disk.size_bytes), &self.pool);
+            fields.push(("disk", format!("{volume}, {size} in pool {pool}, {content}")));
+        }
+        fields.extend(self.cdrom.iter().map(|file| ("cdrom", file.member.name.clone())));
+        for nic in &self.nics {
+            let was = nic
+                .source_network
+                .as_ref()
+                .map(|network| format!("was in {network:?}"));
+            let (mac, was) = (
+                nic.mac.as_deref().unwrap_or("new MAC"),
+                was.as_deref().unwrap_or("added"),
+            );
+            fields.push(("nic", format!("{}, {mac}, {was}", nic.network)));
+        }
+        fields.extend(self.ignored.iter().map(|line| ("ignored", line.clone())));
+        fields.extend(self.warnings.iter().map(|line| ("warning", line.clone())));
+        fields
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_made_valid_and_leave_room_for_the_disks() {
+        assert_eq!(valid_name(" Photon OS_5.0 (é)").as_deref(), Some("photon-os-5-0"));
+        assert_eq!(valid_name("サーバー"), None);
+        let long = valid_name(&format!("{} b", "a".repeat(62))).unwrap();
+        assert_eq!(long, "a".repeat(62));
+        assert_eq!(volume_name(&long, 12), format!("{}-disk12", "a".repeat(56)));
+    }
+
+    #[test]
+    fn an_image_keeps_the_endings_that_hosts_rely_on() {
+        for (name, is_gzip, expected) in [
+            ("A.VMDK", false, "vmdk"),
+            ("a.vmdk", true, "vmdk.gz"),
+            ("a.vmdk.gz", true, "vmdk.gz"),
+            ("a.img.xz", false, "raw.xz"),
+            ("images/4711", false, "raw"),
+        ] {
+            assert_eq!(ending(name, is_gzip), expected);
+        }
+    }
+}
