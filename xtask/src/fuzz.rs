@@ -77,7 +77,7 @@ fn install(folder: &Path) -> Outcome<PathBuf> {
     Ok(program)
 }
 
-/// The cargo-fuzz projects at most two folders down.
+/// The cargo-fuzz projects at most three folders down.
 fn projects(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let folders = |dir: &Path| -> Vec<PathBuf> {
@@ -90,7 +90,9 @@ fn projects(root: &Path) -> Vec<PathBuf> {
             .filter(|path| path.is_dir())
             .collect()
     };
-    for part in std::iter::once(root.to_owned()).chain(folders(root)) {
+    let parts = folders(root);
+    let inner: Vec<PathBuf> = parts.iter().flat_map(|part| folders(part)).collect();
+    for part in std::iter::once(root.to_owned()).chain(parts).chain(inner) {
         let fuzz = part.join("fuzz");
         if fuzz.join("Cargo.toml").exists() {
             found.push(fuzz);

@@ -158,6 +158,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-pki"),
             light("drover-probe "),
             light("drover-proto"),
+            light("drover-screen"),
             light("drover-sim"),
             light("drover-state"),
             light("drover-storage"),

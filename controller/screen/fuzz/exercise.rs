@@ -1,0 +1,45 @@
+//! The work of the fuzz target, which the ordinary tests share.
+
+use drover_proto::v1::{KeyboardLayout, ReadScreenResponse};
+use drover_screen::{InputQueue, Painter, Picture, Session, ViewerError};
+
+/// Longer than most messages and a multiple of none, so that they are cut at various places.
+const PIECE_BYTES: usize = 23;
+/// A viewer without DesktopSize has a large screen, whose updates take milliseconds.
+const UPDATES_MAX: usize = 3;
+
+/// Serves a viewer that sends `bytes`. Its session must come to the same result if they arrive in pieces.
+pub fn exercise(bytes: &[u8]) -> Result<(), ViewerError> {
+    let mut painter = Painter::new(Picture::default());
+    let small = ReadScreenResponse {
+        width: 70,
+        height: 65,
+        ..ReadScreenResponse::default()
+    };
+    painter.apply(&small).expect("the picture is valid");
+    let size = painter.viewer_size();
+    let connect = || {
+        (
+            Session::new("vm", size, KeyboardLayout::De.into()),
+            InputQueue::new(1),
+        )
+    };
+
+    let (mut whole, mut whole_input) = connect();
+    let expected = whole.receive(bytes, &mut whole_input);
+
+    let (mut session, mut input) = connect();
+    let mut updates = 0;
+    let replies = bytes.chunks(PIECE_BYTES).map(|piece| {
+        let reply = session.receive(piece, &mut input)?;
+        painter.want(session.take_wanted());
+        if updates < UPDATES_MAX && painter.update().is_some() {
+            updates += 1;
+        }
+        Ok(reply)
+    });
+    let replies: Result<Vec<_>, ViewerError> = replies.collect();
+    assert_eq!(replies.map(|replies| replies.concat()), expected);
+    assert_eq!(input.offer(), whole_input.offer());
+    expected.map(drop)
+}

@@ -1,0 +1,23 @@
+//! The RFB server as viewers and VMMs see it.
+
+// Clippy's exception for tests covers test functions, not what they share.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../../fuzz/exercise.rs"]
+mod exercise;
+mod input;
+mod picture;
+mod protocol;
+mod updates;
+mod viewer;
+
+use proptest::test_runner::{Config, RngSeed};
+
+fn seeded(cases: u32) -> Config {
+    Config {
+        cases,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..Config::default()
+    }
+}
