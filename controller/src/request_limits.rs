@@ -30,7 +30,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// read why.
 const DISCARDED_BYTES_MAX: usize = 4 << 20;
 /// Streaming calls, whose messages are not collected.
-const STREAMING_CALLS: [&str; 2] = ["/ConnectPort", "/ImportImage"];
+const STREAMING_CALLS: [&str; 3] = ["/ConnectPort", "/ConnectScreen", "/ImportImage"];
 
 /// Incomplete requests by caller.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! The Agent service for controllers: consoles, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
+//! The Agent service for controllers: consoles, screens, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
     ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, HostChecks, ImportImageRequest,
     InspectHostRequest, InspectHostResponse, LookAtExportRequest, LookAtExportResponse, ProbeHostRequest,
-    ReadConsoleRequest, ReadConsoleResponse, RemoveImageRequest, RemoveImageResponse, StoreImageResponse,
-    VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
+    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest,
+    RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ use crate::image_transfer;
 use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle};
 use crate::volume_export;
 
-/// Longest time that a reader may wait for console output, ms.
+/// Longest time that a reader may wait for console output or a change of the screen, ms.
 const WAIT_MS_MAX: u32 = 30_000;
 /// Time limit of a forecast, for which the VMM observes the guest.
 const WATCHING: Duration = Duration::from_millis(1_500);
@@ -123,6 +124,28 @@ impl Agent for Console {
         let request = request.into_inner();
         let vmm = self.find(&request.vm, request.epoch)?;
         answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_console(request)).await
+    }
+
+    async fn read_screen(
+        &self,
+        request: Request<ReadScreenRequest>,
+    ) -> Result<Response<ReadScreenResponse>, Status> {
+        self.only_controllers(&request)?;
+        let mut request = request.into_inner();
+        request.wait_ms = request.wait_ms.min(WAIT_MS_MAX);
+        let vmm = self.find(&request.vm, request.epoch)?;
+        let bound = Duration::from_millis(request.wait_ms.into()) + VMM_CALL_TIMEOUT;
+        answered(&vmm, bound, vmm.client.clone().read_screen(request)).await
+    }
+
+    async fn write_screen(
+        &self,
+        request: Request<WriteScreenRequest>,
+    ) -> Result<Response<WriteScreenResponse>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        let vmm = self.find(&request.vm, request.epoch)?;
+        answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_screen(request)).await
     }
 
     async fn connect_port(

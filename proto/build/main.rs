@@ -50,6 +50,7 @@ fn main() -> Result<()> {
             "drover.v1.JoinToken",
             "drover.v1.LogInRequest",
             "drover.v1.RestoreClusterRequest",
+            "drover.v1.SendKeysRequest",
             "drover.v1.SetHostBmcRequest",
             "drover.v1.Token",
             "drover.v1.User",

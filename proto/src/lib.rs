@@ -31,6 +31,8 @@ pub const LOCAL_ADDR: &str = "local";
 pub const LOCAL_PREFIX: &str = "local:";
 /// So long a guest may take to take a connection to one of its ports on; whoever passes one on waits for that and for its own next.
 pub const PORT_TAKEN_IN: std::time::Duration = std::time::Duration::from_secs(5);
+/// Time limit of `SendKeys`. It is below that of a REST request, and below the minute for which a VMM recognizes a retry.
+pub const TYPING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(50);
 
 /// The UDP port of tunnels, unless a network names another (RFC 7348, 5).
 pub const VXLAN_PORT: u16 = 4789;

@@ -34,6 +34,7 @@ show_only! {
     JoinToken { id, created_ms, expires_ms, uses_left }
     LogInRequest { request_id, name, from }
     RestoreClusterRequest { request_id, offset, total }
+    SendKeysRequest { request_id, vm, layout, delay_ms }
     SetHostBmcRequest { request_id, name, url }
     Token { id, user, description, roles, created_ms, expires_ms, session }
     User { name, roles, has_password, disabled, created_ms }

@@ -33,6 +33,7 @@ use drover_proto::v1::fleet_server::FleetServer;
 pub(crate) use self::auth::caller::{Caller, Service};
 use self::calls::channels::Channels;
 pub(crate) use self::cluster::authority::believed;
+use self::guests::screen::places::Places;
 pub(crate) use self::guests::vms::is_asked_for;
 pub use self::memory::leader_memory::LeaderMemory;
 use crate::bmc::Bmcs;
@@ -58,6 +59,7 @@ pub(crate) struct Shared {
     memory: Arc<LeaderMemory>,
     bmcs: Arc<dyn Bmcs>,
     channels: Channels,
+    screens: Places,
     ids: AtomicU64,
     ids_prefix: String,
     /// Where others reach `api_listen`, once it is open.
@@ -84,6 +86,7 @@ impl Api {
                 consensus,
                 memory,
                 bmcs,
+                screens: Places::default(),
                 ids: AtomicU64::new(0),
                 ids_prefix,
                 api_addr: OnceLock::new(),

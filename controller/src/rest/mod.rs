@@ -44,6 +44,7 @@ mod open_requests;
 mod openapi;
 mod port;
 mod request;
+mod screen;
 mod snapshots;
 mod socket;
 mod sso;
@@ -99,6 +100,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("vms", devices::routes()),
         ("vms", console::routes()),
         ("vms", connect::routes()),
+        ("vms", screen::routes()),
         ("migrations", migrations::routes()),
         ("hosts", hosts::routes()),
         ("hosts", bmc::routes()),

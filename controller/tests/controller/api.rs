@@ -442,6 +442,20 @@ impl Agent for Console {
         Ok(Response::new(v1::WriteConsoleResponse { accepted }))
     }
 
+    async fn read_screen(
+        &self,
+        _: Request<v1::ReadScreenRequest>,
+    ) -> Result<Response<v1::ReadScreenResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
+    async fn write_screen(
+        &self,
+        _: Request<v1::WriteScreenRequest>,
+    ) -> Result<Response<v1::WriteScreenResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn inspect_host(
         &self,
         _: Request<v1::InspectHostRequest>,

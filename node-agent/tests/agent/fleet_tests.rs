@@ -257,6 +257,22 @@ pub async fn consoles_are_for_controllers_only() {
         code(controller.read_console(read("vm2", 0)).await.unwrap_err()),
         Code::VmState
     );
+    // Only the VMM knows that it has no screen.
+    let screen = ReadScreenRequest {
+        vm: "vm1".into(),
+        epoch: 1,
+        ..Default::default()
+    };
+    let keys = WriteScreenRequest {
+        vm: "vm1".into(),
+        epoch: 1,
+        ..Default::default()
+    };
+    let refusals = [
+        controller.read_screen(screen.clone()).await.unwrap_err(),
+        controller.write_screen(keys.clone()).await.unwrap_err(),
+    ];
+    assert_eq!(refusals.map(code), [Code::DeviceMissing; 2]);
     for (role, name) in [(IdentityKind::User, "admin"), (IdentityKind::Host, "host1")] {
         let mut other = console_as(&world, agent.addr(), role, name).await;
         assert_eq!(
@@ -268,6 +284,11 @@ pub async fn consoles_are_for_controllers_only() {
             Code::Denied
         );
         assert_eq!(code(other.forecast(dry_run(1)).await.unwrap_err()), Code::Denied);
+        let refusals = [
+            other.read_screen(screen.clone()).await.unwrap_err(),
+            other.write_screen(keys.clone()).await.unwrap_err(),
+        ];
+        assert_eq!(refusals.map(code), [Code::Denied; 2]);
     }
 }
 

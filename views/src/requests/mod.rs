@@ -6,6 +6,7 @@
 
 mod access;
 mod drain;
+mod keys;
 mod labels;
 mod migration;
 mod network;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
 pub use self::drain::Drain;
+pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;
 pub use self::migration::NewMigration;
 pub use self::network::{NetworkChange, NewNetwork};

@@ -17,7 +17,7 @@ use super::shown::{cluster, known_migration};
 use crate::api::Api;
 use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
 use crate::api::cluster::{admission, authority, backup, bmc, controllers, events, host_checks, hosts};
-use crate::api::guests::{connect, console, forecast, migrations, snapshots, vms};
+use crate::api::guests::{connect, console, forecast, migrations, screen, snapshots, vms};
 use crate::api::storage::{exports, images, volume_export, volumes};
 
 /// A method without a stream, and its handler.
@@ -159,11 +159,24 @@ impl Handled for rpc::NoteImport {
     }
 }
 
+impl Handled for rpc::GetScreenshot {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        screen::screenshot(api, request).await
+    }
+}
+
+impl Handled for rpc::SendKeys {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        screen::send_keys(api, request).await
+    }
+}
+
 macro_rules! service {
     ($($method:ident $name:ident,)*) => {
         #[tonic::async_trait]
         impl Controller for Api {
             type ConnectPortStream = connect::ResponseStream;
+            type ConnectScreenStream = screen::session::ResponseStream;
 
             $(async fn $name(
                 &self,
@@ -177,6 +190,13 @@ macro_rules! service {
                 request: Request<Streaming<v1::ConnectPortRequest>>,
             ) -> Answer<connect::ResponseStream> {
                 connect::connect(self, request).await
+            }
+
+            async fn connect_screen(
+                &self,
+                request: Request<Streaming<v1::ConnectScreenRequest>>,
+            ) -> Answer<screen::session::ResponseStream> {
+                self.screen_session(request).await
             }
 
             async fn import_image(

@@ -25,6 +25,7 @@ use tonic::{Request, Response, Status};
 
 use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use crate::api::auth::caller::{Caller, Service};
+use crate::api::auth::scope::Scoped;
 use crate::api::calls::channels::agent_at;
 use crate::api::calls::on_leader::is_transport_error;
 use crate::api::{Api, Shared};
@@ -76,7 +77,7 @@ where
         return Err(ApiError::new(Code::DeviceMissing, message).field("vm").into());
     }
     let location = api.shared.consensus.read(|state| location_in(state, &vm))?;
-    let refused = refused(api.shared.clone(), caller, first.clone()).shared();
+    let refused = refused::<rpc::ConnectPort>(api.shared.clone(), caller, first.clone()).shared();
     let wanted = ConnectPortRequest {
         epoch: location.epoch,
         ..first
@@ -120,12 +121,12 @@ where
     Ok(Response::new(Box::pin(answers)))
 }
 
-/// Returns when the caller may not connect to the VM any more. That cannot happen to one with a certificate.
-async fn refused(api: Arc<Shared>, caller: Caller, asked: ConnectPortRequest) -> Status {
+/// Returns when the caller may not make the request any more. That cannot happen to one with a certificate.
+pub(super) async fn refused<R: Scoped>(api: Arc<Shared>, caller: Caller, asked: R::Request) -> Status {
     let mut changed = api.consensus.changed();
     while caller.token.is_some() {
         changed.borrow_and_update();
-        if let Err(fault) = api.admit::<rpc::ConnectPort>(&caller, &asked) {
+        if let Err(fault) = api.admit::<R>(&caller, &asked) {
             return fault.into();
         }
         if let Ok(Err(_)) = timeout(CHECK_INTERVAL, changed.changed()).await {

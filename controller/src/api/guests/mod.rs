@@ -8,10 +8,12 @@
 //! | `snapshots` | snapshots and restores |
 //! | `console` | forwards console calls to agents |
 //! | `connect` | forwards connections to guests |
+//! | `screen` | screens, screenshots and typing |
 
 pub(super) mod connect;
 pub(super) mod console;
 pub(super) mod forecast;
 pub(super) mod migrations;
+pub(super) mod screen;
 pub(super) mod snapshots;
 pub(super) mod vms;

@@ -18,6 +18,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::display::Display;
 use super::host;
 use crate::support::Cluster;
 use crate::support::callers::{agent, credentials, desired, report};
@@ -36,11 +37,12 @@ type Logs = Vec<(u64, Vec<u8>)>;
 /// The content of each image, by its name.
 type Images = BTreeMap<String, Vec<u8>>;
 
-/// The output of each run, and the images of the host.
+/// The output of each run, the screen, and the images of the host.
 #[derive(Clone, Default)]
 pub struct Guest {
     logs: Arc<Mutex<Logs>>,
     images: Arc<Mutex<Images>>,
+    pub display: Display,
 }
 
 /// Removes an incomplete image, however its call ends.
@@ -133,6 +135,20 @@ impl Agent for Guest {
         Ok(Response::new(v1::WriteConsoleResponse { accepted }))
     }
 
+    async fn read_screen(
+        &self,
+        request: Request<v1::ReadScreenRequest>,
+    ) -> Result<Response<v1::ReadScreenResponse>, Status> {
+        Ok(Response::new(self.display.read(request.into_inner()).await?))
+    }
+
+    async fn write_screen(
+        &self,
+        request: Request<v1::WriteScreenRequest>,
+    ) -> Result<Response<v1::WriteScreenResponse>, Status> {
+        Ok(Response::new(self.display.write(request.get_ref())?))
+    }
+
     async fn connect_port(
         &self,
         request: Request<Streaming<v1::ConnectPortRequest>>,
@@ -220,18 +236,23 @@ impl Agent for Guest {
     }
 }
 
-/// The VM web on host1, and an operator at the controller `at`.
-pub async fn running_vm(cluster: &Cluster, at: usize) -> (Guest, Http) {
-    let guest = Guest::default();
+/// Serves `guest` as the agent of the host `name`, and returns the address.
+pub async fn serve(cluster: &Cluster, name: &str, guest: &Guest) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let agent_addr = listener.local_addr().unwrap().to_string();
     let serving = Server::builder()
-        .tls_config(credentials(cluster, IdentityKind::Host, "host1").tonic_server())
+        .tls_config(credentials(cluster, IdentityKind::Host, name).tonic_server())
         .unwrap()
         .add_service(AgentServer::new(guest.clone()))
         .serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(serving);
-    host(cluster, at, "host1", &agent_addr).await;
+    agent_addr
+}
+
+/// The VM web on host1, and an operator at the controller `at`.
+pub async fn running_vm(cluster: &Cluster, at: usize) -> (Guest, Http) {
+    let guest = Guest::default();
+    host(cluster, at, "host1", &serve(cluster, "host1", &guest).await).await;
     let program = Http::with_role(cluster, at, Role::Operator).await;
     let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64, "vsock": true, "start": true});
     program.post("/vms", new).await.done();

@@ -7,6 +7,7 @@ mod boot;
 mod changes;
 mod connect;
 mod console;
+mod display;
 mod events;
 mod files;
 mod guest;
@@ -14,6 +15,7 @@ mod images;
 mod log;
 mod refusals;
 mod routes;
+mod screen;
 mod socket;
 mod volume_export;
 

@@ -156,11 +156,17 @@ async fn files(program: &mut Program) {
     assert_eq!(cluster["awaited_hosts"], Value::Null);
 }
 
-/// The VM web runs, and has no vsock device.
+/// The VM web runs, and has neither a vsock device nor a screen.
 async fn sockets(program: &mut Program) {
     let refused = upgrading(&program.http).get("/vms/web/ports/22").await;
     program.note("GET /vms/{vm}/ports/{port}", &refused.headers);
     assert_eq!(refused.refusal(409).0, "device_missing");
+    let refused = upgrading(&program.http).get("/vms/web/screen").await;
+    program.note("GET /vms/{vm}/screen", &refused.headers);
+    assert_eq!(refused.refusal(409).0, "device_missing");
+    for route in ["GET /vms/{vm}/screenshot", "POST /vms/{vm}/keys"] {
+        program.refused(route, &["web"], "device_missing").await;
+    }
     let opened = open_with_headers(&program.http, "/vms/web/console").await;
     let (mut console, headers) = opened.unwrap();
     program.note("GET /vms/{vm}/console", &headers);

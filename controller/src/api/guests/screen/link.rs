@@ -1,0 +1,287 @@
+//! One caller's use of a VM's screen, wherever the VM runs.
+//!
+//! Each call goes to the VMM that this controller's own state names, and is given up when that changes. A call that fails
+//! during a migration, a reboot or a failover is repeated. Only the state ends the use, see [`Link::unless_ended`].
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use drover_pki::host_dns;
+use drover_proto::console::has_ended;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{
+    ConnectScreenRequest, GetVmRequest, ReadScreenRequest, ReadScreenResponse, Vm, VmSpec, VmState,
+    WriteScreenRequest,
+};
+use drover_proto::{ApiError, Code, rpc};
+use drover_screen::{InputQueue, InvalidPicture, Picture};
+use drover_state::{State, epoch_of, uuid_of};
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::off_runtime;
+use super::places::Place;
+use crate::api::auth::caller::{Caller, Service};
+use crate::api::auth::scope::Scoped;
+use crate::api::calls::channels::{Agent, agent_at};
+use crate::api::guests::connect::refused;
+use crate::api::guests::console::{AGENT_TIMEOUT, VmLocation, agent_answer, location_in};
+use crate::api::{Api, Shared};
+
+/// Time between two attempts while the VM is paused, starts, or does not read its keyboard.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Responses that have each tile of the largest screen at least once.
+pub(super) const PARTS_MAX: usize = 6;
+/// How long this controller's state may lag behind the leader's.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The outcome of sending input.
+#[derive(PartialEq, Eq)]
+pub(super) enum Delivery {
+    Complete,
+    /// The guest for which the input was meant is gone. A password must not be typed into its successor's boot menu.
+    Rebooted,
+}
+
+pub(super) struct Link {
+    api: Arc<Shared>,
+    caller: Caller,
+    name: String,
+    uuid: String,
+    _place: Place,
+}
+
+impl Link {
+    /// Checks that the caller of `call` may make the request `asked` for the VM `name`, and that the VM has a screen.
+    pub(super) async fn open<R: Scoped>(
+        api: &Api,
+        call: Request<()>,
+        name: &str,
+        asked: &R::Request,
+    ) -> Result<Self, Status> {
+        let caller = Caller::from_request(&call, &api.shared.cluster, Service::Controller)?;
+        let get = GetVmRequest {
+            name: name.to_owned(),
+            ..GetVmRequest::default()
+        };
+        // The leader refuses a revoked token, and knows a VM that was created or started a moment ago.
+        let vm = api.get_vm(call.map(|()| get)).await?.into_inner();
+        let link = Self {
+            api: api.shared.clone(),
+            _place: api.shared.screens.take(caller.audit_name())?,
+            caller,
+            name: name.to_owned(),
+            uuid: uuid_of(&vm).to_owned(),
+        };
+        let verdict = check_screen(name, &vm);
+        let agrees = |state: &State| {
+            let known = link.vm(state).ok()?;
+            (check_screen(name, known).is_ok() == verdict.is_ok()).then_some(())
+        };
+        // After the timeout the VM has changed again, which the checks that follow report.
+        let _ = timeout(CATCH_UP_TIMEOUT, link.wait_for(agrees)).await;
+        api.shared.admit::<R>(&link.caller, asked)?;
+        verdict?;
+        Ok(link)
+    }
+
+    pub(super) fn caller_name(&self) -> String {
+        self.caller.audit_name()
+    }
+
+    fn vm<'a>(&self, state: &'a State) -> Result<&'a Vm, ApiError> {
+        let known = state.vm(&self.name).filter(|vm| uuid_of(vm) == self.uuid);
+        known.ok_or_else(|| ApiError::new(Code::VmNotFound, format!("{} was deleted", self.name)).field("vm"))
+    }
+
+    /// The first result of `look`, which sees the state after each change.
+    async fn wait_for<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
+        let mut changed = self.api.consensus.changed();
+        loop {
+            changed.borrow_and_update();
+            if let Some(found) = self.api.consensus.read(&look) {
+                return found;
+            }
+            // It cannot fail: `self.api` keeps the sender.
+            let _ = changed.changed().await;
+        }
+    }
+
+    /// Runs `work` until the VM is stopped or deleted, the caller loses its access, or this controller stops.
+    pub(super) async fn unless_ended<T>(
+        &self,
+        work: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let asked = ConnectScreenRequest {
+            vm: self.name.clone(),
+            ..ConnectScreenRequest::default()
+        };
+        let has_no_screen = |state: &State| self.vm(state).and_then(|vm| check_screen(&self.name, vm)).err();
+        tokio::select! {
+            biased;
+            status = refused::<rpc::ConnectScreen>(self.api.clone(), self.caller.clone(), asked) => Err(ApiError::from(&status)),
+            fault = self.wait_for(has_no_screen) => Err(fault),
+            _ = self.api.consensus.failed() => {
+                Err(ApiError::new(Code::NoLeader, "this controller stops; connect to another one"))
+            }
+            done = work => done,
+        }
+    }
+
+    /// The epoch of the VM's current or last run.
+    pub(super) fn epoch(&self) -> u64 {
+        self.api
+            .consensus
+            .read(|state| self.vm(state).map_or(0, epoch_of))
+    }
+
+    /// Waits until the VM has started with firmware, and returns the epoch of that run.
+    pub(super) async fn wait_until_running(&self) -> u64 {
+        self.wait_for(|state| {
+            let vm = self.vm(state).ok()?;
+            (!matches!(vm.state(), VmState::Pending | VmState::Starting | VmState::Failed))
+                .then(|| epoch_of(vm))
+        })
+        .await
+    }
+
+    /// The VM's VMM, and whether its run began with a migration.
+    fn locate(&self, state: &State) -> Result<(VmLocation, bool), ApiError> {
+        let vm = self.vm(state)?;
+        let has_migrated = (vm.placement.as_ref()).is_some_and(|run| !run.started_by_migration.is_empty());
+        Ok((location_in(state, vm)?, has_migrated))
+    }
+
+    /// One call to the agent at `location`, which may take `wait` longer than others.
+    async fn call<T, Fut>(
+        &self,
+        location: &VmLocation,
+        wait: Duration,
+        ask: impl FnOnce(Agent) -> Fut,
+    ) -> Result<T, ApiError>
+    where
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let agent = agent_at(
+            self.api
+                .channels
+                .to(&host_dns(&location.host), &location.agent_addr)?,
+        );
+        let has_moved =
+            |state: &State| (!self.locate(state).is_ok_and(|(now, _)| now == *location)).then_some(());
+        tokio::select! {
+            biased;
+            answer = timeout(wait + AGENT_TIMEOUT, ask(agent)) => agent_answer(location, answer).map(Response::into_inner),
+            () = self.wait_for(has_moved) => Err(ApiError::new(Code::StaleEpoch, format!("{} has left {}", self.name, location.host))),
+        }
+    }
+
+    /// One attempt to read changes of the picture, for which it waits up to `wait`.
+    pub(super) async fn read(
+        &self,
+        seen: ReadScreenRequest,
+        wait: Duration,
+    ) -> Result<ReadScreenResponse, ApiError> {
+        let (location, _) = self.api.consensus.read(|state| self.locate(state))?;
+        let request = ReadScreenRequest {
+            vm: self.name.clone(),
+            epoch: location.epoch,
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+            ..seen
+        };
+        let ask = |mut agent: Agent| async move { agent.read_screen(request).await };
+        self.call(&location, wait, ask).await
+    }
+
+    /// One attempt to read the whole picture.
+    pub(super) async fn read_all(&self) -> Result<Picture, ApiError> {
+        let mut picture = Picture::default();
+        for _ in 0..PARTS_MAX {
+            let response = self.read(picture.request(), Duration::ZERO).await?;
+            let has_more = response.more;
+            let applied = off_runtime(move || picture.apply(&response).map(|()| picture)).await?;
+            picture = applied.map_err(invalid_picture)?;
+            if !has_more {
+                break;
+            }
+        }
+        Ok(picture)
+    }
+
+    /// Offers `input`, even if it is empty, until the VM has all of it. `epoch` is the run for which the input is meant, and
+    /// follows the VM.
+    pub(super) async fn deliver(
+        &self,
+        input: &Mutex<InputQueue>,
+        epoch: &mut u64,
+    ) -> Result<Delivery, ApiError> {
+        loop {
+            let Ok((location, has_migrated)) = self.api.consensus.read(|state| self.locate(state)) else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let before = std::mem::replace(epoch, location.epoch);
+            // Of several new runs only the last one's beginning is known.
+            if location.epoch != before + u64::from(has_migrated && location.epoch > before) {
+                return Ok(Delivery::Rebooted);
+            }
+            let request = WriteScreenRequest {
+                vm: self.name.clone(),
+                epoch: location.epoch,
+                ..lock(input).offer()
+            };
+            let offered = request.events.len();
+            let ask = |mut agent: Agent| async move { agent.write_screen(request).await };
+            let is_all_accepted = match self.call(&location, Duration::ZERO, ask).await {
+                Ok(answer) => {
+                    lock(input).accept(offered.min(answer.accepted as usize));
+                    answer.accepted as usize >= offered
+                }
+                Err(fault) if is_passing(&fault) => false,
+                Err(fault) => return Err(fault),
+            };
+            if lock(input).is_empty() {
+                return Ok(Delivery::Complete);
+            }
+            if !is_all_accepted {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Refuses a VM that has no screen, and gets none without a user's help.
+fn check_screen(name: &str, vm: &Vm) -> Result<(), ApiError> {
+    let (code, message) = if vm.spec.as_ref().is_none_or(VmSpec::boots_directly) {
+        let remedy = "use its serial console, or stop it and set its boot mode to uefi or bios";
+        (
+            Code::DeviceMissing,
+            format!("{name} has no screen, because it boots without firmware; {remedy}"),
+        )
+    } else if has_ended(vm) {
+        let state = drover_views::VmState::from(vm.state());
+        (
+            Code::VmState,
+            format!("{name} is {state}; start it to use its screen"),
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(code, message).field("vm"))
+}
+
+/// Whether a call may succeed later. A VMM without a screen belongs to a VM that has not chosen how to boot.
+pub(super) fn is_passing(fault: &ApiError) -> bool {
+    drover_proto::console::is_passing(fault.code) || fault.code == Code::DeviceMissing
+}
+
+pub(super) fn invalid_picture(error: InvalidPicture) -> ApiError {
+    ApiError::new(
+        Code::Internal,
+        format!("the VMM has sent an invalid picture: {error}"),
+    )
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

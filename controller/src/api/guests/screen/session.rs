@@ -1,0 +1,234 @@
+//! A viewer's RFB stream. Three loops share one task, and none of them waits for another:
+//!
+//! ```text
+//! requests ─▶ receive ─┬─ InputQueue ─▶ send_input ─▶ WriteScreen
+//!                      └─ Wanted ─────▶ paint ◀────── ReadScreen
+//! responses ◀───────────────────────────┘
+//! ```
+//!
+//! `paint` reads from the VMM only while the viewer waits for an update, and not before it has passed on the previous one.
+//! So a slow viewer delays nobody else.
+
+use std::pin::Pin;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use drover_proto::v1::{ConnectScreenRequest, ConnectScreenResponse};
+use drover_proto::{ApiError, Code, rpc};
+use drover_screen::{GREETING, InputQueue, Layout, Painter, Session};
+use futures_util::stream::once;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Request, Response, Status};
+
+use super::link::{Delivery, Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing, lock};
+use super::{layout, off_runtime};
+use crate::api::Api;
+use crate::api::calls::requests::Answer;
+use crate::request_id;
+
+/// How long a client may take to name the VM.
+const NAME_TIMEOUT: Duration = Duration::from_secs(4);
+/// One long poll for changes.
+const READ_WAIT: Duration = Duration::from_secs(10);
+/// Shortest time between two updates, however fast viewer and VMM are.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
+/// The VMM releases the keys of a viewer that is silent for 5 s.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long input is still offered after its viewer has gone: scripts disconnect right after their last key.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the release of held keys is offered. Then the VMM has released them itself.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bytes of one response.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The responses to the client.
+pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectScreenResponse, Status>> + Send>>;
+
+/// The messages of a client.
+pub(crate) trait Requests:
+    Stream<Item = Result<ConnectScreenRequest, Status>> + Send + Unpin + 'static
+{
+}
+impl<S: Stream<Item = Result<ConnectScreenRequest, Status>> + Send + Unpin + 'static> Requests for S {}
+
+impl Api {
+    /// `ConnectScreen`, also for a caller in this process.
+    pub(crate) async fn screen_session<S: Requests>(&self, request: Request<S>) -> Answer<ResponseStream> {
+        let (metadata, extensions, mut requests) = request.into_parts();
+        let late = |_| ApiError::new(Code::InvalidArgument, "the client named no VM in time");
+        let first = timeout(NAME_TIMEOUT, requests.next()).await.map_err(late)?;
+        let first = first.transpose()?.unwrap_or_default();
+        let call = Request::from_parts(metadata, extensions, ());
+        let link = Link::open::<rpc::ConnectScreen>(self, call, &first.vm, &first).await?;
+        let layout = layout(first.layout)?;
+
+        let (responses, queue) = mpsc::channel(2);
+        let (report, outcome) = oneshot::channel();
+        // A task of its own also ends if the client reads nothing, and can release keys after the client has gone.
+        tokio::spawn(request_id::inherit(async move {
+            let viewer = getrandom::u64().expect("the kernel has random numbers since it booted");
+            let input = Mutex::new(InputQueue::new(viewer));
+            let served = serve(&link, &first.vm, layout, &input, requests, responses);
+            let _ = report.send(link.unless_ended(served).await);
+            lock(&input).cancel();
+            flush(&link, &input, RELEASE_TIMEOUT).await;
+        }));
+        let failure = once(outcome).filter_map(|outcome| Some(Err(Status::from(outcome.ok()?.err()?))));
+        let data = ReceiverStream::new(queue).map(|data| Ok(ConnectScreenResponse { data }));
+        Ok(Response::new(Box::pin(data.chain(failure))))
+    }
+}
+
+/// Serves a viewer until it has gone.
+async fn serve(
+    link: &Link,
+    name: &str,
+    layout: Layout,
+    input: &Mutex<InputQueue>,
+    requests: impl Requests,
+    responses: mpsc::Sender<Vec<u8>>,
+) -> Result<(), ApiError> {
+    // The handshake names the screen's size. Without a picture the viewer gets a black one.
+    let painter = Painter::new(match link.read_all().await {
+        Err(fault) if !is_passing(&fault) => return Err(fault),
+        read => read.unwrap_or_default(),
+    });
+    let mut session = Session::new(name, painter.viewer_size(), layout);
+    session.set_screen_size(painter.picture().size());
+    let viewer = Viewer {
+        link,
+        input,
+        session: Mutex::new(session),
+        responses,
+        has_asked: Notify::new(),
+        has_input: Notify::new(),
+    };
+    viewer.send(GREETING).await;
+    tokio::select! {
+        // First: the last messages of a viewer that has gone may have input.
+        biased;
+        ended = viewer.receive(requests) => ended?,
+        () = viewer.responses.closed() => {}
+        ended = viewer.send_input() => ended?,
+        ended = viewer.paint(painter) => ended?,
+    }
+    flush(link, input, FLUSH_TIMEOUT).await;
+    Ok(())
+}
+
+/// Offers the remaining input for a limited time. Nobody is left to be told of a failure.
+async fn flush(link: &Link, input: &Mutex<InputQueue>, limit: Duration) {
+    if !lock(input).is_empty() {
+        let _ = timeout(limit, link.deliver(input, &mut link.epoch())).await;
+    }
+}
+
+struct Viewer<'a> {
+    link: &'a Link,
+    input: &'a Mutex<InputQueue>,
+    session: Mutex<Session>,
+    responses: mpsc::Sender<Vec<u8>>,
+    has_asked: Notify,
+    has_input: Notify,
+}
+
+impl Viewer<'_> {
+    /// Waits while the client does not read. A client that has gone is noticed by [`serve`].
+    async fn send(&self, bytes: &[u8]) {
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            let _ = self.responses.send(chunk.to_vec()).await;
+        }
+    }
+
+    async fn receive(&self, mut requests: impl Requests) -> Result<(), ApiError> {
+        while let Some(Ok(request)) = requests.next().await {
+            let reply = lock(&self.session).receive(&request.data, &mut lock(self.input));
+            let reply = reply.map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()))?;
+            self.send(&reply).await;
+            self.has_asked.notify_one();
+            self.has_input.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn send_input(&self) -> Result<(), ApiError> {
+        let mut keep_alive_at = Instant::now();
+        loop {
+            let (is_empty, holds_any) = {
+                let input = lock(self.input);
+                (input.is_empty(), input.holds_any())
+            };
+            if is_empty {
+                tokio::select! {
+                    () = self.has_input.notified() => continue,
+                    () = sleep_until(keep_alive_at), if holds_any => {}
+                }
+            }
+            if self.link.deliver(self.input, &mut self.link.epoch()).await? == Delivery::Rebooted {
+                lock(self.input).cancel();
+            }
+            keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+        }
+    }
+
+    async fn paint(&self, mut painter: Painter) -> Result<(), ApiError> {
+        loop {
+            self.wait_for(&mut painter, Painter::is_asked).await;
+            let next = Instant::now() + UPDATE_INTERVAL;
+            painter = self.read(painter).await?;
+            painter.want(lock(&self.session).take_wanted());
+            if painter.has_update() {
+                let update;
+                (update, painter) = off_runtime(move || (painter.update(), painter)).await?;
+                lock(&self.session).set_screen_size(painter.picture().size());
+                self.send(&update.unwrap_or_default()).await;
+            }
+            sleep_until(next).await;
+        }
+    }
+
+    /// Passes the viewer's requests to `painter` until `is_due` holds.
+    async fn wait_for(&self, painter: &mut Painter, is_due: fn(&Painter) -> bool) {
+        loop {
+            painter.want(lock(&self.session).take_wanted());
+            if is_due(painter) {
+                return;
+            }
+            self.has_asked.notified().await;
+        }
+    }
+
+    /// Brings the picture up to date, and waits for a change as long as the viewer needs no update. While the VMM does not
+    /// answer, the picture stays as it is.
+    async fn read(&self, mut painter: Painter) -> Result<Painter, ApiError> {
+        for part in 0..PARTS_MAX {
+            let waits = part == 0 && !painter.has_update();
+            let (seen, wait) = (
+                painter.picture().request(),
+                if waits { READ_WAIT } else { Duration::ZERO },
+            );
+            let read = tokio::select! {
+                read = self.link.read(seen, wait) => read,
+                () = self.wait_for(&mut painter, Painter::has_update), if waits => break,
+            };
+            let response = match read {
+                Ok(response) => response,
+                Err(fault) if !is_passing(&fault) => return Err(fault),
+                Err(_) => {
+                    sleep(RETRY_INTERVAL).await;
+                    break;
+                }
+            };
+            let has_more = response.more;
+            let applied = off_runtime(move || painter.apply(&response).map(|()| painter)).await?;
+            painter = applied.map_err(invalid_picture)?;
+            if !has_more {
+                break;
+            }
+        }
+        Ok(painter)
+    }
+}
