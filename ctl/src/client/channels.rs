@@ -8,6 +8,7 @@ use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint};
 
 use super::root_cause;
+use super::streams::CONNECTION_WINDOW_BYTES;
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
 
@@ -25,6 +26,7 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
     let endpoint = |scheme: &str, addr: &String| {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{addr}"));
         let endpoint = endpoint.map_err(|error| wrong(addr, root_cause(&error)))?;
+        let endpoint = endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok::<_, CliError>(endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true))
     };
     let addrs = context.controllers.iter();

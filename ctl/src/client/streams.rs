@@ -1,4 +1,4 @@
-//! The calls with streams: to ports of guests, of images, and of volumes.
+//! The calls with streams: to ports and screens of guests, of images, and of volumes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::{Code, v1};
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -14,6 +15,16 @@ use crate::failure::{CliError, Exit, Result};
 
 /// How long a guest may take to answer, and everybody between.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Most streams of screens at the same time.
+pub const SCREENS_MAX: usize = 16;
+/// The flow-control window of a connection. A stream that nobody reads takes 2 MiB of it, and must not stall the others.
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = (SCREENS_MAX as u32 + 1) * (2 << 20);
+
+/// The RFB bytes of a viewer, and those for it. The session ends when the sender is dropped.
+pub type ScreenStream = (
+    mpsc::Sender<v1::ConnectScreenRequest>,
+    Streaming<v1::ConnectScreenResponse>,
+);
 
 /// How long a controller may take to find a host that can read a volume.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -42,6 +53,19 @@ impl Client {
                 let mut grpc = ControllerClient::new(service);
                 let answers = grpc.connect_port(ReceiverStream::new(receiver)).await;
                 answers.map(|response| response.map(|answers| Stream { requests, answers }))
+            })
+        };
+        self.call(RetryPolicy::default(), CONNECT_TIMEOUT, &ask).await
+    }
+
+    /// A stream to the screen of the VM that `first` names.
+    pub async fn connect_screen(&self, first: &v1::ConnectScreenRequest) -> Result<ScreenStream> {
+        let ask = |service: Service| -> Attempt<ScreenStream> {
+            let (requests, receiver) = mpsc::channel(1);
+            let sent = tokio_stream::once(first.clone()).chain(ReceiverStream::new(receiver));
+            Box::pin(async move {
+                let answers = ControllerClient::new(service).connect_screen(sent).await?;
+                Ok(answers.map(|answers| (requests, answers)))
             })
         };
         self.call(RetryPolicy::default(), CONNECT_TIMEOUT, &ask).await

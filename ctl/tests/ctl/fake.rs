@@ -87,6 +87,10 @@ pub struct State {
     pub input_at_once: usize,
     /// Ports of guests that were connected to.
     pub ports: Vec<(String, u32)>,
+    /// The first message of each stream to a screen.
+    pub screens: Vec<v1::ConnectScreenRequest>,
+    /// Requests to type.
+    pub keys: Vec<v1::SendKeysRequest>,
     /// So many calls for a port find a guest that has not booted.
     pub boots_for: u32,
     /// How each connection ends once its client has finished; none: well.
@@ -383,6 +387,7 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
 #[tonic::async_trait]
 impl Controller for Service {
     type ConnectPortStream = Pin<Box<dyn Stream<Item = Result<v1::ConnectPortResponse, Status>> + Send>>;
+    type ConnectScreenStream = Pin<Box<dyn Stream<Item = Result<v1::ConnectScreenResponse, Status>> + Send>>;
 
     async fn get_cluster(&self, request: Request<v1::GetClusterRequest>) -> Answer<v1::Cluster> {
         let cluster = v1::Cluster {
@@ -1069,6 +1074,37 @@ impl Controller for Service {
             })
         });
         Ok(Response::new(Box::pin(back.chain(tokio_stream::iter(end)))))
+    }
+
+    /// Sends back what it gets.
+    async fn connect_screen(
+        &self,
+        request: Request<Streaming<v1::ConnectScreenRequest>>,
+    ) -> Answer<Self::ConnectScreenStream> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.unwrap_or_default();
+        self.enter("connect_screen", "")?.screens.push(first);
+        let back = requests.map(|request| Ok(v1::ConnectScreenResponse { data: request?.data }));
+        Ok(Response::new(Box::pin(back)))
+    }
+
+    async fn get_screenshot(&self, request: Request<v1::GetScreenshotRequest>) -> Answer<v1::Screenshot> {
+        let png = [b"\x89PNG of ", request.get_ref().vm.as_bytes()].concat();
+        answer(
+            self.enter("get_screenshot", "")?,
+            v1::Screenshot {
+                png,
+                ..Default::default()
+            },
+        )
+    }
+
+    async fn send_keys(&self, request: Request<v1::SendKeysRequest>) -> Answer<v1::SendKeysResponse> {
+        let request = request.into_inner();
+        let mut state = self.enter("send_keys", &request.request_id)?;
+        let keystrokes = u32::try_from(request.text.len() + request.keys.len()).unwrap();
+        state.keys.push(request);
+        answer(state, v1::SendKeysResponse { keystrokes })
     }
 
     /// Takes an image, unless its digest is known to all hosts.

@@ -20,6 +20,7 @@ mod host;
 mod image;
 mod maintenance;
 mod network;
+mod screen;
 mod snapshot;
 mod support;
 mod terminal;

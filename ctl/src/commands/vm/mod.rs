@@ -9,6 +9,7 @@ mod connect;
 mod console;
 mod devices;
 mod import;
+mod screen;
 mod snapshot;
 mod spec;
 mod terminal;
@@ -54,7 +55,10 @@ pub const VM_GROUPS: &[Group] = &[
         ],
     ),
     ("Copy", &["snapshot", "clone"]),
-    ("Access the guest", &["console", "connect"]),
+    (
+        "Access the guest",
+        &["console", "screen", "screenshot", "send-keys", "connect"],
+    ),
 ];
 
 /// `ctl vm …`
@@ -167,6 +171,13 @@ pub enum VmCommand {
     Delete(VmActionArgs),
     /// Open the serial console of a VM; Ctrl-] closes it
     Console(console::ConsoleArgs),
+    /// Serve the screen, keyboard and pointer of a VM on a local port for VNC viewers
+    Screen(screen::server::ScreenArgs),
+    /// Save the screen of a VM as a PNG file
+    Screenshot(screen::ScreenshotArgs),
+    /// Type text and press keys on the keyboard of a VM
+    #[command(after_help = screen::KEYS_HELP)]
+    SendKeys(screen::SendKeysArgs),
     /// Connect standard input and output to a vsock port of the guest, e.g. for SSH
     #[command(after_help = CONNECT_HELP)]
     Connect(connect::ConnectArgs),
@@ -265,6 +276,9 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
         VmCommand::Clone { vm, name, timeout } => snapshot::clone(session, &vm, &name, timeout).await,
         VmCommand::Connect(args) => connect::run(session, &args).await,
         VmCommand::Console(args) => console::run(session, &args).await,
+        VmCommand::Screen(args) => screen::server::run(session, &args).await,
+        VmCommand::Screenshot(args) => screen::screenshot(session, args).await,
+        VmCommand::SendKeys(args) => screen::send_keys(session, args).await,
         VmCommand::Upgrade(args) => upgrade::run(session, &args).await,
     }
 }
