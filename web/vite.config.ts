@@ -3,6 +3,7 @@
 import { defineConfig } from "vite";
 
 import { compressed } from "./scripts/compressed.ts";
+import { licenses } from "./scripts/licenses.ts";
 
 // The controller whose API the development server passes on; `ctl dev up` prints its address.
 const controller = process.env.DROVER_API ?? "https://127.0.0.1:7443";
@@ -19,7 +20,7 @@ export default defineConfig({
     // xterm.js is one piece, loaded with the first console.
     chunkSizeWarningLimit: 400,
   },
-  plugins: [compressed({ limitBytes: 300_000 })],
+  plugins: [licenses(), compressed({ limitBytes: 300_000 })],
   server: { proxy: { "/api": { target: controller, secure: false, ws: true } } },
   preview: { proxy: {}, headers: { "Content-Security-Policy": policy } },
   test: { include: ["src/**/*.test.ts"] },

@@ -18,6 +18,7 @@ import { MigrationsPage } from "./pages/migrations";
 import { MissingPage } from "./pages/missing";
 import { NewVmPage } from "./pages/new-vm/page";
 import { OverviewPage } from "./pages/overview";
+import { LazyScreenPage } from "./pages/screen/lazy";
 import { VmPage } from "./pages/vm/page";
 import { VmsPage } from "./pages/vms/page";
 
@@ -29,6 +30,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/vms/:vm", ({ vm = "" }) => <VmPage name={vm} />],
   ["/vms/:vm/migrate", ({ vm = "" }) => <MigratePage name={vm} />],
   ["/vms/:vm/console", ({ vm = "" }) => <ConsolePage name={vm} />],
+  ["/vms/:vm/screen", ({ vm = "" }) => <LazyScreenPage name={vm} />],
   ["/hosts", () => <HostsPage />],
   ["/add/host", () => <JoinPage />],
   ["/hosts/:host", ({ host = "" }) => <HostPage name={host} />],

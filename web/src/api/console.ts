@@ -27,6 +27,8 @@ export interface ConsoleListener {
 const NORMAL = 1000;
 const SERVER_ERROR = 1011;
 
+export const isFinalClose = (code: number): boolean => code === NORMAL || code === SERVER_ERROR;
+
 export class ConsoleConnection {
   private socket: WebSocket | null = null;
   private retry: ReturnType<typeof setTimeout> | undefined;
@@ -99,7 +101,7 @@ export class ConsoleConnection {
   }
 
   private async onClose(code: number, reason: string): Promise<void> {
-    if (code === NORMAL || code === SERVER_ERROR) {
+    if (isFinalClose(code)) {
       this.end(reason || "The console was closed");
       return;
     }

@@ -1012,6 +1012,30 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/keys": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Type text and press keys on the keyboard of a VM with firmware
+         * @description Nothing is typed if the layout lacks a character or a key is unknown. The answer comes after the last keystroke. A
+         *     retry with the same `Idempotency-Key` within a minute types only what is missing.
+         */
+        post: operations["send_keys"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/nics": {
         parameters: {
             query?: never;
@@ -1119,6 +1143,50 @@ export interface paths {
          *     was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
          */
         post: operations["restart_vm"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/screen": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Open the screen, keyboard and pointer of a VM with firmware
+         * @description The connection becomes a WebSocket whose binary frames carry RFB (VNC) without a password, as noVNC expects it. It
+         *     outlasts migrations and reboots. The server closes it with code 1000 when the VM has stopped, and always gives a reason.
+         */
+        get: operations["open_screen"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/screenshot": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        /** Download a picture of the screen of a VM with firmware */
+        get: operations["get_screenshot"];
+        put?: never;
+        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -2033,6 +2101,46 @@ export interface components {
              * @description Number of machines that can still join with the token.
              */
             uses_left: number;
+        };
+        /**
+         * @description The keyboard layout that a guest uses. Firmware and boot loaders use `us`.
+         *
+         *     - `us`: English (United States).
+         *     - `gb`: English (United Kingdom).
+         *     - `de`: German, with dead keys.
+         *     - `fr`: French (AZERTY).
+         *     - `es`: Spanish.
+         * @enum {string}
+         */
+        KeyboardLayout: "us" | "gb" | "de" | "fr" | "es";
+        /**
+         * @description Keystrokes for a VM: at most 4096, whose delays add up to at most 30 seconds.
+         * @example {
+         *       "keys": [
+         *         "enter"
+         *       ],
+         *       "text": "root"
+         *     }
+         */
+        Keys: {
+            /**
+             * Format: int32
+             * @description Time from one keystroke to the next, in milliseconds. Default, and for 0: 20.
+             */
+            delay_ms?: number | null;
+            /** @description Keys that are pressed after the text, such as `enter`, `f2`, `down` or `ctrl-alt-delete`. */
+            keys?: string[];
+            layout?: components["schemas"]["KeyboardLayout"] | null;
+            /** @description Text that is typed first. A line break is Enter. */
+            text?: string;
+        };
+        /** @description The result of typing into a VM. */
+        KeysSent: {
+            /**
+             * Format: int32
+             * @description Number of keystrokes that the VM has received.
+             */
+            keystrokes: number;
         };
         /**
          * @description Changes to labels, by key: a string sets the value of the label, null removes the label.
@@ -5734,6 +5842,39 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    send_keys: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Keys"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["KeysSent"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     attach_nic: {
         parameters: {
             query?: never;
@@ -5874,6 +6015,55 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["VmView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    open_screen: {
+        parameters: {
+            query?: {
+                /** @description Keyboard layout of the guest, for viewers that send characters instead of scan codes. Default: `us`. */
+                layout?: components["schemas"]["KeyboardLayout"];
+            };
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The connection was upgraded to a WebSocket */
+            101: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_screenshot: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "image/png": string;
                 };
             };
             default: components["responses"]["Refusal"];

@@ -27,6 +27,7 @@ export type RestartPolicy = Schemas["RestartPolicy"];
 export type Priority = Schemas["Priority"];
 export type BootMode = Schemas["BootMode"];
 export type BootDevice = Schemas["BootDevice"];
+export type KeyboardLayout = Schemas["KeyboardLayout"];
 export type PlacementRule = Schemas["PlacementRuleView"];
 export type Disk = Schemas["DiskView"];
 export type Nic = Schemas["NicView"];

@@ -12,6 +12,7 @@ const PAGES = [
   "/vms/build-2",
   "/vms/web-00000/migrate",
   "/vms/web-00000/console",
+  "/vms/web-00000/screen",
   "/add/vm",
   "/migrations",
   "/migrations/m41",

@@ -85,6 +85,9 @@ function Actions({ vm }: { vm: Vm }) {
       >
         Console
       </ButtonLink>
+      <ButtonLink icon="vm" href={at`/vms/${vm.name}/screen`} why={forbidden("vm-user", vm.spec.labels)}>
+        Screen
+      </ButtonLink>
       <VmButton action={remove} vm={vm} look="danger" onDone={() => navigate("/vms")} />
     </>
   );

@@ -1,0 +1,105 @@
+// noVNC on a WebSocket to a VM's screen. The controller keeps it open while the VM migrates or reboots; when the controller
+// itself is lost, this connects again.
+
+import RFB from "@novnc/novnc";
+
+import { type ConsoleState, isFinalClose } from "../../api/console";
+import { backoffMs } from "../../lib/backoff";
+import { at } from "../../lib/path";
+
+/** About a minute of attempts. */
+const FAILURES_MAX = 8;
+
+export interface ViewerListener {
+  state: (state: ConsoleState) => void;
+  /** Ctrl-]: Tab belongs to the guest, so this leads out by keyboard. */
+  leave: () => void;
+}
+
+export class Viewer {
+  private rfb: RFB | null = null;
+  private retry: ReturnType<typeof setTimeout> | undefined;
+  private failures = 0;
+  private isScaled = true;
+  private readonly closed = new AbortController();
+
+  constructor(
+    private readonly vm: string,
+    private readonly box: HTMLElement,
+    private readonly listener: ViewerListener,
+  ) {
+    const options = { capture: true, signal: this.closed.signal };
+    box.addEventListener("keydown", (event) => this.onKey(event), options);
+    // noVNC releases held keys only when the window loses the focus, but their releases now go to another element.
+    box.addEventListener("focusout", () => window.dispatchEvent(new Event("blur")), options);
+    this.connect();
+  }
+
+  /** Connects again if it is not connected. */
+  resume(): void {
+    if (!this.rfb) this.connect();
+  }
+
+  private connect(): void {
+    clearTimeout(this.retry);
+    this.listener.state({ state: "connecting" });
+    const socket = new WebSocket(at`/api/v1/vms/${this.vm}/screen`);
+    const rfb = new RFB(this.box, socket);
+    this.rfb = rfb;
+    rfb.scaleViewport = this.isScaled;
+    rfb.background = "transparent";
+    const canvas = this.box.querySelector("canvas");
+    canvas?.setAttribute("tabindex", "0");
+    canvas?.setAttribute("role", "application");
+    canvas?.setAttribute("aria-label", `Screen of ${this.vm}`);
+    rfb.addEventListener("connect", () => {
+      this.failures = 0;
+      this.listener.state({ state: "open" });
+      rfb.focus();
+    });
+    socket.addEventListener("close", (event) => this.onClose(event), { signal: this.closed.signal });
+  }
+
+  /** Whether the picture is scaled to its box, or has one pixel for each of the guest's. */
+  setScaled(isScaled: boolean): void {
+    this.isScaled = isScaled;
+    if (this.rfb) this.rfb.scaleViewport = isScaled;
+  }
+
+  focus(): void {
+    this.rfb?.focus();
+  }
+
+  sendCtrlAltDel(): void {
+    this.rfb?.sendCtrlAltDel();
+  }
+
+  close(): void {
+    this.closed.abort();
+    clearTimeout(this.retry);
+    this.rfb?.disconnect();
+  }
+
+  private onKey(event: KeyboardEvent): void {
+    if (!event.ctrlKey || event.altKey || event.key !== "]") return;
+    event.stopPropagation();
+    this.listener.leave();
+  }
+
+  private onClose({ code, reason }: CloseEvent): void {
+    this.rfb = null;
+    if (isFinalClose(code)) {
+      this.listener.state({ state: "closed", reason: reason || "The screen was closed" });
+      return;
+    }
+    this.failures += 1;
+    // A browser does not say why a connection was refused.
+    if (this.failures > FAILURES_MAX) {
+      const causes = "the controller is unreachable, or too many screens are open";
+      this.listener.state({ state: "closed", reason: `Cannot connect: ${causes}` });
+      return;
+    }
+    this.listener.state({ state: "connecting" });
+    this.retry = setTimeout(() => this.connect(), backoffMs(this.failures));
+  }
+}
