@@ -12,7 +12,7 @@ fn a_png_has_the_pixels_of_the_picture() {
     let mut picture = Picture::default();
     assert_eq!(picture.to_png(), None);
     picture
-        .apply(&screen(5, 66, 65, |x, y| (x << 16 | y << 8 | 7) as u32))
+        .apply(&screen(5, 66, 65, |x, y| ((x << 16) | (y << 8) | 7) as u32))
         .unwrap();
     let file = std::io::Cursor::new(picture.to_png().unwrap());
     let mut pixels = vec![0; 66 * 65 * 3];
