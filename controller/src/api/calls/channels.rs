@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, dial};
+use drover_pki::{Credentials, Link, dial, host_dns};
+use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::HOSTS_MAX;
@@ -71,6 +72,13 @@ impl Channels {
         }
         open.insert(dns_name.to_owned(), (addr.to_owned(), channel.clone()));
         Ok(channel)
+    }
+
+    /// A client of a host's agent for one stream, and its connection, which closes when it is dropped.
+    pub(crate) fn dedicated(&self, host: &str, addr: &str) -> Result<(Agent, DedicatedConnection), ApiError> {
+        let (connection, dns_name) = (DedicatedConnection::default(), host_dns(host));
+        let endpoint = self.endpoint(&dns_name, addr)?.executor(connection.tasks());
+        Ok((agent_at(self.connect(&endpoint, &dns_name, addr)?), connection))
     }
 
     /// Opens a separate connection through `endpoint`.

@@ -10,8 +10,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::host_dns;
-use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, GetVmRequest};
@@ -26,7 +24,6 @@ use tonic::{Request, Response, Status};
 use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::auth::scope::Scoped;
-use crate::api::calls::channels::agent_at;
 use crate::api::calls::on_leader::is_transport_error;
 use crate::api::{Api, Shared};
 
@@ -86,12 +83,10 @@ where
     let passed_on = tokio_stream::once(wanted).chain(requests.map_while(Result::ok));
     // The answers end then, too, but nothing asks for those as long as the client does not read.
     let passed_on = futures_util::StreamExt::take_until(passed_on, refused.clone());
-    let line = DedicatedConnection::default();
-    let (channels, dns_name) = (&api.shared.channels, host_dns(&location.host));
-    let endpoint = channels
-        .endpoint(&dns_name, &location.agent_addr)?
-        .executor(line.tasks());
-    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let (mut agent, line) = api
+        .shared
+        .channels
+        .dedicated(&location.host, &location.agent_addr)?;
     let answer = timeout(PORT_TAKEN_IN + AGENT_TIMEOUT, agent.connect_port(passed_on)).await;
     let answers = agent_answer(&location, answer)?.into_inner();
     let answers = answers.map(move |answer| {

@@ -12,9 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use drover_pki::host_dns;
 use drover_proto::codes::CODE_KEY;
-use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
@@ -36,7 +34,7 @@ use tonic::{Code as GrpcCode, Request, Response, Status};
 
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::actions::{Asked, Outcome, to_the_end};
-use crate::api::calls::channels::{Channels, agent_at};
+use crate::api::calls::channels::Channels;
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::requests::Answer;
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
@@ -306,12 +304,7 @@ async fn store(
     location: &VmLocation,
     pieces: mpsc::Receiver<ImportImageRequest>,
 ) -> Result<bool, ApiError> {
-    let connection = DedicatedConnection::default();
-    let dns_name = host_dns(&location.host);
-    let endpoint = channels
-        .endpoint(&dns_name, &location.agent_addr)?
-        .executor(connection.tasks());
-    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, &location.agent_addr)?);
+    let (mut agent, _connection) = channels.dedicated(&location.host, &location.agent_addr)?;
     let answer = agent.store_image(ReceiverStream::new(pieces)).await;
     let answer = answer.map_err(|status| too_old(&status).unwrap_or(status));
     Ok(agent_answer(location, Ok(answer))?.into_inner().unchanged)

@@ -11,7 +11,6 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use drover_pki::host_dns;
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ExportVolumeRequest, ExportVolumeResponse, GetClusterRequest, VolumeContent};
@@ -26,7 +25,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::images::too_old;
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::calls::channels::agent_at;
 use crate::api::calls::requests::Answer;
 use crate::api::guests::console::{VmLocation, agent_answer};
 
@@ -164,10 +162,10 @@ async fn find_source(api: &Api, content: &VolumeContent) -> Result<Source, ApiEr
 }
 
 async fn open(api: &Api, location: VmLocation, content: &VolumeContent) -> Result<Source, ApiError> {
-    let (channels, addr) = (&api.shared.channels, &location.agent_addr);
-    let (connection, dns_name) = (DedicatedConnection::default(), host_dns(&location.host));
-    let endpoint = channels.endpoint(&dns_name, addr)?.executor(connection.tasks());
-    let mut agent = agent_at(channels.connect(&endpoint, &dns_name, addr)?);
+    let (mut agent, connection) = api
+        .shared
+        .channels
+        .dedicated(&location.host, &location.agent_addr)?;
     let answer = timeout(OPEN_TIMEOUT, agent.export_volume(content.clone())).await;
     let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
     Ok(Source {
