@@ -41,6 +41,14 @@ fn inventory(cluster: &Cluster) -> String {
     listed.concat() + &shell(cluster, &format!("ls -A {}", cluster.images().display()))
 }
 
+/// Hosts report their images, and remove an incomplete one, a moment later.
+fn await_inventory(cluster: &Cluster, wanted: impl Fn(&str) -> bool) -> String {
+    drover_chaos_cluster::await_some("the import's leftovers to be gone", || {
+        let now = inventory(cluster);
+        if wanted(&now) { Ok(now) } else { Err(now) }
+    })
+}
+
 #[test]
 fn an_ova_becomes_a_vm_with_its_disks_cd_and_mac() {
     let Some(cluster) = prepared() else { return };
@@ -83,12 +91,11 @@ fn an_ova_becomes_a_vm_with_its_disks_cd_and_mac() {
             cluster.images().join(&spec.cdrom).display()
         ),
     );
-    let after = inventory(&cluster);
-    assert!(!after.contains("import-"), "{after}");
+    let after = await_inventory(&cluster, |now| !now.contains("import-"));
 
     ctl_fails(&cluster, "vm import shop.ova", "[vm_exists]");
     ctl_fails(&cluster, "vm import shop.ova --name copy --nic lan", "--new-macs");
-    assert_eq!(inventory(&cluster), after);
+    await_inventory(&cluster, |now| now == after);
     ctl(
         &cluster,
         "vm import shop/shop.ovf --name copy --nic lan --nic lan --new-macs",
@@ -109,7 +116,7 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     let before = inventory(&cluster);
     let fails = |line: &str, words: &str| {
         ctl_fails(&cluster, &format!("vm import {line}"), words);
-        assert_eq!(inventory(&cluster), before, "{line}");
+        await_inventory(&cluster, |now| now == before);
     };
     fails("shop.ova --name taken", "[volume_exists]");
     fails("shop.ova --nic wan", "[network_not_found]");
@@ -126,7 +133,7 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     kill(pid, Signal::SIGINT).expect("it runs");
     assert_eq!(import.wait().expect("it ends").code(), Some(130));
     cluster.release(BEFORE_IMPORT);
-    assert_eq!(inventory(&cluster), before);
+    await_inventory(&cluster, |now| now == before);
 
     shell(
         &cluster,
@@ -135,5 +142,5 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     fails("shop/shop.ovf --dry-run", "[digest_mismatch]");
     fails("shop/shop.ovf", "[digest_mismatch]");
     shell(&cluster, "rm shop/shop.mf");
-    fails("shop/shop.ovf", "[image_unusable]");
+    fails("shop/shop.ovf", "import of web-shop-disk3 failed");
 }

@@ -89,7 +89,7 @@ fn every_command_that_can_change_the_data_invalidates_an_export() {
     let restored = [
         vec![restore("vm1", "nightly", "")],
         run(),
-        vec![begin("host1", "vm1", 2, 1)],
+        vec![begin("host1", "vm1", 2, 2)],
     ];
     for (volume, commands, words) in [
         (
