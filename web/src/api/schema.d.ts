@@ -1341,6 +1341,30 @@ export interface paths {
         patch: operations["resize_volume"];
         trace?: never;
     };
+    "/api/v1/volumes/{volume}/content": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Download a volume as a qcow2 file
+         * @description The request is refused while a VM may write to the volume. The answer begins after a host has scanned the volume for
+         *     data. If the volume changes during the download, the body ends before `Content-Length` is reached.
+         */
+        get: operations["export_volume"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
 }
 export type webhooks = Record<string, never>;
 export interface components {
@@ -1894,7 +1918,8 @@ export interface components {
             obstacle: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int32
-             * @description Number of preferred rules that the host does not meet; 0 if the host is not suitable.
+             * @description Number of preferred rules that the host does not meet, plus 1 if the boot mode is `auto` and the host is too old
+             *     for firmware; 0 if the host is not suitable.
              */
             unmet_preferences: number;
             /**
@@ -2741,7 +2766,10 @@ export interface components {
             balloon?: boolean | null;
             boot?: components["schemas"]["BootMode"] | null;
             boot_once?: components["schemas"]["BootDevice"] | null;
-            /** @description Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`. */
+            /**
+             * @description Devices that the firmware tries, in this order. Default: `disk`, then `cdrom`. If `disk` is omitted, it is tried
+             *     last.
+             */
             boot_order?: components["schemas"]["BootDevice"][];
             /** @description Name of the ISO image to put into the CD-ROM drive. */
             cdrom?: string | null;
@@ -3600,7 +3628,7 @@ export interface components {
             boot_once?: components["schemas"]["BootDevice"] | null;
             /**
              * @description Devices that the firmware tries, in this order, from the next boot on; null or an empty list selects `disk`, then
-             *     `cdrom`.
+             *     `cdrom`. If `disk` is omitted, it is tried last.
              */
             boot_order?: components["schemas"]["BootDevice"][] | null;
             /** @description Name of the ISO image to insert; null ejects the CD. A running VM must have a CD-ROM drive; a stopped one gets it. */
@@ -6365,6 +6393,33 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    export_volume: {
+        parameters: {
+            query?: {
+                /** @description Return the volume's copy in this snapshot, given as its ID or as `VM/NAME`. */
+                snapshot?: string;
+            };
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/octet-stream": string;
                 };
             };
             default: components["responses"]["Refusal"];
