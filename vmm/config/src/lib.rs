@@ -276,11 +276,14 @@ impl Config {
     pub fn offered_device_model(&self) -> u32 {
         let wanted = self.device_model.unwrap_or(DEVICE_MODEL);
         let has_variables = self.disks.iter().any(|disk| disk.uefi_variables);
-        let least = match self.firmware.is_some() || self.cd_drive.is_some() || has_variables {
-            true => DEVICE_MODEL_FIRMWARE,
-            false => DEVICE_MODEL_FIRST,
-        };
-        wanted.clamp(least, DEVICE_MODEL)
+        if self.firmware.is_some() || self.cd_drive.is_some() || has_variables {
+            return wanted.clamp(DEVICE_MODEL_FIRMWARE, DEVICE_MODEL);
+        }
+        match wanted.clamp(DEVICE_MODEL_FIRST, DEVICE_MODEL) {
+            // That model adds nothing to this VM, which can therefore still move to VMMs of the model before.
+            DEVICE_MODEL_FIRMWARE => DEVICE_MODEL_FIRMWARE - 1,
+            model => model,
+        }
     }
 
     /// Guest memory, bytes.
