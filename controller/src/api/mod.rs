@@ -32,8 +32,8 @@ use drover_proto::v1::fleet_server::FleetServer;
 
 pub(crate) use self::auth::caller::{Caller, Service};
 use self::calls::channels::Channels;
+use self::calls::places::Places;
 pub(crate) use self::cluster::authority::believed;
-use self::guests::screen::places::Places;
 pub(crate) use self::guests::vms::is_asked_for;
 pub use self::memory::leader_memory::LeaderMemory;
 use crate::bmc::Bmcs;
@@ -60,6 +60,7 @@ pub(crate) struct Shared {
     bmcs: Arc<dyn Bmcs>,
     channels: Channels,
     screens: Places,
+    exports: Places,
     ids: AtomicU64,
     ids_prefix: String,
     /// Where others reach `api_listen`, once it is open.
@@ -86,7 +87,8 @@ impl Api {
                 consensus,
                 memory,
                 bmcs,
-                screens: Places::default(),
+                screens: Places::screens(),
+                exports: Places::exports(),
                 ids: AtomicU64::new(0),
                 ids_prefix,
                 api_addr: OnceLock::new(),

@@ -131,7 +131,8 @@ struct KeysSent {
 /// Type text and press keys on the keyboard of a VM with firmware
 ///
 /// Nothing is typed if the layout lacks a character or a key is unknown. The answer comes after the last keystroke. A
-/// retry with the same `Idempotency-Key` within a minute types only what is missing.
+/// retry with the same `Idempotency-Key` within a minute types only what is missing, unless the VM has rebooted or
+/// failed over since the first attempt: then it types everything again.
 #[utoipa::path(post, path = "/vms/{vm}/keys", request_body = Keys, responses((status = 200, body = KeysSent)))]
 async fn send_keys(call: Call, At(vm): At<String>, Input(keys): Input<Keys>) -> Answer<KeysSent> {
     let request = SendKeysRequest {

@@ -15,7 +15,7 @@ use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::{self, HostState, MigrationPhase, VmRole, VmState};
 use drover_proto::{ApiError, Code};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::server::TcpIncoming;
@@ -487,12 +487,26 @@ impl Agent for Console {
 
     type ExportVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::ExportVolumeResponse, Status>> + Send>>;
 
-    /// Sends the file "qcow2", but the end of the volume `slow` only after [`EXPORT_MAY_END`].
+    /// Sends the file "qcow2", but the end of the volume `slow` only after [`EXPORT_MAY_END`]. The volume `endless` has
+    /// no end.
     async fn export_volume(
         &self,
         request: Request<v1::VolumeContent>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
-        let is_slow = request.into_inner().volume.unwrap().name == "slow";
+        let name = request.into_inner().volume.unwrap().name;
+        if name == "endless" {
+            let permit = ENDLESS_EXPORTS.try_acquire().unwrap();
+            let parts = std::iter::repeat_with(move || {
+                let _held = &permit;
+                Ok::<_, Status>(v1::ExportVolumeResponse {
+                    file_bytes: 1 << 40,
+                    data: vec![0; 64 << 10],
+                    ..Default::default()
+                })
+            });
+            return Ok(Response::new(Box::pin(tokio_stream::iter(parts))));
+        }
+        let is_slow = name == "slow";
         let parts = [(0, "", ""), (5, "qc", ""), (5, "ow2", "digest")];
         let respond = move |(file_bytes, data, blake3): (u64, &'static str, &'static str)| async move {
             if is_slow && !blake3.is_empty() {
@@ -559,6 +573,8 @@ impl Agent for Console {
 pub const NOTED_PORT: u32 = 8;
 pub static INPUT_ENDED: Notify = Notify::const_new();
 pub static EXPORT_MAY_END: Notify = Notify::const_new();
+/// Each open export of the volume `endless` holds a permit.
+pub static ENDLESS_EXPORTS: Semaphore = Semaphore::const_new(8);
 
 /// Serves [`Console`] with the certificate of `host`; the address.
 pub async fn serve_console(cluster: &Cluster, host: &str) -> String {

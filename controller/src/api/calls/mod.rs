@@ -7,11 +7,13 @@
 //! | `on_leader` | answers a request, or forwards it to the leader |
 //! | `channels` | connections to controllers and agents |
 //! | `actions` | audits changes that are made outside the replicated state |
+//! | `places` | bounds the screens and exports in use |
 //! | `shown` | builds responses |
 
 pub(super) mod actions;
 pub(super) mod channels;
 pub(super) mod clients;
 pub(super) mod on_leader;
+pub(super) mod places;
 pub(super) mod requests;
 pub(super) mod shown;

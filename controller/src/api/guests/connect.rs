@@ -117,7 +117,7 @@ where
 }
 
 /// Returns when the caller may not make the request any more. That cannot happen to one with a certificate.
-pub(super) async fn refused<R: Scoped>(api: Arc<Shared>, caller: Caller, asked: R::Request) -> Status {
+pub(crate) async fn refused<R: Scoped>(api: Arc<Shared>, caller: Caller, asked: R::Request) -> Status {
     let mut changed = api.consensus.changed();
     while caller.token.is_some() {
         changed.borrow_and_update();

@@ -16,22 +16,27 @@ use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ExportVolumeRequest, ExportVolumeResponse, GetClusterRequest, VolumeContent};
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::{check_content_unchanged, content_hosts, volume_content};
-use futures_util::stream::try_unfold;
-use tokio::sync::watch;
+use futures_util::stream::once;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::images::too_old;
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::requests::Answer;
+use crate::api::guests::connect::refused;
 use crate::api::guests::console::{VmLocation, agent_answer};
+use crate::request_id;
 
 /// How long an agent may take to open the file.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an agent may send nothing. It responds after every few MiB that it reads.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// How long a client may take to accept one response.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long this controller may take to apply the entries that the leader has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,6 +68,7 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
     let changed = shared.consensus.changed();
     shared.admit::<rpc::ExportVolume>(&caller, &asked)?;
     let content = shared.consensus.read(|state| volume_content(state, &asked))?;
+    let place = shared.exports.take(caller.audit_name())?;
     let source = find_source(api, &content).await?;
     tracing::info!(
         caller = caller.audit_name(),
@@ -71,6 +77,7 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
         host = source.location.host,
         "exporting a volume"
     );
+    let lost_access = refused::<rpc::ExportVolume>(shared.clone(), caller.clone(), asked.clone());
     let export = Export {
         api: api.clone(),
         caller,
@@ -79,22 +86,45 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
         changed,
         source,
     };
-    Ok(Response::new(Box::pin(try_unfold(Some(export), step))))
-}
-
-/// The next response, and the export unless that was its last.
-async fn step(export: Option<Export>) -> Result<Option<(ExportVolumeResponse, Option<Export>)>, Status> {
-    let Some(mut export) = export else { return Ok(None) };
-    let response = export.next_response().await?;
-    if response.blake3.is_empty() {
-        return Ok(Some((response, Some(export))));
-    }
-    catch_up(&export.api).await?;
-    export.check()?;
-    Ok(Some((response, None)))
+    let (responses, queue) = mpsc::channel(1);
+    let (report, outcome) = oneshot::channel();
+    // A task of its own also ends if the client reads nothing.
+    tokio::spawn(request_id::inherit(async move {
+        let ended = tokio::select! {
+            biased;
+            status = lost_access => Err(status),
+            () = responses.closed() => Ok(()),
+            ended = export.forward(&responses) => ended,
+        };
+        drop(place);
+        let _ = report.send(ended);
+    }));
+    let failure = once(outcome).filter_map(|outcome| Some(Err(outcome.ok()?.err()?)));
+    let data = ReceiverStream::new(queue).map(Ok::<_, Status>);
+    Ok(Response::new(Box::pin(data.chain(failure))))
 }
 
 impl Export {
+    /// Passes on the agent's responses up to the last one.
+    async fn forward(mut self, responses: &mpsc::Sender<ExportVolumeResponse>) -> Result<(), Status> {
+        loop {
+            let response = self.next_response().await?;
+            let is_last = !response.blake3.is_empty();
+            if is_last {
+                catch_up(&self.api).await?;
+                self.check()?;
+            }
+            if responses.send_timeout(response, STALL_TIMEOUT).await.is_err() {
+                let seconds = STALL_TIMEOUT.as_secs();
+                let message = format!("the client has read nothing for {seconds} s; try again");
+                return Err(ApiError::new(Code::Cancelled, message).into());
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
     async fn next_response(&mut self) -> Result<ExportVolumeResponse, ApiError> {
         let until = Instant::now() + SILENCE_MAX;
         loop {
@@ -155,7 +185,7 @@ async fn find_source(api: &Api, content: &VolumeContent) -> Result<Source, ApiEr
         let host = location.host.clone();
         match open(api, location, content).await {
             Ok(source) => return Ok(source),
-            Err(refused) => fault = ApiError::new(refused.code, format!("{host}: {}", refused.message)),
+            Err(refusal) => fault = ApiError::new(refusal.code, format!("{host}: {}", refusal.message)),
         }
     }
     Err(fault)

@@ -79,6 +79,18 @@ impl Rig {
         assert!(report(&mut host1, "host1", "web", epoch, VmState::Running).await);
     }
 
+    /// Ends the first run, and begins a second one with another picture.
+    async fn reboot(&self) {
+        let mut host1 = agent(&self.cluster, self.at, "host1");
+        self.admin
+            .post("/vms/web/restart", json!({"force": true}))
+            .await
+            .done();
+        assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);
+        self.change(|devices| devices.grey = 9);
+        self.boots(2).await;
+    }
+
     /// Hands the VM over to host2.
     async fn migrate(&self) {
         self.admin.patch("/vms/web", json!({"host": null})).await.done();
@@ -147,14 +159,20 @@ struct Viewer {
 }
 
 impl Viewer {
-    /// A viewer that has the whole picture.
-    async fn open(program: &Http) -> Self {
+    /// A viewer that has not asked for a picture.
+    async fn connect(program: &Http) -> Self {
         let socket = open(program, "/vms/web/screen").await.unwrap();
         let received = Vec::new();
         let mut viewer = Self { socket, received };
         viewer.send(HANDSHAKE).await;
         let greeting = viewer.take(12 + 2 + 4 + 24 + 3).await;
         assert!(greeting.starts_with(b"RFB 003.008\n") && greeting.ends_with(b"web"));
+        viewer
+    }
+
+    /// A viewer that has the whole picture.
+    async fn open(program: &Http) -> Self {
+        let mut viewer = Self::connect(program).await;
         assert_eq!(viewer.changes().await, [(WIDTH, HEIGHT, None)]);
         assert_eq!(viewer.changes().await.len(), 2);
         viewer
@@ -255,13 +273,7 @@ async fn a_session_outlives_a_reboot_without_its_unread_input_and_ends_with_the_
     viewer.key(b'a'.into(), true).await;
     rig.wait_for("the key is offered", |devices| devices.writes > 0)
         .await;
-    rig.admin
-        .post("/vms/web/restart", json!({"force": true}))
-        .await
-        .done();
-    assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);
-    rig.change(|devices| devices.grey = 9);
-    rig.boots(2).await;
+    rig.reboot().await;
     rig.assert_input("release").await;
     assert_eq!(viewer.changes().await, [(64, 64, Some(9))]);
 
@@ -273,6 +285,20 @@ async fn a_session_outlives_a_reboot_without_its_unread_input_and_ends_with_the_
         rig.admin.get("/vms/web/screenshot").await.refusal(409).0,
         "vm_state"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn input_after_a_reboot_is_discarded_while_the_viewer_shows_the_old_guest() {
+    let rig = Rig::start(1).await;
+    let mut viewer = Viewer::open(&rig.admin).await;
+    let mut script = Viewer::connect(&rig.admin).await;
+    rig.reboot().await;
+    viewer.key(b'a'.into(), true).await;
+    assert_eq!(viewer.changes().await, [(64, 64, Some(9))]);
+    viewer.key(b'b'.into(), true).await;
+    rig.assert_input("+30").await;
+    script.key(b'c'.into(), true).await;
+    rig.assert_input("+30 +2e").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

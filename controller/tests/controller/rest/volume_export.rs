@@ -8,7 +8,7 @@ use serde_json::json;
 use super::files::download;
 use super::guest::running_vm;
 use super::host;
-use crate::api::{EXPORT_MAY_END, serve_console};
+use crate::api::{ENDLESS_EXPORTS, EXPORT_MAY_END, serve_console};
 use crate::support::http::Http;
 use crate::support::{Cluster, patient, soon};
 
@@ -83,4 +83,31 @@ async fn only_an_operator_of_its_vm_downloads_a_volume() {
     ] {
         assert_eq!(ada.get(path).await.refusal(status).0, code, "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_downloads_are_limited_in_number_and_end_with_the_callers_access() {
+    let cluster = Cluster::start(1, &patient()).await;
+    host(&cluster, 0, "host1", &serve_console(&cluster, "host1").await).await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    create_volume(&admin, "endless").await;
+    create_volume(&admin, "data").await;
+    let new = json!({"name": "ada", "roles": [{"role": "operator"}]});
+    admin.post("/users", new).await.done();
+    let token = admin.post("/tokens", json!({"user": "ada"})).await.done();
+    let ada = Http::with_token(&cluster, 0, token["text"].as_str().unwrap()).await;
+    let mut unread = Vec::new();
+    for _ in 0..8 {
+        unread.push(ada.send(Method::GET, "/api/v1/volumes/endless/content", "").await);
+    }
+    assert!(unread.iter().all(|answer| answer.status() == StatusCode::OK));
+    assert_eq!(
+        ada.get("/volumes/data/content").await.refusal(409).0,
+        "device_busy"
+    );
+    assert_eq!(download(&admin, "/volumes/data/content").await.1, "qcow2");
+
+    admin.delete("/users/ada").await.done();
+    let closed = soon("the agent's streams to close", ENDLESS_EXPORTS.acquire_many(8)).await;
+    assert!(closed.is_ok());
 }

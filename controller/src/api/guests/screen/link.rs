@@ -15,15 +15,15 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_screen::{InputQueue, InvalidPicture, Picture};
-use drover_state::{State, epoch_of, uuid_of};
+use drover_state::{State, uuid_of};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::off_runtime;
-use super::places::Place;
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::auth::scope::Scoped;
 use crate::api::calls::channels::{Agent, agent_at};
+use crate::api::calls::places::Place;
 use crate::api::guests::connect::refused;
 use crate::api::guests::console::{AGENT_TIMEOUT, VmLocation, agent_answer, location_in};
 use crate::api::{Api, Shared};
@@ -43,11 +43,20 @@ pub(super) enum Delivery {
     Rebooted,
 }
 
+/// The newest run of the VM that a link has seen.
+#[derive(Default)]
+struct Run {
+    epoch: u64,
+    /// See [`Link::boot`].
+    boot: u64,
+}
+
 pub(super) struct Link {
     api: Arc<Shared>,
     caller: Caller,
     name: String,
     uuid: String,
+    run: Mutex<Run>,
     _place: Place,
 }
 
@@ -72,6 +81,7 @@ impl Link {
             caller,
             name: name.to_owned(),
             uuid: uuid_of(&vm).to_owned(),
+            run: Mutex::default(),
         };
         let verdict = check_screen(name, &vm);
         let agrees = |state: &State| {
@@ -116,7 +126,11 @@ impl Link {
             vm: self.name.clone(),
             ..ConnectScreenRequest::default()
         };
-        let has_no_screen = |state: &State| self.vm(state).and_then(|vm| check_screen(&self.name, vm)).err();
+        let has_no_screen = |state: &State| {
+            // Two migrations look like a reboot unless the run between them is seen.
+            self.boot_in(state);
+            self.vm(state).and_then(|vm| check_screen(&self.name, vm)).err()
+        };
         tokio::select! {
             biased;
             status = refused::<rpc::ConnectScreen>(self.api.clone(), self.caller.clone(), asked) => Err(ApiError::from(&status)),
@@ -128,28 +142,37 @@ impl Link {
         }
     }
 
-    /// The epoch of the VM's current or last run.
-    pub(super) fn epoch(&self) -> u64 {
-        self.api
-            .consensus
-            .read(|state| self.vm(state).map_or(0, epoch_of))
+    /// A number that identifies the current or last boot of the guest. A migration keeps it, any other new run changes it.
+    pub(super) fn boot(&self) -> u64 {
+        self.api.consensus.read(|state| self.boot_in(state))
     }
 
-    /// Waits until the VM has started with firmware, and returns the epoch of that run.
+    fn boot_in(&self, state: &State) -> u64 {
+        let mut run = lock(&self.run);
+        if let Some(now) = self.vm(state).ok().and_then(|vm| vm.placement.as_ref()) {
+            // Of several new runs only the last one's beginning is known.
+            let has_migrated = now.epoch == run.epoch + 1 && !now.started_by_migration.is_empty();
+            if now.epoch != run.epoch && !has_migrated {
+                run.boot = now.epoch;
+            }
+            run.epoch = now.epoch;
+        }
+        run.boot
+    }
+
+    /// Waits until the VM has started with firmware, and returns that boot.
     pub(super) async fn wait_until_running(&self) -> u64 {
         self.wait_for(|state| {
             let vm = self.vm(state).ok()?;
             (!matches!(vm.state(), VmState::Pending | VmState::Starting | VmState::Failed))
-                .then(|| epoch_of(vm))
+                .then(|| self.boot_in(state))
         })
         .await
     }
 
-    /// The VM's VMM, and whether its run began with a migration.
-    fn locate(&self, state: &State) -> Result<(VmLocation, bool), ApiError> {
-        let vm = self.vm(state)?;
-        let has_migrated = (vm.placement.as_ref()).is_some_and(|run| !run.started_by_migration.is_empty());
-        Ok((location_in(state, vm)?, has_migrated))
+    /// The VM's VMM, and the boot of its guest.
+    fn locate(&self, state: &State) -> Result<(VmLocation, u64), ApiError> {
+        Ok((location_in(state, self.vm(state)?)?, self.boot_in(state)))
     }
 
     /// One call to the agent at `location`, which may take `wait` longer than others.
@@ -176,13 +199,13 @@ impl Link {
         }
     }
 
-    /// One attempt to read changes of the picture, for which it waits up to `wait`.
+    /// One attempt to read changes of the picture, for which it waits up to `wait`. Also returns the boot that they show.
     pub(super) async fn read(
         &self,
         seen: ReadScreenRequest,
         wait: Duration,
-    ) -> Result<ReadScreenResponse, ApiError> {
-        let (location, _) = self.api.consensus.read(|state| self.locate(state))?;
+    ) -> Result<(ReadScreenResponse, u64), ApiError> {
+        let (location, boot) = self.api.consensus.read(|state| self.locate(state))?;
         let request = ReadScreenRequest {
             vm: self.name.clone(),
             epoch: location.epoch,
@@ -190,14 +213,14 @@ impl Link {
             ..seen
         };
         let ask = |mut agent: Agent| async move { agent.read_screen(request).await };
-        self.call(&location, wait, ask).await
+        Ok((self.call(&location, wait, ask).await?, boot))
     }
 
     /// One attempt to read the whole picture.
     pub(super) async fn read_all(&self) -> Result<Picture, ApiError> {
         let mut picture = Picture::default();
         for _ in 0..PARTS_MAX {
-            let response = self.read(picture.request(), Duration::ZERO).await?;
+            let (response, _) = self.read(picture.request(), Duration::ZERO).await?;
             let has_more = response.more;
             let applied = off_runtime(move || picture.apply(&response).map(|()| picture)).await?;
             picture = applied.map_err(invalid_picture)?;
@@ -208,21 +231,14 @@ impl Link {
         Ok(picture)
     }
 
-    /// Offers `input`, even if it is empty, until the VM has all of it. `epoch` is the run for which the input is meant, and
-    /// follows the VM.
-    pub(super) async fn deliver(
-        &self,
-        input: &Mutex<InputQueue>,
-        epoch: &mut u64,
-    ) -> Result<Delivery, ApiError> {
+    /// Offers `input`, even if it is empty, until the VM has all of it. The input is meant for the guest of `boot`.
+    pub(super) async fn deliver(&self, input: &Mutex<InputQueue>, boot: u64) -> Result<Delivery, ApiError> {
         loop {
-            let Ok((location, has_migrated)) = self.api.consensus.read(|state| self.locate(state)) else {
+            let Ok((location, current)) = self.api.consensus.read(|state| self.locate(state)) else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            let before = std::mem::replace(epoch, location.epoch);
-            // Of several new runs only the last one's beginning is known.
-            if location.epoch != before + u64::from(has_migrated && location.epoch > before) {
+            if current != boot {
                 return Ok(Delivery::Rebooted);
             }
             let request = WriteScreenRequest {
@@ -233,6 +249,8 @@ impl Link {
             let offered = request.events.len();
             let ask = |mut agent: Agent| async move { agent.write_screen(request).await };
             let is_all_accepted = match self.call(&location, Duration::ZERO, ask).await {
+                // The queue may have the next guest's input by now.
+                Ok(_) if self.boot() != boot => return Ok(Delivery::Rebooted),
                 Ok(answer) => {
                     lock(input).accept(offered.min(answer.accepted as usize));
                     answer.accepted as usize >= offered

@@ -5,19 +5,18 @@
 //! | `mod.rs` | screenshots and typing |
 //! | `session` | a viewer's RFB stream |
 //! | `link` | calls to the VM's current VMM, and the reasons why they end |
-//! | `places` | the bound on the screens in use |
 
 mod link;
-pub(crate) mod places;
 pub(crate) mod session;
 
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use drover_proto::v1::{GetScreenshotRequest, KeyboardLayout, Screenshot, SendKeysRequest, SendKeysResponse};
 use drover_proto::{ApiError, Code, TYPING_TIMEOUT, rpc};
 use drover_screen::{InputQueue, Keystroke, Layout, TypingError};
 use prost::Message;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response};
 
@@ -32,6 +31,12 @@ const DEFAULT_DELAY_MS: u32 = 20;
 const KEYSTROKES_MAX: usize = 4096;
 /// The sum of a request's delays, which leaves a part of [`TYPING_TIMEOUT`] for a migration.
 const DELAYS_MS_MAX: u64 = 30_000;
+
+/// Threads that work on pixels at the same time. Consensus keeps the other three quarters of the cores.
+static PIXEL_THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    Semaphore::new((cores / 4).max(1))
+});
 
 pub(crate) async fn screenshot(api: &Api, request: Request<GetScreenshotRequest>) -> Answer<Screenshot> {
     let (metadata, extensions, asked) = request.into_parts();
@@ -69,7 +74,8 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
     let link = Link::open::<rpc::SendKeys>(api, call, &asked.vm, &asked).await?;
     let (strokes, delay) = keystrokes(&asked)?;
 
-    // A repeated request is the same viewer with the same events, so the VMM skips those that it has.
+    // A repeated request is the same viewer with the same events, so the VMM skips those that it has. The VMM of a
+    // later boot has none.
     api.shared.ensure_id(&mut asked.request_id);
     let digest = blake3::hash(&[link.caller_name().into_bytes(), asked.encode_to_vec()].concat());
     let viewer = u64::from_le_bytes(std::array::from_fn(|at| digest.as_bytes()[at]));
@@ -77,12 +83,12 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
 
     let mut typed = 0;
     let typing = async {
-        let (mut epoch, mut next) = (link.wait_until_running().await, Instant::now());
+        let (boot, mut next) = (link.wait_until_running().await, Instant::now());
         for stroke in &strokes {
             sleep_until(next).await;
             next = Instant::now() + delay;
             stroke.press(&mut lock(&input));
-            if link.deliver(&input, &mut epoch).await? == Delivery::Rebooted {
+            if link.deliver(&input, boot).await? == Delivery::Rebooted {
                 return Err(ApiError::new(Code::VmState, format!("{} has rebooted", asked.vm)));
             }
             typed += 1;
@@ -105,6 +111,12 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
             fault.message,
             strokes.len()
         ),
+        // Clients repeat a request after `no_leader`.
+        code: if fault.code == Code::NoLeader {
+            Code::Cancelled
+        } else {
+            fault.code
+        },
         ..fault
     })?;
     Ok(Response::new(SendKeysResponse { keystrokes: typed }))
@@ -149,6 +161,12 @@ fn layout(number: i32) -> Result<Layout, ApiError> {
 
 /// Runs work on pixels, which takes long enough to delay heartbeats.
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    // The semaphore is never closed. The thread holds the permit, because it continues if the caller has gone.
+    let permit = PIXEL_THREADS.acquire().await.ok();
+    let limited = move || {
+        let _permit = permit;
+        work()
+    };
+    let done = tokio::task::spawn_blocking(limited).await;
     done.map_err(|error| ApiError::new(Code::Internal, format!("cannot process the picture: {error}")))
 }

@@ -8,6 +8,9 @@
 //!
 //! `paint` reads from the VMM only while the viewer waits for an update, and not before it has passed on the previous one.
 //! So a slow viewer delays nobody else.
+//!
+//! Input is meant for the guest that the viewer shows. After a reboot or a failover it is discarded until the viewer was sent
+//! a picture of the new boot. A viewer that never got a picture, such as a script that only types, can always type.
 
 use std::pin::Pin;
 use std::sync::Mutex;
@@ -23,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-use super::link::{Delivery, Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing, lock};
+use super::link::{Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing, lock};
 use super::{layout, off_runtime};
 use crate::api::Api;
 use crate::api::calls::requests::Answer;
@@ -74,7 +77,7 @@ impl Api {
             let served = serve(&link, &first.vm, layout, &input, requests, responses);
             let _ = report.send(link.unless_ended(served).await);
             lock(&input).cancel();
-            flush(&link, &input, RELEASE_TIMEOUT).await;
+            flush(&link, &input, link.boot(), RELEASE_TIMEOUT).await;
         }));
         let failure = once(outcome).filter_map(|outcome| Some(Err(Status::from(outcome.ok()?.err()?))));
         let data = ReceiverStream::new(queue).map(|data| Ok(ConnectScreenResponse { data }));
@@ -91,6 +94,7 @@ async fn serve(
     requests: impl Requests,
     responses: mpsc::Sender<Vec<u8>>,
 ) -> Result<(), ApiError> {
+    let boot = link.boot();
     // The handshake names the screen's size. Without a picture the viewer gets a black one.
     let painter = Painter::new(match link.read_all().await {
         Err(fault) if !is_passing(&fault) => return Err(fault),
@@ -101,6 +105,8 @@ async fn serve(
     let viewer = Viewer {
         link,
         input,
+        input_boot: Mutex::new(boot),
+        shown_boot: Mutex::new(None),
         session: Mutex::new(session),
         responses,
         has_asked: Notify::new(),
@@ -113,22 +119,26 @@ async fn serve(
         ended = viewer.receive(requests) => ended?,
         () = viewer.responses.closed() => {}
         ended = viewer.send_input() => ended?,
-        ended = viewer.paint(painter) => ended?,
+        ended = viewer.paint(painter, boot) => ended?,
     }
-    flush(link, input, FLUSH_TIMEOUT).await;
+    flush(link, input, viewer.follow_boot(), FLUSH_TIMEOUT).await;
     Ok(())
 }
 
 /// Offers the remaining input for a limited time. Nobody is left to be told of a failure.
-async fn flush(link: &Link, input: &Mutex<InputQueue>, limit: Duration) {
+async fn flush(link: &Link, input: &Mutex<InputQueue>, boot: u64, limit: Duration) {
     if !lock(input).is_empty() {
-        let _ = timeout(limit, link.deliver(input, &mut link.epoch())).await;
+        let _ = timeout(limit, link.deliver(input, boot)).await;
     }
 }
 
 struct Viewer<'a> {
     link: &'a Link,
     input: &'a Mutex<InputQueue>,
+    /// The boot for which `input` is meant.
+    input_boot: Mutex<u64>,
+    /// The boot of the last picture that the viewer was sent, if any.
+    shown_boot: Mutex<Option<u64>>,
     session: Mutex<Session>,
     responses: mpsc::Sender<Vec<u8>>,
     has_asked: Notify,
@@ -143,9 +153,24 @@ impl Viewer<'_> {
         }
     }
 
+    /// Returns the current boot, after it has cancelled the input for an earlier one.
+    fn follow_boot(&self) -> u64 {
+        let boot = self.link.boot();
+        if std::mem::replace(&mut *lock(&self.input_boot), boot) != boot {
+            lock(self.input).cancel();
+        }
+        boot
+    }
+
     async fn receive(&self, mut requests: impl Requests) -> Result<(), ApiError> {
         while let Some(Ok(request)) = requests.next().await {
-            let reply = lock(&self.session).receive(&request.data, &mut lock(self.input));
+            let boot = self.follow_boot();
+            let shows_old_guest = lock(&self.shown_boot).is_some_and(|shown| shown != boot);
+            let reply = if shows_old_guest {
+                lock(&self.session).receive(&request.data, &mut InputQueue::default())
+            } else {
+                lock(&self.session).receive(&request.data, &mut lock(self.input))
+            };
             let reply = reply.map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()))?;
             self.send(&reply).await;
             self.has_asked.notify_one();
@@ -167,18 +192,18 @@ impl Viewer<'_> {
                     () = sleep_until(keep_alive_at), if holds_any => {}
                 }
             }
-            if self.link.deliver(self.input, &mut self.link.epoch()).await? == Delivery::Rebooted {
-                lock(self.input).cancel();
-            }
+            // After a reboot the next turn cancels the rest.
+            self.link.deliver(self.input, self.follow_boot()).await?;
             keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         }
     }
 
-    async fn paint(&self, mut painter: Painter) -> Result<(), ApiError> {
+    /// `boot` is that of the painter's picture.
+    async fn paint(&self, mut painter: Painter, mut boot: u64) -> Result<(), ApiError> {
         loop {
             self.wait_for(&mut painter, Painter::is_asked).await;
             let next = Instant::now() + UPDATE_INTERVAL;
-            painter = self.read(painter).await?;
+            painter = self.read(painter, &mut boot).await?;
             painter.want(lock(&self.session).take_wanted());
             if painter.has_update() {
                 let update;
@@ -186,6 +211,8 @@ impl Viewer<'_> {
                 lock(&self.session).set_screen_size(painter.picture().size());
                 self.send(&update.unwrap_or_default()).await;
             }
+            // Without an update, the viewer has the same pixels already.
+            *lock(&self.shown_boot) = Some(boot);
             sleep_until(next).await;
         }
     }
@@ -203,7 +230,7 @@ impl Viewer<'_> {
 
     /// Brings the picture up to date, and waits for a change as long as the viewer needs no update. While the VMM does not
     /// answer, the picture stays as it is.
-    async fn read(&self, mut painter: Painter) -> Result<Painter, ApiError> {
+    async fn read(&self, mut painter: Painter, boot: &mut u64) -> Result<Painter, ApiError> {
         for part in 0..PARTS_MAX {
             let waits = part == 0 && !painter.has_update();
             let (seen, wait) = (
@@ -215,7 +242,10 @@ impl Viewer<'_> {
                 () = self.wait_for(&mut painter, Painter::has_update), if waits => break,
             };
             let response = match read {
-                Ok(response) => response,
+                Ok((response, its_boot)) => {
+                    *boot = its_boot;
+                    response
+                }
                 Err(fault) if !is_passing(&fault) => return Err(fault),
                 Err(_) => {
                     sleep(RETRY_INTERVAL).await;
