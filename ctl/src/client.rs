@@ -10,7 +10,8 @@
 //! A command that runs for hours waits longer, see [`Client::wait_out_outages`].
 //!
 //! A mutating request keeps its `request_id` over all attempts, so that an attempt whose answer got lost counts once.
-//! Console input has no such id: an attempt whose outcome is unknown is not repeated.
+//! Console input has no such id, and a VM forgets the id of keystrokes when it reboots. For both, an attempt whose outcome
+//! is unknown is not repeated.
 
 mod channels;
 pub mod joining;
@@ -64,6 +65,8 @@ pub struct RetryPolicy {
     pub no_leader: Duration,
     /// While nobody answers.
     pub no_answer: Duration,
+    /// Whether an attempt is repeated that may have been carried out.
+    pub repeats_unanswered: bool,
 }
 
 impl Default for RetryPolicy {
@@ -71,6 +74,7 @@ impl Default for RetryPolicy {
         Self {
             no_leader: NO_LEADER_TIMEOUT,
             no_answer: NO_ANSWER_TIMEOUT,
+            repeats_unanswered: true,
         }
     }
 }
@@ -80,6 +84,7 @@ impl RetryPolicy {
     pub const ONE_ROUND: Self = Self {
         no_leader: Duration::ZERO,
         no_answer: Duration::ZERO,
+        repeats_unanswered: true,
     };
 }
 
@@ -205,6 +210,10 @@ impl Client {
                     Ok(answer) => return Ok(answer),
                     Err((_, CallError::Refused(fault))) => return Err(fault.into()),
                     Err((_, CallError::NoLeader(fault))) => no_leader = Some(fault),
+                    Err((addr, CallError::Unanswered(why))) if !policy.repeats_unanswered => {
+                        let message = format!("{addr} has not answered ({why})");
+                        return Err(ApiError::new(Code::NoLeader, message).into());
+                    }
                     Err((addr, CallError::NotReached(why) | CallError::Unanswered(why))) => {
                         misses.push(format!("{addr}: {why}"));
                     }

@@ -94,6 +94,17 @@ impl CliError {
         Self::new(Exit::Interrupted, "interrupted", message)
     }
 
+    /// The same error, with `sequel` after its message.
+    pub fn followed_by(mut self, sequel: &str) -> Self {
+        self.message = format!("{}; {sequel}", self.message);
+        self
+    }
+
+    /// Whether the request may have been carried out all the same.
+    pub fn is_unanswered(&self) -> bool {
+        matches!(self.exit, Exit::Unreachable | Exit::TimedOut)
+    }
+
     /// A failed write to standard output; a closed pipe (`ctl … | head`) is the reader's choice, not an error.
     pub fn output(error: &io::Error) -> Self {
         let closed = error.kind() == io::ErrorKind::BrokenPipe;

@@ -158,7 +158,10 @@ async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
         import.file(Path::new(&args.source)).await
     };
     import.bar.finish();
-    let (answer, blake3) = outcome?;
+    let (answer, blake3) = outcome.map_err(|failure| match failure.exit {
+        Exit::TimedOut => failure.followed_by("the same command completes the import"),
+        _ => failure,
+    })?;
     let view = ImageChangeView::new(import.name.clone(), answer.hosts, answer.down);
     if !view.down.is_empty() {
         let down = view.down.join(", ");
@@ -338,9 +341,7 @@ async fn exchange(
     }
     match timeout(FINISH_TIMEOUT, answer).await {
         Ok(answer) => answer,
-        Err(_) => Err(CliError::timed_out(
-            "the hosts did not finish in time; the same command completes the import",
-        )),
+        Err(_) => Err(CliError::timed_out("the hosts did not finish in time")),
     }
 }
 

@@ -53,7 +53,7 @@ const EMULATED_VMS_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `down` waits for a leader that could stop the VMs.
 const DOWN_RETRY_POLICY: RetryPolicy = RetryPolicy {
     no_leader: Duration::from_secs(5),
-    no_answer: Duration::ZERO,
+    ..RetryPolicy::ONE_ROUND
 };
 
 /// `ctl dev …`

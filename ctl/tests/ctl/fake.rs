@@ -27,6 +27,8 @@ pub struct State {
     pub refuse_all: Option<ApiError>,
     /// The next so many calls that change something are done, but their answer gets lost.
     pub lose_answers: u32,
+    /// The call that is done, but never answered.
+    pub unanswered_call: Option<&'static str>,
     /// VMs, each with the states that the next reads show.
     pub vms: BTreeMap<String, (v1::Vm, Vec<v1::VmState>)>,
     /// The VM that has the name after the next deletion.
@@ -320,8 +322,12 @@ type Answer<T> = Result<Response<T>, Status>;
 
 /// The answer, unless it is to get lost.
 fn answer<T>(mut state: MutexGuard<'_, State>, value: T) -> Answer<T> {
-    if state.lose_answers > 0 {
-        state.lose_answers -= 1;
+    let is_unanswered = state
+        .calls
+        .last()
+        .is_some_and(|(call, _)| state.unanswered_call == Some(*call));
+    if is_unanswered || state.lose_answers > 0 {
+        state.lose_answers = state.lose_answers.saturating_sub(1);
         return Err(Status::unavailable("the connection broke"));
     }
     Ok(Response::new(value))
@@ -1114,7 +1120,7 @@ impl Controller for Service {
     ) -> Answer<v1::ImportImageResponse> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        let answer = {
+        let response = {
             let state = self.enter("import_image", "")?;
             v1::ImportImageResponse {
                 hosts: state.on_hosts.clone(),
@@ -1122,7 +1128,7 @@ impl Controller for Service {
             }
         };
         let mut content = Vec::new();
-        let mut is_complete = answer.hosts.iter().all(|host| host.unchanged);
+        let mut is_complete = response.hosts.iter().all(|host| host.unchanged);
         while !is_complete {
             let Some(piece) = requests.message().await? else {
                 return Err(ApiError::new(Code::Cancelled, "incomplete").into());
@@ -1134,10 +1140,9 @@ impl Controller for Service {
                 is_complete = true;
             }
         }
-        self.enter("import_image_ended", "")?
-            .images
-            .push((first, content));
-        Ok(Response::new(answer))
+        let mut state = self.enter("import_image_ended", "")?;
+        state.images.push((first, content));
+        answer(state, response)
     }
 
     type ExportVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::ExportVolumeResponse, Status>> + Send>>;

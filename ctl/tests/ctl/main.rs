@@ -25,6 +25,7 @@ mod snapshot;
 mod support;
 mod terminal;
 mod vm;
+mod vm_import;
 mod volume;
 mod volume_export;
 mod wait;

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::fake::Fake;
+use crate::fake::{Fake, vm};
 
 /// A running `ctl vm screen`, which is killed at the end of the test.
 struct Server(Child);
@@ -118,9 +118,10 @@ fn a_screenshot_replaces_a_png_file_but_no_other() {
 }
 
 #[test]
-fn keys_are_sent_again_under_the_same_id_if_the_answer_is_lost() {
+fn keys_are_sent_once_even_if_the_answer_is_lost() {
     let fake = Fake::start();
-    fake.state().lose_answers = 1;
+    let running = (vm("vm1", v1::VmState::Running), Vec::new());
+    fake.state().vms.insert("vm1".into(), running);
     let sent = fake.run("-o json vm send-keys vm1 --text -l ctrl-c enter --layout fr --delay 1s");
     assert_eq!(sent.json(), json!({"keystrokes": 4}));
     let requests = fake.state().keys.clone();
@@ -132,8 +133,12 @@ fn keys_are_sent_again_under_the_same_id_if_the_answer_is_lost() {
         layout: v1::KeyboardLayout::Fr.into(),
         delay_ms: 1000,
     };
-    assert!(!expected.request_id.is_empty());
-    assert_eq!(requests, [expected.clone(), expected]);
+    assert_eq!(requests, [expected]);
+
+    fake.state().lose_answers = 1;
+    let lost = fake.run("vm send-keys vm1 enter");
+    assert_eq!((lost.code, fake.calls("send_keys")), (Some(5), 2), "{lost:?}");
+    assert!(lost.stderr.contains("look at the screen"), "{lost:?}");
     for wrong in ["vm send-keys vm1", "vm send-keys vm1 a --layout xx"] {
         assert_eq!(fake.run(wrong).code, Some(2), "{wrong}");
     }

@@ -24,12 +24,15 @@ export interface TypeTextProps {
 
 export function TypeTextDialog({ vm, layout, onLayout, onClose }: TypeTextProps) {
   const [text, setText] = useState("");
+  // No retry: a VM that has rebooted would take the text again.
+  const send = () =>
+    change("POST", "/vms/{vm}/keys", { path: { vm }, body: { text, layout }, patienceMs: 0 });
   return (
     <FormDialog
       title={`Paste text into ${vm}`}
       submit="Type"
       why={text === "" ? "There is no text" : null}
-      onSubmit={() => change("POST", "/vms/{vm}/keys", { path: { vm }, body: { text, layout } })}
+      onSubmit={send}
       onClose={onClose}
     >
       <TextArea

@@ -1,7 +1,8 @@
 //! Creates the images, the volumes and the VM of an import, and removes what is not needed in the end.
 //!
 //! A signal cancels uploads and waits, but no call that creates something: its answer says whether the object is this
-//! import's own. Images have random names, so they always are.
+//! import's own. Images have random names, so they always are. If the answer is lost, the error says that the object may
+//! exist. A look-up could not tell: the request may still be on its way.
 
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
@@ -47,10 +48,7 @@ pub async fn create(session: &Session, plan: &mut Plan, interrupts: &mut Interru
             plan.warnings.push(remedy);
             Ok(vm)
         }
-        Err(failure) => Err(CliError {
-            message: format!("{}; {remedy}", failure.message),
-            ..failure
-        }),
+        Err(failure) => Err(failure.followed_by(&remedy)),
     }
 }
 
@@ -72,10 +70,25 @@ impl Creation<'_> {
             spec: Some(spec),
             start: false,
         };
-        let vm = self.session.client.ask::<rpc::CreateVm>(request).await?;
-        self.volumes.clear();
+        let created = match self.session.client.ask::<rpc::CreateVm>(request).await {
+            Err(failure) if !failure.is_unanswered() => return Err(failure),
+            created => created,
+        };
+        // The VM exists or may exist, so its volumes and its CD stay.
+        let volumes = self
+            .volumes
+            .drain(..)
+            .map(|volume| format!("ctl volume delete {}", volume.name));
+        let mut undo: Vec<String> = volumes.collect();
         self.images.retain(|image| *image != cd);
-        Ok(vm.into())
+        undo.extend(plan.cdrom.is_some().then(|| format!("ctl image delete {cd}")));
+        created.map(VmView::from).map_err(|failure| {
+            let failure = failure.followed_by(&format!("VM {} may exist, see `ctl vm list`", plan.name));
+            match undo.is_empty() {
+                true => failure,
+                false => failure.followed_by(&format!("only if it does not, run `{}`", undo.join("`, `"))),
+            }
+        })
     }
 
     /// Returns the volume's size.
@@ -100,7 +113,9 @@ impl Creation<'_> {
             image: image.clone(),
             export: None,
         };
-        let created = VolumeView::from(session.client.ask::<rpc::CreateVolume>(new.into()).await?);
+        let created = session.client.ask::<rpc::CreateVolume>(new.into()).await;
+        let created =
+            VolumeView::from(created.map_err(|failure| possibly_left(failure, "volume", &disk.volume))?);
         self.volumes.push(created.clone());
         if created.state == VolumeState::Importing {
             let filled = volume::imported(session, &created, Deadline::never());
@@ -119,7 +134,9 @@ impl Creation<'_> {
     async fn upload(&mut self, source: &Source, name: &str, pool: Option<&str>) -> Result<v1::Image> {
         let (session, file) = (self.session, source.member.name.escape_debug().to_string());
         self.images.push(name.to_owned());
-        let hosts = image::upload(session, name, source.open()?, self.interrupts).await?;
+        let hosts = image::upload(session, name, source.open()?, self.interrupts).await;
+        // After a lost answer, the hosts may store the image later than the clean-up looks for it.
+        let hosts = hosts.map_err(|failure| possibly_left(failure, "image", name))?;
         let ask = async || {
             let mut all = session.client.hosts(RetryPolicy::default()).await?;
             all.retain(|host| host.state() == v1::HostState::Up);
@@ -161,6 +178,16 @@ impl Creation<'_> {
         }
         left
     }
+}
+
+/// Names the volume or image that a call without an answer may have created.
+fn possibly_left(failure: CliError, kind: &str, name: &str) -> CliError {
+    if !failure.is_unanswered() {
+        return failure;
+    }
+    failure.followed_by(&format!(
+        "{kind} {name} may be left; if `ctl {kind} list` shows it, run `ctl {kind} delete {name}`"
+    ))
 }
 
 /// The image as the first of these hosts reports it that can use it; `None` while one still checks it.

@@ -12,9 +12,8 @@ use clap::Args;
 use drover_proto::{TYPING_TIMEOUT, rpc, v1};
 use drover_views::requests::{KeyboardLayout, Keys};
 use serde_json::json;
-use tokio::time::timeout;
 
-use crate::client::{CALL_TIMEOUT, RetryPolicy, request_id};
+use crate::client::{CALL_TIMEOUT, RetryPolicy};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
@@ -102,24 +101,23 @@ pub async fn send_keys(session: &Session, args: SendKeysArgs) -> Result<()> {
             .delay
             .map(|delay| u32::try_from(to_ms(delay)).unwrap_or(u32::MAX)),
     };
-    let request = v1::SendKeysRequest {
-        request_id: request_id()?,
-        ..keys.request(args.vm.clone())
+    // Finds a controller that answers, because the keys are sent only once: a VM that has rebooted would take them again.
+    session.client.vm(&args.vm).await?;
+    let once = RetryPolicy {
+        repeats_unanswered: false,
+        ..RetryPolicy::default()
     };
-    // The limit is for all attempts together: the VM recognizes a repeated request only for a minute.
-    let limit = TYPING_TIMEOUT + CALL_TIMEOUT;
-    let sent = session
+    let (request, limit) = (keys.request(args.vm.clone()), TYPING_TIMEOUT + CALL_TIMEOUT);
+    let keystrokes = match session
         .client
-        .ask_with::<rpc::SendKeys>(request, RetryPolicy::default(), 2 * limit);
-    let keystrokes = timeout(limit, sent)
+        .ask_with::<rpc::SendKeys>(request, once, limit)
         .await
-        .map_err(|_| {
-            let seconds = limit.as_secs();
-            CliError::timed_out(format!(
-                "no answer within {seconds} s; look at the screen to see what was typed"
-            ))
-        })??
-        .keystrokes;
+    {
+        Err(failure) if failure.is_unanswered() => {
+            return Err(failure.followed_by("look at the screen to see what was typed"));
+        }
+        sent => sent?.keystrokes,
+    };
     let plural = if keystrokes == 1 { "" } else { "s" };
     let sentence = format!("sent {keystrokes} keystroke{plural} to {}", args.vm);
     session.out.done(&json!({"keystrokes": keystrokes}), &sentence)
