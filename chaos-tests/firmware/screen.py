@@ -1,6 +1,7 @@
 """A VM's screen through vncdotool, and the text on it.
 
-Text is read by comparing pixels with the glyphs of two fonts of 8 by 16 pixels: GRUB's and memtest86+'s.
+Text is read by comparing pixels with the glyphs of three fonts of 8 by 16 pixels: GRUB's, memtest86+'s
+and the video BIOS's.
 """
 
 import re
@@ -17,8 +18,9 @@ from guest_images import guest
 from machine import PATIENCE_S, until
 
 GLYPH_WIDTH, GLYPH_HEIGHT = 8, 16
-# The font of memtest86+ begins with an empty glyph and this face.
-MEMTEST_FONT_START = bytes(GLYPH_HEIGHT) + bytes.fromhex("00007e81a58181bd9981817e00000000")
+VIDEO_BIOS = Path("/usr/share/seabios/vgabios-ramfb.bin")
+# The fonts of memtest86+ and of the video BIOS begin with an empty glyph and this face.
+PC_FONT_START = bytes(GLYPH_HEIGHT) + bytes.fromhex("00007e81a58181bd9981817e00000000")
 # Brighter pixels count as set. Blue backgrounds are darker, grey text is brighter.
 BRIGHTNESS_MIN = 80
 # Keys that are sent before their echo is awaited. The keyboard buffer of a BIOS holds 15.
@@ -35,9 +37,9 @@ def glyphs() -> dict[bytes, str]:
     grub = bytes.fromhex("".join(re.findall(r"0x(\w\w)", guest("grub-font.h").read_text())))
     # GRUB draws them lower than this file has them: the descender of "p" reaches the last row.
     grub = bytes(GLYPH_HEIGHT - len(bitmap_of(grub, "p").rstrip(b"\0"))) + grub
-    memtest = guest("memtest.iso").read_bytes()
+    programs = (guest("memtest.iso").read_bytes(), VIDEO_BIOS.read_bytes())
     found = {}
-    for font in (grub, memtest[memtest.index(MEMTEST_FONT_START) :]):
+    for font in (grub, *(program[program.index(PC_FONT_START) :] for program in programs)):
         for character in string.ascii_letters + string.digits + string.punctuation:
             bitmap = bitmap_of(font, character)
             found[bitmap] = found[bytes(row ^ 0xFF for row in bitmap)] = character

@@ -1027,7 +1027,8 @@ export interface paths {
         /**
          * Type text and press keys on the keyboard of a VM with firmware
          * @description Nothing is typed if the layout lacks a character or a key is unknown. The answer comes after the last keystroke. A
-         *     retry with the same `Idempotency-Key` within a minute types only what is missing.
+         *     retry with the same `Idempotency-Key` within a minute types only what is missing, unless the VM has rebooted or
+         *     failed over since the first attempt: then it types everything again.
          */
         post: operations["send_keys"];
         delete?: never;

@@ -46,6 +46,7 @@ impl Rig {
             let mut spec = v1::HostSpec {
                 device_model: 11,
                 firmware: vec!["bios".into()],
+                supports_firmware: true,
                 ..host_spec(name, &serve(&cluster, name, &guest).await)
             };
             spec.images.push(v1::Image {
