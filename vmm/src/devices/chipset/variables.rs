@@ -15,7 +15,7 @@
 //! a device would: only while the VM may run.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tracing::error;
 
@@ -32,8 +32,11 @@ const HEADER_BYTES: usize = 4096;
 pub const VARIABLES_BYTES_MAX: u32 = COPY_BYTES - HEADER_BYTES as u32;
 const DIGEST_BYTES: usize = 32;
 const MAGIC: &[u8] = b"DROVERNV";
-/// Pause after each save, which limits what a guest can make the host write.
-const SAVE_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause after a save limits what a guest can make the host write. It lasts this many times as long as the save.
+const PAUSE_FACTOR: u32 = 9;
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Shorter than a reboot or shutdown waits for a save.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Where the save with this number is.
 fn offset_of(number: u64) -> u64 {
@@ -105,6 +108,7 @@ pub(super) fn keep(flash: &Flash, disk: &Disk, gate: &IoGate) {
             }
             continue;
         };
+        let started = Instant::now();
         let (variables, changes) = flash.variables();
         match save(disk, last, &variables, &permit) {
             Ok(number) => {
@@ -119,7 +123,7 @@ pub(super) fn keep(flash: &Flash, disk: &Disk, gate: &IoGate) {
             }
         }
         drop(permit);
-        gate.wait_or_quit(SAVE_INTERVAL);
+        gate.wait_or_quit((started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
