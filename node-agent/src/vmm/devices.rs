@@ -26,6 +26,8 @@ const NBD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const NIC_QUEUES_MAX: usize = 8;
 /// Length of a disk's default serial number, which is the start of its volume's name (ASCII).
 const SERIAL_CHARS_MAX: usize = 20;
+/// The serial number of the UEFI variables. A saved VM includes it, and a clone has a volume of another name.
+const VARIABLES_SERIAL: &str = "uefi-variables";
 
 /// The id under which a running VM may create files for unused volumes. Even a VM that migrated here counts as started here.
 fn run_id(vmm: &VmmHandle) -> VmmId {
@@ -44,7 +46,9 @@ fn path_text(path: &Path) -> Result<String, ApiError> {
 
 /// The disk's serial number in the guest.
 pub(super) fn serial_of(disk: &VmDisk) -> String {
-    if disk.serial.is_empty() {
+    if disk.uefi_variables {
+        VARIABLES_SERIAL.to_owned()
+    } else if disk.serial.is_empty() {
         disk.volume.chars().take(SERIAL_CHARS_MAX).collect()
     } else {
         disk.serial.clone()

@@ -75,6 +75,8 @@ pub async fn firmware_that_is_installed_later_is_registered_and_boots_the_vm() {
         .map(|disk| json!([disk["slot"], disk["uefi_variables"]]))
         .collect();
     assert_eq!(disks, [json!([1, null]), json!([2, true])]);
+    // It does not depend on the volume's name, which differs in a clone.
+    assert_eq!(config["disks"][1]["serial"], "uefi-variables");
     assert_eq!(config["suggest_firmware"], Value::Null);
 }
 
