@@ -40,7 +40,9 @@ pub(crate) fn parse(text: &str) -> Result<Document<'_>> {
         }
         Err(error) => {
             let error: String = error.to_string().chars().take(200).collect();
-            refuse!("the descriptor is not valid XML: {error}; correct it, or export the VM again")
+            refuse!(
+                "the descriptor is not valid XML: {error}; name an OVA or OVF file, or export the VM again"
+            )
         }
     }
 }

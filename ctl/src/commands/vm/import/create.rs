@@ -135,6 +135,10 @@ impl Creation<'_> {
         let (session, file) = (self.session, source.member.name.escape_debug().to_string());
         self.images.push(name.to_owned());
         let hosts = image::upload(session, name, source.open()?, self.interrupts).await;
+        if matches!(&hosts, Err(failure) if failure.code == Code::Denied.as_str()) {
+            // Nothing was stored, and this user may not delete an image either.
+            self.images.pop();
+        }
         // After a lost answer, the hosts may store the image later than the clean-up looks for it.
         let hosts = hosts.map_err(|failure| possibly_left(failure, "image", name))?;
         let ask = async || {
