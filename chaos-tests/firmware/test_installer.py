@@ -4,7 +4,7 @@ import pytest
 
 from browser import playwright, require_browser
 from cluster import Cluster
-from vms import SLOW_PATIENCE_S, new_vm
+from vms import new_vm
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -17,7 +17,7 @@ def test_the_installer_takes_keys_and_clicks_across_a_migration(cluster: Cluster
     before, after = "typed-before", "-and-after-a-migration"
     with new_vm(cluster, "installer") as vm:
         vm.create("--boot=bios", "--cdrom=installer.iso", "--memory=512MiB")
-        vm.wait_for_console("installer: configuring the network", 3 * SLOW_PATIENCE_S)
+        vm.wait_for_console("installer: configuring the network")
         source = vm.host()
         playwright(
             cluster, "installer", DROVER_VM=vm.name, DROVER_TEXT_BEFORE=before, DROVER_TEXT_AFTER=after

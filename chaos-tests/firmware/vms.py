@@ -14,9 +14,9 @@ from machine import TARGET, TIED, run, until
 from screen import Screen, read_file
 
 # Ends a boot or a migration that hangs. In an emulated host each takes minutes.
-SLOW_PATIENCE_S = 1200
+SLOW_PATIENCE_S = 3600
 # Polling takes time from an emulated host.
-POLL_INTERVAL_S = 2
+POLL_INTERVAL_S = 5
 LOGS = TARGET / "xtask/logs"
 # The end of the serial console that a failed test prints.
 CONSOLE_CHARS_MAX = 4000

@@ -9,7 +9,7 @@ import { call, logIn } from "./session";
 const { DROVER_VM: vm = "", DROVER_TEXT_BEFORE: before = "", DROVER_TEXT_AFTER: after = "" } = process.env;
 
 /** A guest in an emulated host takes minutes to draw a page or to migrate. */
-const TIMEOUT_MS = 1_200_000;
+const TIMEOUT_MS = 1_800_000;
 const expect = expectSoon.configure({ timeout: TIMEOUT_MS });
 
 /** Places in the installer's window of 1024 by 768 pixels. */
@@ -20,6 +20,8 @@ const FIELD = { x: 24, y: 221, width: 970, height: 14 };
 const FIELD_END = { x: 980, y: 228, width: 1, height: 1 };
 /** The narrowest average width of a character in the field, in pixels. */
 const CHARACTER_WIDTH = 6;
+/** Keys that are sent before their echo is awaited. Linux discards input if a program is ten keys behind. */
+const KEYS_AHEAD = 4;
 
 test.use({ viewport: { width: 1300, height: 1050 } });
 
@@ -53,8 +55,11 @@ test("the installer takes keys and clicks before and after a migration", async (
   };
   const showsField = async () => (await pixels(canvas, FIELD_END)).every((value) => value === 255);
   const type = async (text: string, widthBefore: number) => {
-    await page.keyboard.type(text, { delay: 50 });
-    await expect.poll(() => textWidth(canvas)).toBeGreaterThan(widthBefore + text.length * CHARACTER_WIDTH);
+    for (let start = 0; start < text.length; start += KEYS_AHEAD) {
+      const end = Math.min(start + KEYS_AHEAD, text.length);
+      await page.keyboard.type(text.slice(start, end));
+      await expect.poll(() => textWidth(canvas)).toBeGreaterThan(widthBefore + end * CHARACTER_WIDTH);
+    }
   };
   const read = () => call<Vm>(page, `GET /vms/${vm}`);
 
@@ -69,7 +74,9 @@ test("the installer takes keys and clicks before and after a migration", async (
   let reconnections = 0;
   page.on("websocket", () => reconnections++);
   const to = (await read()).placement.host === "host1" ? "host2" : "host1";
-  await call(page, "POST /migrations", { vm, to });
+  // Emulated hosts send less than 1 MiB a second.
+  const patience = { deadline_ms: TIMEOUT_MS, max_downtime_ms: 1000, allow_postcopy: true };
+  await call(page, "POST /migrations", { vm, to, ...patience });
   await expect.poll(read).toMatchObject({ migration: null });
   expectSoon(await read()).toMatchObject({ state: "running", placement: { host: to } });
 

@@ -389,14 +389,14 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firmware-uefi",
         tier: Tier::All,
-        minutes: 25,
+        minutes: 45,
         paths: &[],
         content: Content::Jobs(python::firmware_uefi),
     },
     Suite {
         name: "firmware-installer",
         tier: Tier::All,
-        minutes: 25,
+        minutes: 45,
         paths: &[],
         content: Content::Jobs(python::firmware_installer),
     },
