@@ -52,6 +52,7 @@ impl Rig {
             spec.images.push(v1::Image {
                 name: "setup.iso".into(),
                 kind: "iso".into(),
+                blake3: "1".repeat(64),
                 ..v1::Image::default()
             });
             keep_up(&cluster, at, name, spec).await;
