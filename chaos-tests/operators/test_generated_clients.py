@@ -105,7 +105,9 @@ class Rest:
 def rest(generated: Path, hosts: None, cluster: Cluster) -> Iterator[Rest]:
     # The default hooks only format the code, and need ruff in PATH.
     config = generated / "config.json"
-    config.write_text(json.dumps({"post_hooks": []}))
+    # The generator knows no pictures.
+    overrides = {"image/png": "application/octet-stream"}
+    config.write_text(json.dumps({"post_hooks": [], "content_type_overrides": overrides}))
     generate = (sys.executable, "-m", "openapi_python_client", "generate", "--fail-on-warning")
     output = ("--meta", "none", "--output-path", str(generated / "drover_client"))
     run(*generate, "--config", config, "--path", ROOT / "docs/openapi.json", *output)
