@@ -54,8 +54,10 @@ impl Tools {
                 "LD_LIBRARY_PATH",
                 std::env::join_paths(libraries).unwrap_or_default(),
             );
+            // Packages that this machine has, such as seabios, are not unpacked.
             for firmware in FIRMWARE {
                 command.arg("-L").arg(root.join(firmware));
+                command.arg("-L").arg(Path::new("/").join(firmware));
             }
         }
         command
