@@ -192,9 +192,13 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
         return Ok(foreign);
     }
     if let Some((_, _, kind, command)) = ARCHIVES.iter().find(|(at, magic, ..)| has_at(&head, *at, magic)) {
+        let (problem, command) = match name.to_ascii_lowercase().ends_with(".ova") {
+            true => ("an appliance; import it as a VM", &"ctl vm import"),
+            false => ("an archive; unpack it and use the image in it", command),
+        };
         return Ok(ImageKind {
             kind,
-            problem: "an archive; unpack it and use the image in it".to_owned(),
+            problem: problem.to_owned(),
             remedy: format!("{command} {}", quoted(name)),
             ..ImageKind::default()
         });
@@ -661,7 +665,8 @@ mod tests {
                 "vmdk",
                 "qemu-img convert -f vmdk -O qcow2 a.vmdk a.qcow2",
             ),
-            ("a.ova", marked(b"a.ovf", 0x101, b"ustar"), "tar", "tar -xf a.ova"),
+            ("a.ova", marked(b"a.ovf", 0x101, b"ustar"), "tar", "ctl vm import a.ova"),
+            ("a.tar", marked(b"a.raw", 0x101, b"ustar"), "tar", "tar -xf a.tar"),
             ("a.tar.gz", b"\x1f\x8b".to_vec(), "gz", "tar -xf a.tar.gz"),
             (
                 "it's.qcow2.bz2",

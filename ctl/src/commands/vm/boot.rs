@@ -57,6 +57,9 @@ pub async fn change_cd(session: &Session, name: &str, image: Option<String>, wai
     let sentence = match (image, matches!(cd_status(&vm), WaitStatus::Done)) {
         (Some(image), true) => format!("inserted {image} into {name}"),
         (Some(image), false) => format!("inserting {image} into {name}"),
+        (None, _) if vm.spec.as_ref().is_some_and(|spec| !spec.cd_drive) => {
+            format!("{name} has no CD-ROM drive")
+        }
         (None, true) => format!("ejected the CD of {name}"),
         (None, false) => format!("ejecting the CD of {name}"),
     };
