@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
 };
@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::PkiError;
 use crate::loaded::HTTP2;
 use crate::secured::connect;
+use crate::server_key::{SHORT_RSA_SCHEMES, ServerKey};
 
 /// The SHA-256 hash of a certificate, which browsers and openssl show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +88,8 @@ struct Verifier {
     authorities: Option<Arc<WebPkiServerVerifier>>,
     /// A CA of which only the fingerprint is known: servers send its certificate along.
     sent_authority: Option<Fingerprint>,
+    /// Whether the only known certificate has an RSA key of less than 2048 bits.
+    has_short_key: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -105,8 +108,11 @@ impl KnownServers {
         }
         let known = certificates.iter().map(Fingerprint::of).collect();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let has_short_key =
+            matches!(&certificates[..], [only] if ServerKey::of(only).is_ok_and(|key| key.is_short_rsa()));
         Ok(Self(Arc::new(Verifier {
             known,
+            has_short_key,
             authorities: trusting(certificates, &provider),
             sent_authority: None,
             provider,
@@ -129,6 +135,7 @@ impl KnownServers {
         Ok(Self(Arc::new(Verifier {
             known: fingerprints.iter().map(parse).collect::<Result<_, _>>()?,
             authorities: None,
+            has_short_key: false,
             sent_authority: None,
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         })))
@@ -139,6 +146,7 @@ impl KnownServers {
         Self(Arc::new(Verifier {
             known: Vec::new(),
             authorities: None,
+            has_short_key: false,
             sent_authority: Some(authority),
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         }))
@@ -146,8 +154,12 @@ impl KnownServers {
 
     /// TLS settings of a client without a certificate.
     pub fn client(&self) -> ClientConfig {
+        let versions = match self.0.has_short_key {
+            true => &[&rustls::version::TLS12],
+            false => rustls::DEFAULT_VERSIONS,
+        };
         ClientConfig::builder_with_provider(self.0.provider.clone())
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .expect("ring supports the default versions")
             .dangerous()
             .with_custom_certificate_verifier(self.0.clone())
@@ -218,7 +230,11 @@ impl ServerCertVerifier for Verifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
+        let key = ServerKey::of(certificate)?;
+        match self.known.contains(&Fingerprint::of(certificate)) && key.is_short_rsa() {
+            true => key.verify_short_rsa(message, signature),
+            false => key.verify_tls12(message, signature, algorithms),
+        }
     }
 
     fn verify_tls13_signature(
@@ -228,10 +244,18 @@ impl ServerCertVerifier for Verifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
+        verify_tls13_signature_with_raw_key(
+            message,
+            &ServerKey::of(certificate)?.info(),
+            signature,
+            algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        if self.has_short_key {
+            return SHORT_RSA_SCHEMES.map(|(scheme, _)| scheme).to_vec();
+        }
         self.provider
             .signature_verification_algorithms
             .supported_schemes()

@@ -26,6 +26,7 @@ mod link;
 mod loaded;
 mod renewal;
 mod secured;
+mod server_key;
 mod web;
 
 pub use ca::{ClusterCa, IssuedCert};
