@@ -5,7 +5,7 @@ import pytest
 from cluster import Cluster
 from grub import check_grub_on_cd
 from memtest import check_memtest
-from vms import new_vm
+from vms import Vm, new_vm
 
 
 @pytest.mark.guests("grub.iso")
@@ -19,7 +19,7 @@ def test_memtest_runs_by_uefi(cluster: Cluster) -> None:
 
 
 @pytest.mark.guests("debian.qcow2")
-def test_debian_boots_by_its_entry_after_a_migration_and_a_failover(cluster: Cluster) -> None:
+def test_debian_boots_by_its_entry_after_a_migration_a_failover_and_a_clone(cluster: Cluster) -> None:
     """guests/debian-init.sh describes the guest's heartbeat."""
     with new_vm(cluster, "debian") as vm:
         vm.ctl("volume", "create", f"{vm.name}-root", "--image=debian.qcow2")
@@ -40,3 +40,11 @@ def test_debian_boots_by_its_entry_after_a_migration_and_a_failover(cluster: Clu
             assert vm.host() != lost
         assert entry == "debian"
         assert ",migrated," in entries
+
+        # A clone has variables of its own, from which its next boot starts.
+        clone = Vm(cluster, f"{vm.name}-clone")
+        vm.ctl("vm", "clone", vm.name, clone.name)
+        vm.ctl("vm", "delete", vm.name)
+        cloned = clone.wait_for_console(r"boot=(\w+) ")[1]
+        clone.ctl("vm", "restart", clone.name, "--force")
+        clone.wait_for_console(rf"boot=(?!{cloned})\w+ by=debian entries=\S*,migrated,")
