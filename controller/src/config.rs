@@ -9,6 +9,7 @@ use drover_proto::v1;
 use drover_views::requests::NewRole;
 use serde::Deserialize;
 
+use crate::api::MediaConfig;
 use crate::consensus::{Peer, Tuning};
 
 /// Largest configuration file, bytes.
@@ -84,6 +85,9 @@ pub struct Config {
     /// Single sign-on at that port; absent: only passwords and tokens.
     #[serde(default)]
     pub oidc: Option<drover_oidc::Config<NewRole>>,
+    /// Downloads of CD images by Redfish; absent: none are allowed.
+    #[serde(default)]
+    pub media: MediaConfig,
     /// Settings of a new cluster; missing ones have defaults.
     #[serde(default)]
     pub settings: Option<SettingsConfig>,
@@ -159,6 +163,7 @@ impl Config {
         config.api_cert = config.api_cert.map(|path| folder.join(path));
         config.api_key = config.api_key.map(|path| folder.join(path));
         config.oidc = config.oidc.map(|oidc| oidc.resolve(folder));
+        config.media.ca = config.media.ca.map(|path| folder.join(path));
         config.check().map_err(|(field, problem)| ConfigError::Field {
             path: path.to_owned(),
             field,

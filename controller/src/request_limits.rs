@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -139,7 +139,17 @@ impl RequestLimits {
         let mut message = PendingMessage::begin(&self.pending, caller)?;
         let (head, body) = request.into_parts();
         let body = read_message(&mut message, body, bytes_max).await?;
-        Ok(next.run(Request::from_parts(head, body)).await)
+        Ok(next.run(Request::from_parts(head, body.into())).await)
+    }
+
+    /// Reads a body within the limits of `caller`. It may have `bytes_max`.
+    pub(crate) async fn read(&self, caller: String, bytes_max: usize, body: Body) -> Result<Bytes, Status> {
+        read_message(
+            &mut PendingMessage::begin(&self.pending, caller)?,
+            body,
+            bytes_max,
+        )
+        .await
     }
 
     /// Passes the request on while its body is still arriving. It counts as incomplete until its response begins.
@@ -181,7 +191,7 @@ async fn read_message(
     message: &mut PendingMessage<'_>,
     body: Body,
     bytes_max: usize,
-) -> Result<Body, Status> {
+) -> Result<Bytes, Status> {
     let (mut data, mut length) = (Vec::new(), 0);
     let mut pieces = body.into_data_stream();
     let whole = async {
@@ -210,7 +220,7 @@ async fn read_message(
     };
     timeout(MESSAGE_TIMEOUT, whole).await.map_err(late)??;
     message.complete();
-    Ok(Body::from(data))
+    Ok(data.into())
 }
 
 /// Middleware: passes on complete requests of permitted callers. The services check the caller again.

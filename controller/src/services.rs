@@ -95,6 +95,8 @@ impl Services {
         let mut tasks = reconcile::spawn(&consensus, &memory);
         tasks.spawn(note_memory(consensus.clone(), folder.clone()));
         tasks.spawn(certificate::run(consensus.clone(), credentials));
+        tasks.spawn(api.clone().remove_unused_downloads());
+        tasks.spawn(bmc::check_regularly(consensus.clone(), bmcs.clone()));
         tasks.spawn(bmc::switch_off_lost_hosts(consensus.clone(), bmcs));
         Ok(Self {
             consensus,

@@ -31,6 +31,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} hosts are declared down."
+      - alert: DroverBmcUnusable
+        expr: max without (instance) (drover_unusable_bmcs) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} BMCs could not switch their host off if it were lost; ctl events says which and why."
       - alert: DroverVmFailed
         expr: max without (instance) (drover_vms{state="failed"}) > 0
         labels: { severity: warning }

@@ -139,6 +139,19 @@ tests:
               summary: The cluster's time was corrected, because most controllers' clocks differed from it; ctl events says by how much.
       - { alertname: DroverClockCorrected, eval_time: 30m }
 
+  - name: A BMC fails its check
+    interval: 1m
+    input_series:
+      - { series: 'drover_unusable_bmcs{cluster="prod",instance="c1"}', values: "0 0 1 1" }
+    alert_rule_test:
+      - { alertname: DroverBmcUnusable, eval_time: 1m }
+      - alertname: DroverBmcUnusable
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod }
+            exp_annotations:
+              summary: 1 BMCs could not switch their host off if it were lost; ctl events says which and why.
+
   - name: A certificate ends within 60 days
     interval: 1m
     input_series:

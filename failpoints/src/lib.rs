@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 13] = [
+pub const SEEDED_BUGS: [&str; 15] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -24,6 +24,8 @@ pub const SEEDED_BUGS: [&str; 13] = [
     "purge-before-snapshot",
     "no-lineage-check",
     "no-takeover-check",
+    "off-while-stopping",
+    "first-off-counts",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

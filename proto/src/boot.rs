@@ -152,6 +152,7 @@ impl VmSpec {
     /// Clears those of them that only the cluster sets.
     pub fn clear_boot_devices(&mut self) {
         (self.cd_drive, self.cdrom_revision) = (false, 0);
+        self.cdrom_url.clear();
         for disk in &mut self.disks {
             disk.uefi_variables = false;
         }

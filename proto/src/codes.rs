@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use tonic::codegen::http::StatusCode;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
@@ -240,6 +241,25 @@ impl Code {
     /// Parses a code's wire string; `None` if the code is unknown.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.as_str() == text)
+    }
+
+    /// The HTTP status for errors with this code.
+    pub fn http(self) -> StatusCode {
+        if self == Self::Changed {
+            return StatusCode::PRECONDITION_FAILED;
+        }
+        match self.grpc() {
+            Grpc::InvalidArgument | Grpc::OutOfRange => StatusCode::BAD_REQUEST,
+            Grpc::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Grpc::PermissionDenied => StatusCode::FORBIDDEN,
+            Grpc::NotFound => StatusCode::NOT_FOUND,
+            Grpc::AlreadyExists | Grpc::FailedPrecondition | Grpc::Aborted | Grpc::Cancelled => {
+                StatusCode::CONFLICT
+            }
+            Grpc::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Grpc::Unavailable | Grpc::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        }
     }
 }
 

@@ -78,6 +78,8 @@ pub struct HostView {
     pub bmc: Option<String>,
     /// Reason why the last power-off through the BMC failed; null if it did not fail.
     pub bmc_problem: Option<ReasonView>,
+    /// Reason why the BMC could not power the host off, according to its regular check; null if the check passed.
+    pub bmc_check_problem: Option<ReasonView>,
     /// Time at which the host was quarantined for being lost too often, in Unix milliseconds; null if it is not
     /// quarantined.
     pub quarantined_ms: Option<u64>,
@@ -159,6 +161,9 @@ impl From<v1::Host> for HostView {
             optional_cpu_features: spec.optional_cpu_features,
             cpu_extensions: spec.cpu_extensions,
             bmc: host.bmc.as_ref().map(|bmc| bmc.url.clone()),
+            bmc_check_problem: ReasonView::from_proto(
+                host.bmc.as_ref().and_then(|bmc| bmc.check_problem.clone()),
+            ),
             bmc_problem: ReasonView::from_proto(host.bmc.and_then(|bmc| bmc.problem)),
             quarantined_ms: some(host.quarantined_ms),
             cordon: host.cordon.map(CordonView::from),

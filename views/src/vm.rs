@@ -227,6 +227,7 @@ impl From<v1::VmSpec> for SpecView {
             cd_drive,
             cdrom,
             cdrom_revision: _,
+            cdrom_url: _,
         } = spec;
         let rules: Vec<_> = rules.into_iter().map(PlacementRuleView::from).collect();
         Self {

@@ -1,9 +1,10 @@
-//! The BMCs of the hosts. They may act late and answer late, also after their caller has given up.
+//! The BMCs of the hosts. They may act late and answer late, also after their caller has given up. Some report "off"
+//! for a running host until they get a command, like one that was restarted.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use drover_controller::bmc::{Bmc, Bmcs, Power, Reset};
+use drover_controller::bmc::{Bmc, BmcError, Bmcs, Power, Reset};
 use drover_proto::v1::BmcLogin;
 use drover_proto::{ApiError, Code};
 use tokio::sync::oneshot;
@@ -50,7 +51,7 @@ impl Client {
     async fn call<T: Send + 'static>(
         &self,
         act: impl FnOnce(&Arc<Server>) -> T + Send + 'static,
-    ) -> Result<T, ApiError> {
+    ) -> Result<T, BmcError> {
         let latency = || random::millis(1, *lock(&LATENCY_MS));
         let (server, (answer, answered)) = (self.0.clone(), oneshot::channel());
         kernel::after(latency(), move || {
@@ -59,30 +60,45 @@ impl Client {
             kernel::after(latency(), move || drop(answer.send(result)));
         });
         let answer = timeout(CALL_TIMEOUT, answered).await.ok().and_then(Result::ok);
-        answer.ok_or_else(|| ApiError::new(Code::BmcFailed, "the BMC does not answer"))
+        answer.ok_or_else(|| BmcError::Other("the BMC does not answer".to_owned()))
     }
 }
 
 #[tonic::async_trait]
 impl Bmc for Client {
-    async fn power(&self) -> Result<Power, ApiError> {
-        let power = |server: &Arc<Server>| match server.is_on() {
+    async fn power(&self) -> Result<Power, BmcError> {
+        let power = |server: &Arc<Server>| match server.is_on() && !*lock(&server.bmc_has_lost_track) {
             true => Power::Other("On".to_owned()),
             false => Power::Off,
         };
         self.call(power).await
     }
 
-    async fn reset(&self, to: Reset) -> Result<(), ApiError> {
+    async fn check(&self) -> Result<Power, BmcError> {
+        let power = self.power().await;
+        // A BMC restarts some time after its check.
+        if random::one_of([true, false, false]) {
+            *lock(&self.0.bmc_has_lost_track) = true;
+        }
+        power
+    }
+
+    async fn reset(&self, to: Reset) -> Result<(), BmcError> {
         self.call(move |server| {
+            if to == Reset::ForceOff && lock(&server.switched_off).is_some() && random::one_of([true, false])
+            {
+                return Err(BmcError::Refused("it is off already".to_owned()));
+            }
             note!("the BMC of {}: {to:?}", server.name);
+            *lock(&server.bmc_has_lost_track) = false;
             let off = (to == Reset::ForceOff).then(|| {
                 checks::note_given_up(server.name, "was switched off by its BMC");
                 server.power_off()
             });
             let earlier = std::mem::replace(&mut *lock(&server.switched_off), off);
             drop(earlier);
+            Ok(())
         })
-        .await
+        .await?
     }
 }

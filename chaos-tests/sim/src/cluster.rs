@@ -195,7 +195,7 @@ impl Cluster {
         self.servers.iter().find(|server| server.name == name)
     }
 
-    /// After a restore the administrator switches on the hosts that the lost controllers have switched off.
+    /// The administrator switches on the hosts that the cluster has left off, or that lost controllers have switched off.
     pub fn switch_on_forgotten_hosts(&self) {
         for server in self
             .servers
@@ -206,7 +206,16 @@ impl Cluster {
                 let is_handled = power_orders(state)
                     .iter()
                     .any(|order| order.login.host == server.name);
-                Some(state.lineage().restores > 0 && !is_handled)
+                let subject = format!("host/{}", server.name);
+                let events = state
+                    .events_after(0, usize::MAX)
+                    .filter(|event| event.subject == subject);
+                let last = events
+                    .filter(|event| event.kind.contains("switch") || event.kind == "host.left_off")
+                    .last();
+                let was_left_off = last
+                    .is_some_and(|event| ["host.left_off", "host.not_switched_off"].contains(&&*event.kind));
+                Some((state.lineage().restores > 0 || was_left_off) && !is_handled)
             };
             if self.look(is_forgotten) == Some(true) {
                 let off = lock(&server.switched_off).take();

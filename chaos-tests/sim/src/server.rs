@@ -16,6 +16,8 @@ pub struct Server {
     pub host: Mutex<Host>,
     /// Set while its BMC keeps it off.
     pub switched_off: Mutex<Option<Off>>,
+    /// Set while its BMC reports "off" whatever the power is.
+    pub bmc_has_lost_track: Mutex<bool>,
     kept_off: Mutex<u32>,
     was_troubled: AtomicBool,
     was_copied: AtomicBool,
@@ -44,6 +46,7 @@ impl Server {
             machine,
             host: Mutex::new(host),
             switched_off: Mutex::default(),
+            bmc_has_lost_track: Mutex::default(),
             kept_off: Mutex::default(),
             was_troubled: AtomicBool::new(false),
             was_copied: AtomicBool::new(false),

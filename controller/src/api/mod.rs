@@ -36,6 +36,8 @@ use self::calls::places::Places;
 pub(crate) use self::cluster::authority::believed;
 pub(crate) use self::guests::vms::is_asked_for;
 pub use self::memory::leader_memory::LeaderMemory;
+pub(crate) use self::storage::downloads::Downloads;
+pub use self::storage::downloads::{MediaConfig, UrlPrefix};
 use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
 

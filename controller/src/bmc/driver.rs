@@ -1,7 +1,7 @@
 //! The operations that the controller needs of a BMC, independent of its protocol.
 
-use drover_proto::ApiError;
 use drover_proto::v1::BmcLogin;
+use drover_proto::{ApiError, Code};
 
 /// The power state that a BMC reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,14 +21,44 @@ pub enum Reset {
     On,
 }
 
-/// The BMC of one machine. Calls end within seconds; all errors have the code `bmc_failed`.
+/// Why a call has failed, with a message that names the BMC.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BmcError {
+    /// The credentials are wrong. Further attempts would lock the account.
+    #[error("{0}")]
+    LoginRejected(String),
+    /// The BMC has understood the command, but does not execute it in its current state.
+    #[error("{0}")]
+    Refused(String),
+    /// The BMC reports "off" for a host that is up.
+    #[error(
+        "the BMC reports that its machine is off, but the host is up: it is the BMC of another machine, or has lost track of its own"
+    )]
+    MisreportsOff,
+    /// Anything else. A command may have taken effect.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<BmcError> for ApiError {
+    fn from(error: BmcError) -> Self {
+        Self::new(Code::BmcFailed, error.to_string())
+    }
+}
+
+/// The BMC of one machine. Each request ends within seconds.
 #[tonic::async_trait]
 pub trait Bmc: Send + Sync {
     /// Reads the power state.
-    async fn power(&self) -> Result<Power, ApiError>;
+    async fn power(&self) -> Result<Power, BmcError>;
 
     /// Switches the machine off or on.
-    async fn reset(&self, to: Reset) -> Result<(), ApiError>;
+    async fn reset(&self, to: Reset) -> Result<(), BmcError>;
+
+    /// Like [`Bmc::power`], but fails if the BMC shows that it would not switch the machine off. Changes nothing.
+    async fn check(&self) -> Result<Power, BmcError> {
+        self.power().await
+    }
 }
 
 /// Creates clients for BMCs.

@@ -1,11 +1,18 @@
 //! Switches lost hosts off and on again through their BMC, as `apply/bmc` in `drover_state` decides.
 //!
-//! Only the leader does this. A new leader starts over with the orders in the state; a host that is already off is
-//! found off.
+//! Only the leader does this. A new leader starts over with the orders in the state.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `switch`, `evidence` | switch one host; decide when it is off |
+//! | `checks` | check regularly that each BMC could do it |
+//! | `driver`, `redfish` | what is needed of a BMC; its protocol |
 
+mod checks;
 mod driver;
+mod evidence;
 mod redfish;
-mod tls;
+mod switch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,26 +21,24 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{EndSwitchOff, EndSwitchOn, OrderSwitchOff};
 use drover_proto::{ApiError, Code};
-use drover_state::levels::SWITCH_ONS;
+use drover_state::levels::{BMC_CHECKS, SWITCH_ONS};
 use drover_state::{PowerChange, PowerOrder, State};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-pub use self::driver::{Bmc, Bmcs, Power, Reset};
+pub(crate) use self::checks::{check, check_regularly};
+pub use self::driver::{Bmc, BmcError, Bmcs, Power, Reset};
+use self::evidence::Evidence;
 pub use self::redfish::{Redfish, RedfishBmcs};
+use self::switch::POLL_INTERVAL;
 use crate::consensus::Consensus;
-
-/// BMCs take seconds to answer and hosts to switch off. After this the result is unknown.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between two reads of the power state.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Never returns.
 pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
     let mut leadership = consensus.leadership();
     let mut changed = consensus.changed();
     let mut orders = JoinSet::new();
-    let mut in_progress: BTreeMap<(String, PowerChange), AbortHandle> = BTreeMap::new();
+    let mut in_progress: BTreeMap<(String, String, PowerChange), AbortHandle> = BTreeMap::new();
     loop {
         if leadership.borrow_and_update().is_none() {
             orders.abort_all();
@@ -44,11 +49,17 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bm
         }
         changed.borrow_and_update();
         let wanted = consensus.read(drover_state::power_orders);
-        in_progress.retain(|_, order| !order.is_finished());
+        let key = |order: &PowerOrder| (order.login.host.clone(), order.url.clone(), order.change);
+        in_progress.retain(|running, task| {
+            // A switch-off ends by itself at its next log entry.
+            if running.2 == PowerChange::On && wanted.iter().all(|order| key(order) != *running) {
+                task.abort();
+            }
+            !task.is_finished()
+        });
         for order in wanted {
-            let key = (order.login.host.clone(), order.change);
             in_progress
-                .entry(key)
+                .entry(key(&order))
                 .or_insert_with(|| orders.spawn(execute(consensus.clone(), bmcs.clone(), order)));
         }
         tokio::select! {
@@ -87,16 +98,25 @@ async fn execute_off(
 ) -> Result<(), ApiError> {
     let host = &order.login.host;
     tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
-    let failure = match switch_off(consensus, bmcs, order, since_ms).await {
+    let was_ordered = consensus.read(|state| {
+        state
+            .host(host)
+            .and_then(|host| host.bmc.as_ref())
+            .is_some_and(|bmc| bmc.ordered)
+    });
+    let result = match switch_off(consensus, bmcs, order, since_ms).await {
         Err(fault) if fault.code != Code::BmcFailed => return Err(fault),
-        off => off.err(),
+        result => result,
     };
     // Below this level the state does not record that the host must be switched on again.
-    let switches_on = failure.is_none() && consensus.read(State::feature_level) < SWITCH_ONS;
+    let switches_on = result
+        .as_ref()
+        .is_ok_and(|before| was_ordered || *before != Power::Off)
+        && consensus.read(State::feature_level) < SWITCH_ONS;
     let end = EndSwitchOff {
         host: host.clone(),
         since_ms,
-        reason: failure.map(Into::into),
+        reason: result.err().map(Into::into),
     };
     consensus.propose_as_leader(Kind::EndSwitchOff(end)).await?;
     if switches_on && let Err(fault) = switch_on(bmcs, order).await {
@@ -105,7 +125,7 @@ async fn execute_off(
     Ok(())
 }
 
-/// Returns when the BMC reports that the host is off.
+/// Returns the power state from before, once the host is off.
 ///
 /// # Errors
 /// `bmc_failed`: the power state is unknown. Others: the order is not valid now, or this controller does not lead.
@@ -114,49 +134,26 @@ async fn switch_off(
     bmcs: &dyn Bmcs,
     order: &PowerOrder,
     since_ms: u64,
-) -> Result<(), ApiError> {
+) -> Result<Power, ApiError> {
     let bmc = open(bmcs, order)?;
     // The host may be about to return, or other hosts about to be lost.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    let until = Instant::now() + SWITCH_TIMEOUT;
-    let mut is_ordered = false;
-    loop {
-        let polled = match bmc.power().await {
-            Ok(Power::Off) => return Ok(()),
-            Ok(Power::Other(_)) if !is_ordered => {
-                let host = order.login.host.clone();
-                let order = OrderSwitchOff { host, since_ms };
-                consensus.propose_as_leader(Kind::OrderSwitchOff(order)).await?;
-                bmc.reset(Reset::ForceOff).await.map(|()| is_ordered = true)
-            }
-            Ok(Power::Other(word)) => {
-                let message = format!("the BMC still reports {word:?} after it was told to switch off");
-                Err(ApiError::new(Code::BmcFailed, message))
-            }
-            Err(fault) => Err(fault),
-        };
-        match polled {
-            Err(fault) if Instant::now() >= until => return Err(fault),
-            _ => sleep(POLL_INTERVAL).await,
-        }
-    }
+    let before = switch::first_reading(&*bmc).await?;
+    let entry = Kind::OrderSwitchOff(OrderSwitchOff {
+        host: order.login.host.clone(),
+        since_ms,
+        found_off: before == Power::Off && consensus.read(State::feature_level) >= BMC_CHECKS,
+    });
+    let confirm = || consensus.propose_as_leader(entry.clone());
+    switch::switch_off(&*bmc, &before, Evidence::new(order.misreports_off), confirm).await?;
+    Ok(before)
 }
 
-/// Switches the host on, so that it can run VMs if it is intact. A previous leader may have done so already.
+/// Switches the host on, so that it can run VMs if it is intact.
 async fn switch_on(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<(), ApiError> {
     let bmc = open(bmcs, order)?;
-    let until = Instant::now() + SWITCH_TIMEOUT;
-    loop {
-        let switched = match bmc.power().await {
-            Ok(Power::Off) => bmc.reset(Reset::On).await,
-            on_or_unknown => on_or_unknown.map(drop),
-        };
-        if switched.is_ok() || Instant::now() >= until {
-            return switched;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    Ok(switch::switch_on(&*bmc).await?)
 }
 
 fn open(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<Box<dyn Bmc>, ApiError> {

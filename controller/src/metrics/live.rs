@@ -178,6 +178,7 @@ struct LeaderView {
     loads: Vec<(String, HostCapacity, Usage)>,
     pools: BTreeMap<String, PoolSpace>,
     troubled_disks: u64,
+    unusable_bmcs: u64,
     /// When the agents' certificates expire, Unix seconds.
     certificates: Vec<(Labels, u64)>,
     phases: BTreeMap<MigrationPhase, u64>,
@@ -198,6 +199,7 @@ impl LeaderView {
         let usages = state.usages();
         for host in state.hosts() {
             *view.hosts.entry(host.state().into()).or_default() += 1;
+            view.unusable_bmcs += u64::from(host.bmc.as_ref().is_some_and(|bmc| bmc.check_problem.is_some()));
             if let Some(spec) = &host.spec {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
@@ -241,6 +243,12 @@ impl LeaderView {
             "troubled_disks",
             "Disks that a guest waits for, or may have lost what it wrote to",
             [(Labels::new(), self.troubled_disks as f64)],
+        )?;
+        gauges(
+            encoder,
+            "unusable_bmcs",
+            "BMCs that have failed their regular check",
+            [(Labels::new(), self.unusable_bmcs as f64)],
         )?;
         for (name, help, read) in pools::FIGURES {
             let pools = self.pools.iter().filter_map(|(pool, space)| {

@@ -78,14 +78,7 @@ pub(super) async fn open_session(
     from: std::net::IpAddr,
     request: LogInRequest,
 ) -> Result<(String, WhoAmIView), RestError> {
-    let mut request = tonic::Request::new(LogInRequest {
-        request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
-        from: from.to_string(),
-        ..request
-    });
-    request.extensions_mut().insert(rest.api.own_caller());
-    let created = message(rest.api.log_in(request)).await?;
-    let caller = known(rest, &created, from).await?;
+    let (created, caller) = create_session(rest, from, request).await?;
     let mut request = tonic::Request::new(WhoAmIRequest { allow_stale: true });
     request.extensions_mut().insert(caller);
     let who = message(rest.api.who_am_i(request)).await?;
@@ -93,6 +86,24 @@ pub(super) async fn open_session(
     let token = created.token.unwrap_or_default();
     let valid_s = token.expires_ms.saturating_sub(token.created_ms) / 1000;
     Ok((cookie(session, valid_s), WhoAmIView::from(who)))
+}
+
+/// Logs a user in; returns the session and its caller.
+pub(super) async fn create_session(
+    rest: &Rest,
+    from: std::net::IpAddr,
+    request: LogInRequest,
+) -> Result<(CreatedToken, crate::api::Caller), ApiError> {
+    let mut request = tonic::Request::new(LogInRequest {
+        request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
+        from: from.to_string(),
+        ..request
+    });
+    request.extensions_mut().insert(rest.api.own_caller());
+    let created = rest.api.log_in(request).await;
+    let created = created.map_err(|status| ApiError::from(&status))?.into_inner();
+    let caller = known(rest, &created, from).await?;
+    Ok((created, caller))
 }
 
 fn cookie(session: &str, valid_s: u64) -> String {
@@ -104,7 +115,7 @@ async fn known(
     rest: &Rest,
     created: &CreatedToken,
     from: std::net::IpAddr,
-) -> Result<crate::api::Caller, RestError> {
+) -> Result<crate::api::Caller, ApiError> {
     let learned = async {
         loop {
             if let Ok(caller) = rest.api.authenticate(&created.text, from) {
@@ -115,7 +126,7 @@ async fn known(
     };
     timeout(REPLICATION_TIMEOUT, learned).await.map_err(|_| {
         let message = "this controller is behind the others; try again, or at another one";
-        ApiError::new(Code::NoLeader, message).into()
+        ApiError::new(Code::NoLeader, message)
     })
 }
 

@@ -42,6 +42,14 @@ pub(super) struct SignedIn {
 }
 
 impl SignedIn {
+    pub(super) fn new(api: &Api, token: &str, from: IpAddr) -> Result<Self, ApiError> {
+        Ok(Self {
+            caller: api.authenticate(token, from)?,
+            token: token.into(),
+            from,
+        })
+    }
+
     /// Returns when the token is not taken any more. A stream ends then.
     pub(super) async fn ended(&self, api: &Api) {
         while api.authenticate(&self.token, self.from).is_ok() {
@@ -124,16 +132,11 @@ impl Rest {
                 return Err(ApiError::new(Code::Unauthenticated, message));
             }
         };
-        let from = address_of(request);
-        Ok(SignedIn {
-            caller: self.api.authenticate(&token, from)?,
-            token: token.into(),
-            from,
-        })
+        SignedIn::new(&self.api, &token, address_of(request))
     }
 }
 
-fn address_of(request: &Request) -> IpAddr {
+pub(super) fn address_of(request: &Request) -> IpAddr {
     let peer = request.extensions().get::<Peer>();
     peer.expect("the port names the peer of every request").0
 }

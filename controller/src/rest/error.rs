@@ -94,29 +94,11 @@ impl From<ApiError> for RestError {
             field = inside;
         }
         Self {
-            status: status_of(code),
+            status: code.http(),
             code: code.as_str(),
             message,
             field,
         }
-    }
-}
-
-fn status_of(code: Code) -> StatusCode {
-    if code == Code::Changed {
-        return StatusCode::PRECONDITION_FAILED;
-    }
-    match code.grpc() {
-        Grpc::InvalidArgument | Grpc::OutOfRange => StatusCode::BAD_REQUEST,
-        Grpc::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Grpc::PermissionDenied => StatusCode::FORBIDDEN,
-        Grpc::NotFound => StatusCode::NOT_FOUND,
-        Grpc::AlreadyExists | Grpc::FailedPrecondition | Grpc::Aborted | Grpc::Cancelled => {
-            StatusCode::CONFLICT
-        }
-        Grpc::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Grpc::Unavailable | Grpc::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
@@ -181,7 +163,7 @@ mod tests {
     #[test]
     fn no_refusal_of_a_request_is_a_server_error() {
         for code in Code::ALL {
-            let is_error = status_of(*code) == StatusCode::INTERNAL_SERVER_ERROR;
+            let is_error = code.http() == StatusCode::INTERNAL_SERVER_ERROR;
             assert_eq!(is_error, code.grpc() == Grpc::Internal, "{code}");
         }
     }

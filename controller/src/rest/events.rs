@@ -13,6 +13,7 @@ use drover_proto::v1::{Event, ListEventsRequest, ListEventsResponse};
 use drover_views::EventView;
 use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use serde::Deserialize;
+use tonic::Status;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -20,7 +21,7 @@ use utoipa_axum::routes;
 use super::Rest;
 use super::error::RestError;
 use super::list::{Page, Part};
-use super::request::{Call, Params, message, number};
+use super::request::{Call, Params, number};
 
 /// The header with which browsers go on after an interruption.
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -73,7 +74,7 @@ async fn list_events(
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/event-stream")) {
         let last = last_event_id(&headers)?.or(query.after);
-        return Ok(follow(call, last).await?.into_response());
+        return Ok(server_sent(call, last).await?.into_response());
     }
     Ok(Json(page(&call, &query).await?).into_response())
 }
@@ -133,29 +134,28 @@ async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> 
     }
 }
 
-async fn events(call: &Call, after_seq: u64, limit: u32) -> Result<ListEventsResponse, RestError> {
+async fn events(call: &Call, after_seq: u64, limit: u32) -> Result<ListEventsResponse, Status> {
     let request = ListEventsRequest {
         after_seq,
         wait_ms: 0,
         limit,
     };
-    message(call.api.list_events(call.with(request))).await
+    Ok(call.api.list_events(call.with(request)).await?.into_inner())
 }
 
-/// The events after `last`, or new ones.
-async fn follow(
+/// The events after `last`, or new ones. The inner error says that events were lost.
+pub(super) async fn follow(
     call: Call,
     last: Option<u64>,
-) -> Result<Sse<impl Stream<Item = Result<Sent, Infallible>>>, RestError> {
+) -> Result<Result<impl Stream<Item = Event>, String>, Status> {
     let now = events(&call, last.unwrap_or(u64::MAX), 1).await?;
     let last = last.unwrap_or(now.last_seq);
     // A number that the leader has not reached is of another cluster.
     if is_gone(last, &now) || last > now.last_seq {
-        let message = format!(
+        return Ok(Err(format!(
             "event {last} is not kept any more, the oldest is {}; read the objects anew, then follow new events",
             now.first_seq
-        );
-        return Err(RestError::http(StatusCode::GONE, "gone", message));
+        )));
     }
     let batches = unfold((call, last), |(call, last)| async move {
         let (events, last) = tokio::select! {
@@ -164,14 +164,25 @@ async fn follow(
         };
         Some((iter(events), (call, last)))
     });
-    let sent = batches.flatten().filter_map(|event| async move {
-        let id = event.seq.to_string();
-        Sent::default()
-            .id(id)
-            .json_data(EventView::from(event))
-            .ok()
-            .map(Ok)
-    });
+    Ok(Ok(batches.flatten()))
+}
+
+async fn server_sent(
+    call: Call,
+    last: Option<u64>,
+) -> Result<Sse<impl Stream<Item = Result<Sent, Infallible>>>, RestError> {
+    let gone = |message| RestError::http(StatusCode::GONE, "gone", message);
+    let sent = follow(call, last)
+        .await?
+        .map_err(gone)?
+        .filter_map(|event| async move {
+            let id = event.seq.to_string();
+            Sent::default()
+                .id(id)
+                .json_data(EventView::from(event))
+                .ok()
+                .map(Ok)
+        });
     let comments = KeepAlive::new().interval(COMMENT_INTERVAL);
     Ok(Sse::new(sent).keep_alive(comments))
 }

@@ -4,6 +4,7 @@
 //! ```text
 //!        ┌ /api/v1/…               ─ auth ─ handler ─ api::Api, as a gRPC call ─ drover_views ─ JSON
 //! port ──┼ /drover.v1.Controller/… ─ auth ─ api::Api
+//!        ├ /redfish/…              ─ drover_redfish ─ api::Api
 //!        └ everything else         ─ web console
 //! ```
 //!
@@ -19,6 +20,7 @@
 //! | `request`, `list`, `error` | what handlers take and answer |
 //! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
 //! | `openapi` | the description of all routes |
+//! | `redfish` | what the Redfish service needs of the controller |
 //! | `web` | the files of the web console |
 //! | others | the routes of a subject |
 
@@ -43,6 +45,7 @@ mod observe;
 mod open_requests;
 mod openapi;
 mod port;
+mod redfish;
 mod request;
 mod screen;
 mod snapshots;
@@ -67,7 +70,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use self::error::RestError;
 pub(crate) use self::port::{Peer, Port};
-use crate::api::Api;
+use crate::api::{Api, Downloads};
 use crate::metrics::HttpMetrics;
 use crate::request_limits::{self, RequestLimits};
 
@@ -83,6 +86,7 @@ struct Rest {
     limits: RequestLimits,
     metrics: HttpMetrics,
     certificate: Arc<WebCertificate>,
+    downloads: Arc<Downloads>,
     sso: Option<Arc<sso::Sso>>,
     /// Held while a backup is restored: it is in memory, and the chunks of two backups must not alternate.
     restoring: Arc<Mutex<()>>,
@@ -131,6 +135,7 @@ fn router(rest: Rest) -> Router {
         .layer(from_fn_with_state(rest.clone(), auth::admit_grpc));
     api.merge(grpc)
         .merge(sso::routes())
+        .merge(redfish::routes(&rest))
         .fallback(other_path)
         .layer(from_fn_with_state(rest.clone(), observe::observe))
         .with_state(rest)

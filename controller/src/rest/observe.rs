@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::Rest;
 use super::error::RestError;
 use super::file_body::is_upload;
+use super::redfish::is_redfish;
 use super::unread_body::discard_when_dropped;
 use super::volume_export::is_export;
 use crate::request_id;
@@ -39,7 +40,14 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     let begun = Instant::now();
     let id = rest.api.new_request_id();
     let method = request.method().clone();
-    let is_data = request.uri().path().starts_with("/api/");
+    // Redfish has limits of its own, because its errors have another format.
+    let is_redfish = is_redfish(request.uri().path());
+    let is_data = is_redfish || request.uri().path().starts_with("/api/");
+    let length = if is_redfish {
+        Ok(())
+    } else {
+        check_length(request.uri())
+    };
     let matched = request.extensions().get::<MatchedPath>().cloned();
     let route = matched.as_ref().map_or("other", MatchedPath::as_str);
     let limit = time_limit(&request);
@@ -49,7 +57,7 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
         request
     };
     let mut response = request_id::scope(&id, async {
-        let response = match (check_length(request.uri()), limit) {
+        let response = match (length, limit) {
             (Ok(()), Some(limit)) => timeout(limit, next.run(request)).await,
             (Ok(()), None) => Ok(next.run(request).await),
             (Err(refusal), _) => Ok(refusal.into_response()),

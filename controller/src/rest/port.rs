@@ -23,7 +23,7 @@ use tower::ServiceExt;
 use super::Rest;
 use super::open_requests::OpenRequests;
 use super::sso::Sso;
-use crate::api::Api;
+use crate::api::{Api, Downloads};
 use crate::config::Config;
 use crate::connection_limits::{API_CONNECTIONS, DRAIN_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use crate::metrics::HttpMetrics;
@@ -86,6 +86,7 @@ impl Port {
             limits: limits.clone(),
             metrics: metrics.clone(),
             certificate: certificate.clone(),
+            downloads: Arc::new(Downloads::new(config.media.clone())?),
             restoring: Arc::default(),
             stopping: stopping.clone(),
             sso: config.oidc.as_ref().map(Sso::new).transpose()?.map(Arc::new),

@@ -38,6 +38,16 @@ pub(super) struct Call {
 }
 
 impl Call {
+    /// A call without `If-Match`, whose changes have the id of the current request.
+    pub(super) fn new(rest: &Rest, signed_in: SignedIn) -> Self {
+        Self {
+            api: rest.api.clone(),
+            caller: signed_in.caller.clone(),
+            signed_in,
+            id: request_id::current().as_deref().unwrap_or_default().to_owned(),
+        }
+    }
+
     /// The message with its caller, for a handler.
     pub(super) fn with<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
@@ -73,15 +83,12 @@ impl FromRequestParts<Rest> for Call {
             parts.extensions.get::<SignedIn>().cloned().ok_or_else(|| {
                 ApiError::new(Code::Unauthenticated, "this request needs a token or a session")
             })?;
-        let mut caller = signed_in.caller.clone();
-        caller.if_match = if_match(&parts.headers)?;
-        let made = || request_id::current().as_deref().unwrap_or_default().to_owned();
-        Ok(Self {
-            api: rest.api.clone(),
-            signed_in,
-            caller,
-            id: idempotency_key(&parts.headers)?.unwrap_or_else(made),
-        })
+        let mut call = Self::new(rest, signed_in);
+        call.caller.if_match = if_match(&parts.headers)?;
+        if let Some(key) = idempotency_key(&parts.headers)? {
+            call.id = key;
+        }
+        Ok(call)
     }
 }
 

@@ -8,7 +8,7 @@ use crate::fields::{image_name, invalid, quoted};
 use crate::hosts::host_name;
 use crate::images::{image_of, image_problem};
 use crate::levels::FIRMWARE;
-use crate::limits::MODEL_FIRMWARE;
+use crate::limits::{MODEL_FIRMWARE, URL_BYTES_MAX};
 use crate::purpose::Purpose;
 use crate::state::State;
 
@@ -46,6 +46,7 @@ pub(crate) fn change(
     if let Some(cdrom) = asked.cdrom.as_ref().filter(|cdrom| **cdrom != now.cdrom) {
         spec.cdrom.clone_from(cdrom);
         spec.cdrom_revision += 1;
+        spec.cdrom_url = cdrom_url(asked)?;
     }
     settle(now, spec)?;
     if now.boots_directly() && spec.boots_directly() {
@@ -53,6 +54,23 @@ pub(crate) fn change(
         spec.boot = now.boot;
     }
     Ok(())
+}
+
+/// The URL of the CD that the request inserts.
+fn cdrom_url(asked: &UpdateVmRequest) -> Result<String, ApiError> {
+    let url = &asked.cdrom_url;
+    if url.len() > URL_BYTES_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let message = format!(
+            "cdrom_url is {}, expected at most {URL_BYTES_MAX} printable ASCII characters",
+            quoted(url)
+        );
+        return Err(invalid("cdrom_url", message));
+    }
+    Ok(if asked.cdrom().is_empty() {
+        String::new()
+    } else {
+        url.clone()
+    })
 }
 
 /// Checks the options that differ from `now`, gives them one spelling, and decides whether the VM has a drive.

@@ -66,6 +66,9 @@ pub const RETURNING_AGENTS: u32 = 2;
 /// The state records that a host must be switched on again.
 pub const SWITCH_ONS: u32 = 2;
 
+/// The state records the results of checks of BMCs, and that a BMC has found its host off.
+pub const BMC_CHECKS: u32 = 2;
+
 /// The cluster's time is corrected by an entry, and wrong clocks are reported.
 pub const CLUSTER_TIME: u32 = 2;
 
@@ -118,6 +121,7 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::SetHostBmc(set) if !set.set_labels.is_empty() || !set.remove_labels.is_empty() => {
             LABELS_WITH_BMC
         }
+        Kind::OrderSwitchOff(order) if order.found_off => BMC_CHECKS,
         Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
         Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,
         Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,

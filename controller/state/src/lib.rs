@@ -41,6 +41,7 @@ pub mod levels;
 pub mod limits;
 mod networks;
 pub mod placement;
+mod power;
 pub mod preflight;
 mod purpose;
 mod references;
@@ -58,8 +59,9 @@ mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
 pub use apply::{
-    Effect, PowerChange, PowerOrder, apply, has_disk_problem, into_result, is_disk_locked, is_permanent,
-    known_answer, may_restart, needs_failover, power_orders, refusal, with_field_of_request,
+    BmcAccess, Effect, PowerChange, PowerOrder, apply, bmc_access, has_disk_problem, into_result,
+    is_disk_locked, is_permanent, known_answer, may_restart, needs_failover, power_orders, refusal,
+    with_field_of_request,
 };
 pub use cloud::without_secrets;
 pub use cpu::cpu_features_lacking;
@@ -69,6 +71,7 @@ pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use identity::{check_host_ids, check_takeover};
 pub use images::{image_problem, is_compressed, is_disk_kind};
 pub use labels::changed_labels;
+pub use power::power;
 pub use references::broken_references;
 pub use revision::{Revised, revision};
 pub use snapshots::{labels_of_snapshot, snapshot_number, start_purpose};

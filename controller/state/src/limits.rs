@@ -180,6 +180,10 @@ pub const SSO_TOKEN_MS_MAX: u64 = 7 * 86_400_000;
 pub const ROLES_MAX: usize = 16;
 /// Tokens of one user, without sessions.
 pub const TOKENS_OF_USER_MAX: usize = 50;
+/// Characters of a password.
+pub const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 12..=256;
+/// The URL of a CD. Signed URLs of object stores have up to about 1 KiB.
+pub const URL_BYTES_MAX: usize = 2048;
 /// Browser sessions of one user; the oldest ends when another begins.
 pub const SESSIONS_OF_USER_MAX: usize = 20;
 /// Tokens and sessions of all users.

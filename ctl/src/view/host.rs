@@ -9,7 +9,9 @@ use crate::units::instant;
 fn bmc_line(host: &HostView) -> String {
     let problem = host.bmc_problem.as_ref();
     let problem = problem.map_or_else(String::new, |why| format!("; power-off failed: {}", why.line()));
-    dash(host.bmc.as_deref()) + &problem
+    let check = host.bmc_check_problem.as_ref();
+    let check = check.map_or_else(String::new, |why| format!("; unusable: {}", why.line()));
+    dash(host.bmc.as_deref()) + &check + &problem
 }
 
 impl Tabular for HostView {

@@ -665,7 +665,12 @@ mod tests {
                 "vmdk",
                 "qemu-img convert -f vmdk -O qcow2 a.vmdk a.qcow2",
             ),
-            ("a.ova", marked(b"a.ovf", 0x101, b"ustar"), "tar", "ctl vm import a.ova"),
+            (
+                "a.ova",
+                marked(b"a.ovf", 0x101, b"ustar"),
+                "tar",
+                "ctl vm import a.ova",
+            ),
             ("a.tar", marked(b"a.raw", 0x101, b"ustar"), "tar", "tar -xf a.tar"),
             ("a.tar.gz", b"\x1f\x8b".to_vec(), "gz", "tar -xf a.tar.gz"),
             (

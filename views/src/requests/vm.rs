@@ -174,6 +174,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             rng: false,
             cd_drive: false,
             cdrom_revision: 0,
+            cdrom_url: String::new(),
             uuid: String::new(),
         };
         Ok(Self {

@@ -1984,6 +1984,7 @@ export interface components {
             agent_addr: string;
             /** @description URL of the BMC that powers the host off when it is lost; null if none is configured. */
             bmc: string | null;
+            bmc_check_problem: components["schemas"]["ReasonView"] | null;
             bmc_problem: components["schemas"]["ReasonView"] | null;
             /** @description Boot ID of the host's kernel; changes with each reboot. */
             boot_id: string;

@@ -23,6 +23,7 @@ function host(changes: Partial<Host>): Host {
     pool_status: [],
     quarantined_ms: null,
     bmc_problem: null,
+    bmc_check_problem: null,
     drain: null,
     networking: "ok",
     exports: null,

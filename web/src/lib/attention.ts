@@ -78,6 +78,9 @@ function ofHost(host: Host, nowMs: number): Matter[] {
       "The host was lost three times within an hour and accepts no new VMs",
     );
   }
+  if (host.bmc_check_problem) {
+    add("warn", `The BMC of host ${host.name} is unusable`, host.bmc_check_problem.message);
+  }
   if (host.bmc_problem) add("warn", `Host ${host.name} could not be powered off`, host.bmc_problem.message);
   if (host.drain?.phase === "failed") {
     add("warn", `Host ${host.name} could not be drained`, host.drain.reason?.message ?? null);

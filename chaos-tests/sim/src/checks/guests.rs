@@ -76,6 +76,12 @@ impl Memory {
                 ),
             );
         }
+        if self.log.off.contains(&vmm.vm) {
+            violation(
+                "off-means-off",
+                format!("{} runs, but is reported as off", place(vmm)),
+            );
+        }
         if self.at_rest.contains(&vmm.vm) {
             violation(
                 "stopped-vms-stay-stopped",

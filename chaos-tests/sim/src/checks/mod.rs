@@ -30,6 +30,8 @@ struct Log {
     term: u64,
     /// Request ids and methods of acknowledged commands.
     acknowledged: Vec<(String, &'static str)>,
+    /// VMs that the newest state reports as off.
+    off: BTreeSet<String>,
     /// VMs whose users last asked them to stop.
     stopped: BTreeSet<String>,
 }

@@ -1,8 +1,8 @@
 //! Rules for the controllers' states: replicas agree, every leader has every acknowledged command, and references hold.
 
-use drover_proto::v1::{ListAuditRequest, Vm, VmState};
+use drover_proto::v1::{ListAuditRequest, Vm, VmPower, VmState};
 use drover_state::access::list_audit;
-use drover_state::{State, broken_references, epoch_of, host_of, occupies};
+use drover_state::{State, broken_references, epoch_of, host_of, occupies, power};
 
 use super::{Memory, Wanted};
 use crate::controller::Controller;
@@ -124,6 +124,12 @@ impl Memory {
         }
         self.is_recovering &= self.log.restores == 0 || state.recovery().is_some();
         if !self.is_recovering {
+            let last = state.events_after(state.last_event().saturating_sub(1), 1).next();
+            let now_ms = last.map_or(0, |event| event.time_ms);
+            let off = state.vms().filter(|vm| power(state, vm, now_ms) == VmPower::Off);
+            self.log.off = off
+                .filter_map(|vm| Some(vm.spec.as_ref()?.name.clone()))
+                .collect();
             let is_ending = |vm: &&Vm| {
                 vm.shutdown == 0 && occupies(vm) && (!vm.desired_running || vm.state() == VmState::Stopping)
             };

@@ -19,8 +19,8 @@ use drover_views::role_word;
 
 use super::caller::Caller;
 use super::scope::{Scope, Scoped};
-use crate::api::Shared;
 use crate::api::calls::on_leader::Call;
+use crate::api::{Api, Shared};
 
 /// A caller that may make its request, and what else it may do.
 pub(crate) struct Reader {
@@ -59,6 +59,13 @@ impl Shared {
             caller: caller.clone(),
             permissions: permissions?,
         })
+    }
+}
+
+impl Api {
+    /// See [`Shared::permissions`].
+    pub(crate) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
+        self.shared.permissions(caller)
     }
 }
 

@@ -2,12 +2,12 @@
 //!
 //! This is slow on purpose, so only a few are hashed at the same time, and few may wait.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use argon2::password_hash::Error as HashError;
 use argon2::{Algorithm, Argon2, Params, PasswordHash, PasswordHasher, PasswordVerifier, Version};
 use drover_proto::{ApiError, Code};
+use drover_state::limits::PASSWORD_CHARS;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
 
@@ -20,8 +20,6 @@ const NOBODYS_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 /// As RFC 9106 recommends.
 const SALT_BYTES: usize = 16;
-/// Characters of a password.
-const CHARS: RangeInclusive<usize> = 12..=256;
 /// Hashes at the same time: the log and the hosts' heartbeats need the CPUs, too.
 const AT_ONCE_MAX: usize = 2;
 /// Requests that wait or are served: a few seconds' work.
@@ -51,11 +49,11 @@ pub(crate) async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<Str
         return Ok(password);
     }
     let count = password.chars().count();
-    if !CHARS.contains(&count) {
+    if !PASSWORD_CHARS.contains(&count) {
         let message = format!(
             "the password has {count} characters, expected {} to {}",
-            CHARS.start(),
-            CHARS.end()
+            PASSWORD_CHARS.start(),
+            PASSWORD_CHARS.end()
         );
         return Err(ApiError::new(Code::InvalidArgument, message).field("password"));
     }

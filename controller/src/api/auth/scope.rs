@@ -106,6 +106,7 @@ impl Scoped for rpc::UpdateVm {
             memory_target_mib: request.memory_target_mib,
             boot_once: request.boot_once,
             cdrom: request.cdrom.clone(),
+            cdrom_url: request.cdrom_url.clone(),
             ..UpdateVmRequest::default()
         };
         if *request == for_users {

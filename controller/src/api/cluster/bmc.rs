@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{BmcLogin, Host, HostState, SetHostBmcRequest};
-use drover_proto::{ApiError, Code};
 
 use crate::api::calls::on_leader::Call;
-use crate::bmc::Power;
+use crate::bmc::check;
 
 /// How much longer than others a call may take that probes a BMC.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,14 +27,8 @@ pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host
             certificate: asked.certificate.clone(),
         };
         let bmc = call.api.bmcs.open(&asked.url, &login)?;
-        let power = bmc.power().await.map_err(|fault| fault.field("url"))?;
-        if is_up == Some(true) && power == Power::Off {
-            let message = format!(
-                "the BMC reports that its machine is off, but {} is up: this is the BMC of another machine",
-                asked.name
-            );
-            return Err(ApiError::new(Code::BmcFailed, message).field("url"));
-        }
+        let checked = check(bmc, is_up == Some(true), PROBE_TIMEOUT).await;
+        checked.map_err(|error| ApiError::from(error).field("url"))?;
     }
     let request_id = std::mem::take(&mut asked.request_id);
     call.change(&request_id, Kind::SetHostBmc(asked)).await

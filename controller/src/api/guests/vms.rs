@@ -139,6 +139,12 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest, reader: &Reader) -> Resu
         let vm = state.vm(&request.name)?;
         Some(Vm {
             broken_rules: Visible::new(state, &reader.permissions).broken_rules(vm),
+            // A stale "off" would let a second machine take over.
+            power: if request.allow_stale {
+                0
+            } else {
+                drover_state::power(state, vm, api.consensus.now_ms(state)).into()
+            },
             ..shown(vm)
         })
     });

@@ -273,7 +273,7 @@ fn is_replaced(host: &Host, first: &ImportImageRequest) -> bool {
     first.replace && existing.is_some_and(|image| image.blake3.is_empty() || image.blake3 != first.blake3)
 }
 
-fn image_on<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
+pub(super) fn image_on<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
     let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
     images.unwrap_or_default().iter().find(|image| image.name == name)
 }

@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `volumes` | volumes |
 //! | `volume_export` | streams a volume's content as a qcow2 file |
+//! | `downloads` | CDs from URLs |
 //! | `exports` | probes NBD exports for new volumes |
 //! | `images` | brings images to the hosts and removes them |
 
+pub(super) mod downloads;
 pub(super) mod exports;
 pub(super) mod images;
 pub(super) mod volume_export;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The order is a log entry. Only the leader can switch a host off, and only if the host has not returned before that
-//! entry; after it, the host cannot return. No order is given during a grace period. A host that is off must be switched on
+//! entry; after it, the host cannot return. No order is given during a grace period. A host that was on must be switched on
 //! again; this is in the state too, so that a new leader does it.
 
 use drover_proto::v1::{
@@ -50,6 +50,8 @@ pub struct PowerOrder {
     pub url: String,
     /// The credentials, with the host's name.
     pub login: BmcLogin,
+    /// Whether the BMC has reported "off" at its last check, while the host was up.
+    pub misreports_off: bool,
 }
 
 /// All hosts that must be switched off or on, including those for which this is in progress.
@@ -66,6 +68,10 @@ pub fn power_orders(state: &State) -> Vec<PowerOrder> {
             change,
             url: bmc.url.clone(),
             login: login.clone(),
+            misreports_off: bmc
+                .check_problem
+                .as_ref()
+                .is_some_and(|why| why.code == Code::HostUp.as_str()),
         })
     });
     with_login.collect()
@@ -153,6 +159,8 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::BmcFailed, message).field("host"));
         }
         if !std::mem::replace(&mut bmc.ordered, true) {
+            // A later leader repeats the order, and may find the result of the first.
+            bmc.found_off = order.found_off;
             let message = format!("{name} is lost with VMs: its BMC switches it off");
             self.host_event("host.switching_off", name, message);
         }
@@ -174,7 +182,10 @@ impl Tx<'_> {
         let name = &end.host;
         let records_switch_on = self.state.feature_level >= SWITCH_ONS;
         let bmc = self.pending_switch_off(name, end.since_ms)?;
-        bmc.switching_on = records_switch_on && end.reason.is_none();
+        let found_off = std::mem::take(&mut bmc.found_off);
+        // A pending switch-on stays: then it was the cluster that had switched the host off.
+        bmc.switching_on = records_switch_on && end.reason.is_none() && (bmc.switching_on || !found_off);
+        let stays_off = found_off && !bmc.switching_on;
         (bmc.switching_off_ms, bmc.ordered) = (0, false);
         bmc.problem = end.reason.as_ref().map(bounded);
         if let Some(why) = &end.reason {
@@ -186,6 +197,12 @@ impl Tx<'_> {
             return Ok(self.host_response(name));
         }
         self.on_host_off(name, BMC);
+        if stays_off {
+            let message = format!(
+                "{name} stays off, because its BMC reported it off before the cluster acted. Switch it on by hand"
+            );
+            self.host_event("host.left_off", name, message);
+        }
         for vm in self.unreachable_vms_on(name) {
             let about = self.vm_mut(&vm);
             // VMs with an expired lease are restarted by the normal failover.
@@ -314,6 +331,15 @@ mod tests {
         Kind::OrderSwitchOff(OrderSwitchOff {
             host: "host1".into(),
             since_ms: 7,
+            found_off: false,
+        })
+    }
+
+    fn order_for_a_host_that_is_off() -> Kind {
+        Kind::OrderSwitchOff(OrderSwitchOff {
+            host: "host1".into(),
+            since_ms: 7,
+            found_off: true,
         })
     }
 
@@ -364,6 +390,48 @@ mod tests {
         assert!(change(&mut state, end(None)).is_err(), "it is over");
         change(&mut state, Kind::HostUp(back)).unwrap();
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    }
+
+    #[test]
+    fn only_a_host_that_the_first_order_found_on_is_switched_on_again() {
+        let (on, off) = (order(), order_for_a_host_that_is_off());
+        for (orders, is_switched_on) in [([&on, &off], true), ([&off, &on], false)] {
+            let mut state = host1_is_lost();
+            for order in orders {
+                change(&mut state, order.clone()).unwrap();
+            }
+            change(&mut state, end(None)).unwrap();
+            assert_eq!(power_orders(&state).len(), usize::from(is_switched_on));
+            let is_left_off = state.events.iter().any(|event| event.kind == "host.left_off");
+            assert_eq!(is_left_off, !is_switched_on);
+        }
+    }
+
+    #[test]
+    fn a_check_counts_only_for_the_credentials_that_it_used() {
+        let mut state = host1_is_lost();
+        let rejected = |state: &State| {
+            let access = crate::bmc_access(state, "host2").unwrap();
+            let problem = ApiError::new(Code::BmcFailed, "wrong password");
+            Kind::NoteBmcCheck(access.note(Some(problem), true))
+        };
+        let bmc = |state: &State| state.host("host2").unwrap().bmc.clone().unwrap();
+        let first = rejected(&state);
+        change(&mut state, first.clone()).unwrap();
+        assert!(bmc(&state).login_rejected);
+        assert_eq!(state.events.back().unwrap().kind, "host.bmc_unusable");
+        let set = SetHostBmcRequest {
+            name: "host2".into(),
+            url: "http://bmc1".into(),
+            password: "another".into(),
+            ..SetHostBmcRequest::default()
+        };
+        change(&mut state, Kind::SetHostBmc(set)).unwrap();
+        change(&mut state, first).unwrap();
+        assert_eq!(
+            (bmc(&state).login_rejected, bmc(&state).check_problem),
+            (false, None)
+        );
     }
 
     #[test]

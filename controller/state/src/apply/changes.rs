@@ -167,6 +167,7 @@ impl Tx<'_> {
             boot_once: now.boot_once,
             cdrom: now.cdrom.clone(),
             cdrom_revision: now.cdrom_revision,
+            cdrom_url: now.cdrom_url.clone(),
             ..spec.clone()
         };
         if without_those == *now {

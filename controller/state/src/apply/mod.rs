@@ -2,8 +2,8 @@
 //!
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
-//! subject: `hosts`, `bmc`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`, `quarantine`, `vms`,
-//! `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`,
+//! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
+//! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`,
 //! `migrations`, `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit`
 //! writes the audit log.
 
@@ -12,6 +12,7 @@ mod adoption;
 mod audit;
 mod availability;
 mod bmc;
+mod bmc_checks;
 mod boot;
 mod changes;
 mod clock;
@@ -38,6 +39,7 @@ mod volumes;
 
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use bmc::{PowerChange, PowerOrder, power_orders};
+pub use bmc_checks::{BmcAccess, bmc_access};
 pub use changes::with_field_of_request;
 pub use devices::has_disk_problem;
 

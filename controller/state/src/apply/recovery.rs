@@ -253,6 +253,7 @@ impl Tx<'_> {
             host.set_state(HostState::Down);
             if let Some(bmc) = &mut host.bmc {
                 (bmc.switching_off_ms, bmc.ordered, bmc.switching_on) = (0, false, false);
+                bmc.found_off = false;
             }
             // These drains were interrupted together with the controllers.
             if let Some(drain) = host

@@ -221,7 +221,11 @@ fn lose_host_with_bmc(c: &mut Cluster) -> u64 {
 
 fn order_off(since_ms: u64) -> Kind {
     let host = "host1".into();
-    Kind::OrderSwitchOff(OrderSwitchOff { host, since_ms })
+    Kind::OrderSwitchOff(OrderSwitchOff {
+        host,
+        since_ms,
+        found_off: false,
+    })
 }
 
 fn switch_off(c: &mut Cluster) {

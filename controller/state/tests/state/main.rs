@@ -26,6 +26,7 @@ mod networks;
 mod nics;
 mod placement;
 mod post_copy;
+mod power;
 mod preflight;
 mod properties;
 mod reboots;

@@ -7,7 +7,7 @@ import { Because, Notice } from "../../parts/notice";
 import { Ago } from "../../parts/time";
 
 export function Standing({ host }: { host: Host }) {
-  const { cordon, drain, quarantined_ms, bmc_problem } = host;
+  const { cordon, drain, quarantined_ms, bmc_problem, bmc_check_problem } = host;
   const findings = [
     ["Networks", host.networking],
     ["NAT", host.nat],
@@ -20,6 +20,11 @@ export function Standing({ host }: { host: Host }) {
         <Notice tone="bad">
           The host was lost <Ago ms={host.changed_ms} />. Highly available VMs restart on other hosts
           automatically. Other VMs wait until the host is back, or until you confirm that it is powered off.
+        </Notice>
+      )}
+      {bmc_check_problem && (
+        <Notice tone="warn">
+          The BMC failed its regular check: <Because reason={bmc_check_problem} />
         </Notice>
       )}
       {bmc_problem && (

@@ -1,0 +1,71 @@
+//! What the service needs of the controller.
+
+use std::net::IpAddr;
+
+use axum::body::{Body, Bytes};
+use axum::http::Extensions;
+use drover_proto::ApiError;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{
+    ConnectPortResponse, ConnectScreenResponse, CreatedToken, Event, ExportVolumeResponse, Role,
+};
+use futures_util::stream::BoxStream;
+use tonic::Status;
+
+type Responses<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The handlers of the service `Controller`.
+pub type Operations = dyn Controller<
+        ConnectPortStream = Responses<ConnectPortResponse>,
+        ConnectScreenStream = Responses<ConnectScreenResponse>,
+        ExportVolumeStream = Responses<ExportVolumeResponse>,
+    >;
+
+/// A controller.
+#[tonic::async_trait]
+pub trait Backend: Send + Sync {
+    /// Its handlers. They take the caller from the extensions of a request.
+    fn operations(&self) -> &Operations;
+
+    /// The owner of a token.
+    ///
+    /// # Errors
+    /// `unauthenticated`.
+    fn authenticate(&self, token: &str, from: IpAddr) -> Result<Box<dyn Caller>, ApiError>;
+
+    /// Checks a password within the limits of log-ins, and creates a session that [`Backend::authenticate`] knows.
+    async fn log_in(&self, name: &str, password: &str, from: IpAddr) -> Result<CreatedToken, ApiError>;
+
+    /// Reads a body within the limits of `sender`.
+    async fn read_body(&self, sender: String, body: Body, bytes_max: usize) -> Result<Bytes, Status>;
+}
+
+/// The content of a CD-ROM drive.
+#[derive(Clone, Copy, Debug)]
+pub enum Cd<'a> {
+    /// The drive is empty.
+    None,
+    /// The name of an image in the library.
+    Image(&'a str),
+    /// A file to download.
+    Url(&'a str),
+}
+
+/// A user who has shown a token.
+#[tonic::async_trait]
+pub trait Caller: Send + Sync {
+    /// The user's name.
+    fn name(&self) -> &str;
+
+    /// Whether the token has this role, or a higher one, for the whole cluster.
+    fn has_cluster_role(&self, role: Role) -> bool;
+
+    /// The extensions of a request in this user's name. `if_match`: the revision that the object must still have.
+    fn extensions(&self, if_match: Option<String>) -> Extensions;
+
+    /// The events that the user sees after this number, or new ones, until the token ends. `None`: events were lost.
+    async fn events(&self, after: Option<u64>) -> Result<Option<BoxStream<'static, Event>>, ApiError>;
+
+    /// Changes a VM's CD.
+    async fn change_cd(&self, vm: &str, cd: Cd<'_>) -> Result<(), ApiError>;
+}

@@ -1,0 +1,195 @@
+//! Who calls: a token in `X-Auth-Token`, as a bearer token or as the password of Basic authentication; or a user's password.
+//!
+//! Basic clients send the password with every request, and a log-in costs a slow hash and a log entry. So the first request
+//! logs in, and later ones from the same address use that session. It ends like any other, for example with a new password.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use axum::http::Method;
+use axum::http::header::{AUTHORIZATION, ORIGIN};
+use axum::http::request::Parts;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use drover_proto::{ApiError, Code};
+use drover_state::limits::USERS_MAX;
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncGuard};
+
+use crate::backend::{Backend, Caller};
+
+pub(crate) const SESSION_HEADER: &str = "x-auth-token";
+/// Remembered addresses of one user.
+const ADDRESSES_MAX: usize = 1024;
+const TURNS: usize = 16;
+const TOKEN_ID_DIGITS: usize = 12;
+
+/// Whether a password is a token.
+pub(crate) fn is_token(password: &str) -> bool {
+    let is_id = |id: &str| id.len() == TOKEN_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    drover_state::access::parse_token(password).is_some_and(|(id, _)| is_id(id))
+}
+
+/// The sessions of Basic clients.
+pub(crate) struct Logins {
+    by_user: Mutex<HashMap<String, Login>>,
+    turns: [AsyncMutex<()>; TURNS],
+    turn_of: RandomState,
+}
+
+struct Login {
+    token: String,
+    /// Salted with the token. Compared in constant time.
+    password: blake3::Hash,
+    addresses: HashSet<IpAddr>,
+}
+
+fn digest(token: &str, password: &str) -> blake3::Hash {
+    blake3::keyed_hash(blake3::hash(token.as_bytes()).as_bytes(), password.as_bytes())
+}
+
+fn unauthenticated(message: &str) -> ApiError {
+    ApiError::new(Code::Unauthenticated, message)
+}
+
+impl Logins {
+    pub(crate) fn new() -> Self {
+        Self {
+            by_user: Mutex::default(),
+            turns: Default::default(),
+            turn_of: RandomState::new(),
+        }
+    }
+
+    pub(crate) async fn authenticate(
+        &self,
+        backend: &dyn Backend,
+        head: &Parts,
+        from: IpAddr,
+    ) -> Result<Box<dyn Caller>, ApiError> {
+        let header = |name| {
+            head.headers
+                .get(name)
+                .map(|value| value.to_str().unwrap_or_default().trim())
+        };
+        if let Some(token) = header(SESSION_HEADER) {
+            return backend.authenticate(token, from);
+        }
+        let credentials = match header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' ')) {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                return backend.authenticate(token.trim(), from);
+            }
+            Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
+                BASE64_STANDARD.decode(encoded.trim())
+            }
+            _ => {
+                return Err(unauthenticated(
+                    "no credentials; use Basic authentication or a session",
+                ));
+            }
+        };
+        let credentials = credentials.ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let Some((user, password)) = credentials.as_deref().and_then(|text| text.split_once(':')) else {
+            return Err(unauthenticated(
+                "invalid Basic credentials, expected USER:PASSWORD in UTF-8 and Base64",
+            ));
+        };
+        // A browser adds remembered Basic credentials to the requests of any page.
+        if head.headers.contains_key(ORIGIN) && !matches!(head.method, Method::GET | Method::HEAD) {
+            let message = "a web page cannot change anything with Basic authentication; use X-Auth-Token";
+            return Err(ApiError::new(Code::Denied, message));
+        }
+        match is_token(password) {
+            true => backend.authenticate(password, from),
+            false => self.by_password(backend, user, password, from).await,
+        }
+    }
+
+    async fn by_password(
+        &self,
+        backend: &dyn Backend,
+        user: &str,
+        password: &str,
+        from: IpAddr,
+    ) -> Result<Box<dyn Caller>, ApiError> {
+        let remembered = || {
+            backend
+                .authenticate(&self.session_of(user, password, from)?, from)
+                .ok()
+        };
+        if let Some(caller) = remembered() {
+            return Ok(caller);
+        }
+        let _turn = self.turn(user).await;
+        if let Some(caller) = remembered() {
+            return Ok(caller);
+        }
+        let token = backend.log_in(user, password, from).await?.text;
+        let caller = backend.authenticate(&token, from);
+        self.remember(user, password, from, token);
+        caller
+    }
+
+    /// Waits for the user's other log-ins: each counts as failed until it has succeeded.
+    pub(crate) async fn turn(&self, user: &str) -> AsyncGuard<'_, ()> {
+        self.turns[self.turn_of.hash_one(user) as usize % TURNS]
+            .lock()
+            .await
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Login>> {
+        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// After a wrong password the address must log in again, or guesses would get around the limit of log-ins.
+    fn session_of(&self, user: &str, password: &str, from: IpAddr) -> Option<String> {
+        let mut by_user = self.lock();
+        let login = by_user
+            .get_mut(user)
+            .filter(|login| login.addresses.contains(&from))?;
+        if login.password == digest(&login.token, password) {
+            return Some(login.token.clone());
+        }
+        login.addresses.remove(&from);
+        None
+    }
+
+    /// All addresses share the newest session, because a user has only a few.
+    fn remember(&self, user: &str, password: &str, from: IpAddr, token: String) {
+        let mut by_user = self.lock();
+        let earlier = by_user.remove(user);
+        let earlier = earlier.filter(|login| {
+            login.password == digest(&login.token, password) && login.addresses.len() < ADDRESSES_MAX
+        });
+        let mut addresses = earlier.map(|login| login.addresses).unwrap_or_default();
+        addresses.insert(from);
+        // Only deleted users can make it so large.
+        if by_user.len() >= USERS_MAX {
+            by_user.clear();
+        }
+        let login = Login {
+            password: digest(&token, password),
+            token,
+            addresses,
+        };
+        by_user.insert(user.to_owned(), login);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_can_be_guessed_only_through_a_log_in() {
+        let logins = Logins::new();
+        let (here, there) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        logins.remember("ada", "right", here, "token".to_owned());
+        assert_eq!(logins.session_of("ada", "right", there), None);
+        assert_eq!(logins.session_of("ada", "wrong", there), None);
+        assert_eq!(logins.session_of("ada", "right", here).as_deref(), Some("token"));
+        assert_eq!(logins.session_of("ada", "wrong", here), None);
+        assert_eq!(logins.session_of("ada", "right", here), None);
+    }
+}

@@ -1,0 +1,171 @@
+//! Tasks: views of migrations, drains and restores. DELETE cancels a task that is running.
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+
+use super::host_tasks::{self, HostTask};
+use super::migrations;
+use crate::protocol::call::{Answer, Call};
+use crate::protocol::fault::{Fault, message};
+use crate::protocol::resource::{Resource, date_time, link, status};
+use crate::protocol::route::{TASK_MONITORS, TASK_SERVICE, TASKS};
+use crate::protocol::schema;
+
+pub(super) struct Task {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) started_ms: u64,
+    pub(super) progress: Progress,
+    /// The ids of its migrations; `None`: it is one itself.
+    pub(super) subtasks: Option<Vec<String>>,
+    /// Problems that have not ended it.
+    pub(super) warnings: Vec<String>,
+    /// The properties of `DroverTask`.
+    pub(super) details: Value,
+}
+
+pub(super) enum Progress {
+    Running { done: u64, total: u64 },
+    Ended { at_ms: u64, outcome: Outcome },
+}
+
+/// With the reason.
+pub(super) enum Outcome {
+    Completed,
+    Cancelled(String),
+    Failed(String),
+}
+
+pub(super) fn task_uri(id: &str) -> String {
+    format!("{TASKS}/{id}")
+}
+
+impl Task {
+    fn monitor_uri(&self) -> String {
+        format!("{TASK_MONITORS}/{}", self.id)
+    }
+
+    pub(super) fn resource(&self) -> Resource {
+        let warning = |text: &String| message("GeneralError", &[], "Warning", text);
+        let mut messages: Vec<Value> = self.warnings.iter().map(warning).collect();
+        let mut health = if messages.is_empty() { "OK" } else { "Warning" };
+        let (state, percent) = match &self.progress {
+            Progress::Running { done, total } => (
+                "Running",
+                Some((done.saturating_mul(100) / total.max(&1)).min(99)),
+            ),
+            Progress::Ended { outcome, .. } => match outcome {
+                Outcome::Completed => ("Completed", Some(100)),
+                Outcome::Cancelled(why) | Outcome::Failed(why) => {
+                    let is_cancelled = matches!(outcome, Outcome::Cancelled(_));
+                    health = if is_cancelled { "Warning" } else { "Critical" };
+                    messages.push(message("GeneralError", &[], health, why));
+                    (if is_cancelled { "Cancelled" } else { "Exception" }, None)
+                }
+            },
+        };
+        let mut properties = json!({
+            "TaskState": state,
+            "TaskStatus": health,
+            "PercentComplete": percent,
+            "StartTime": date_time(self.started_ms),
+            "TaskMonitor": self.monitor_uri(),
+            "Messages": messages,
+            "Oem": {"Drover": self.details},
+        });
+        properties["Oem"]["Drover"]["@odata.type"] = "#DroverTask.v1_0_0.Task".into();
+        if let Progress::Ended { at_ms, .. } = self.progress {
+            properties["EndTime"] = date_time(at_ms);
+        }
+        if self.subtasks.is_some() {
+            properties["SubTasks"] = link(format!("{}/SubTasks", task_uri(&self.id)));
+        }
+        Resource::new(schema::TASK, task_uri(&self.id), &self.name, properties)
+    }
+
+    pub(super) fn subtask_collection(&self) -> Resource {
+        let members = self.subtasks.iter().flatten().map(|id| task_uri(id));
+        Resource::collection(
+            schema::TASKS,
+            format!("{}/SubTasks", task_uri(&self.id)),
+            "Migrations",
+            members,
+        )
+    }
+
+    /// The answer to the action that has begun it. It has no `Retry-After`, at which sushy 5.14 fails.
+    pub(super) fn accepted(&self) -> Response {
+        self.resource().located(StatusCode::ACCEPTED, self.monitor_uri())
+    }
+
+    /// The answer of its monitor: in the end that of the action, as if it had waited.
+    pub(super) fn monitor(&self) -> Answer {
+        match &self.progress {
+            Progress::Running { .. } => Ok(self.accepted()),
+            Progress::Ended { outcome, .. } => match outcome {
+                Outcome::Completed => Ok(self.resource().into_response()),
+                Outcome::Cancelled(why) | Outcome::Failed(why) => {
+                    Err(Fault::new(StatusCode::CONFLICT, "GeneralError", &[], why))
+                }
+            },
+        }
+    }
+}
+
+pub(super) fn service() -> Resource {
+    let properties = json!({
+        "ServiceEnabled": true,
+        "CompletedTaskOverWritePolicy": "Oldest",
+        "LifeCycleEventOnTaskStateChange": true,
+        "Tasks": link(TASKS),
+        "Status": status("Enabled", "OK"),
+    });
+    Resource::new(
+        schema::TASK_SERVICE,
+        TASK_SERVICE,
+        "Migrations, drains and restores",
+        properties,
+    )
+}
+
+pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
+    let mut ids = host_tasks::current_ids(call).await?;
+    ids.extend(
+        migrations::list(call)
+            .await?
+            .into_iter()
+            .map(|migration| migration.id),
+    );
+    Ok(Resource::collection(
+        schema::TASKS,
+        TASKS,
+        "Tasks",
+        ids.iter().map(|id| task_uri(id)),
+    ))
+}
+
+pub(super) async fn find(call: &Call<'_>, id: &str) -> Result<Task, Fault> {
+    match HostTask::parse(id) {
+        Some(task) => task.find(call).await,
+        None => migrations::find(call, id).await,
+    }
+}
+
+pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Answer {
+    // The id of an ended drain must not cancel a later one.
+    if let Progress::Ended { .. } = find(call, id).await?.progress {
+        let text = "the task has ended; the cluster removes its record later";
+        return Err(Fault::new(
+            StatusCode::CONFLICT,
+            "ResourceCannotBeDeleted",
+            &[],
+            text,
+        ));
+    }
+    match HostTask::parse(id) {
+        Some(task) => task.cancel(call).await?,
+        None => migrations::cancel(call, id).await?,
+    }
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

@@ -1,0 +1,305 @@
+//! CDs from URLs. The controller that gets the request downloads the file into the image library, and inserts it.
+//!
+//! ```text
+//!   allowed? ── may the caller change this CD? ── import to all hosts ── hosts report it ── UpdateVm, in the caller's name
+//! ```
+//!
+//! The import is made in the controller's name: an administrator has allowed the URL, and the caller may have a role for
+//! one VM only. Each download gets a new name, because the file at a URL changes. It is removed with its CD, or by `cleanup`.
+
+mod allowed;
+mod cleanup;
+mod fetch;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{
+    DeleteImageRequest, GetVmRequest, HostSpec, ImportImageResponse, UpdateVmRequest, Vm, VmSpec,
+};
+use drover_proto::{ApiError, Code, rpc};
+use drover_state::limits::URL_BYTES_MAX;
+use drover_state::{Revised, State, occupies};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::{Request, Status};
+use url::Url;
+
+pub use self::allowed::{MediaConfig, UrlPrefix};
+use self::fetch::Fetcher;
+use super::images::image_on;
+use crate::api::calls::actions::to_the_end;
+use crate::api::{Api, Caller};
+
+const NAME_PREFIX: &str = "download-";
+const NAME_SUFFIX: &str = ".iso";
+const NAME_DIGITS: usize = 32;
+/// Downloads of one controller at the same time; others wait. Users' own imports keep the other places.
+const AT_ONCE_MAX: usize = 2;
+/// How long a download waits for its turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Downloaded images on a host. Its agent reports at most 1,024 images, and the others must not be displaced.
+const IMAGES_MAX: usize = 256;
+/// How long the hosts may take to report a new image.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The downloads of one controller.
+pub(crate) struct Downloads {
+    fetcher: Fetcher,
+    turns: Semaphore,
+    /// By the UUID of the VM. A client that repeats its request after a timeout waits for the first one.
+    locks: Mutex<HashMap<String, Weak<AsyncMutex<()>>>>,
+}
+
+fn new_name(unique: &str) -> String {
+    let digits = blake3::hash(unique.as_bytes()).to_hex();
+    format!("{NAME_PREFIX}{}{NAME_SUFFIX}", &digits[..NAME_DIGITS])
+}
+
+fn is_download(name: &str) -> bool {
+    let digits = name
+        .strip_prefix(NAME_PREFIX)
+        .and_then(|rest| rest.strip_suffix(NAME_SUFFIX));
+    digits.is_some_and(|digits| {
+        digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
+}
+
+fn from<T>(caller: Caller, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(caller);
+    request
+}
+
+fn fault(status: Status) -> ApiError {
+    ApiError::from(&status)
+}
+
+impl Downloads {
+    /// # Errors
+    /// The CA file cannot be used.
+    pub(crate) fn new(config: MediaConfig) -> anyhow::Result<Self> {
+        Ok(Self {
+            fetcher: Fetcher::new(config)?,
+            turns: Semaphore::new(AT_ONCE_MAX),
+            locks: Mutex::default(),
+        })
+    }
+
+    fn is_running(&self, uuid: &str) -> bool {
+        self.lock_of(uuid).try_lock().is_err()
+    }
+
+    fn lock_of(&self, uuid: &str) -> Arc<AsyncMutex<()>> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(uuid).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(uuid.to_owned(), Arc::downgrade(&lock));
+        lock
+    }
+}
+
+impl Api {
+    /// Inserts an image of the library, or ejects the CD if `image` is empty.
+    pub(crate) async fn change_cd(
+        &self,
+        downloads: &Downloads,
+        caller: &Caller,
+        vm: &str,
+        image: &str,
+    ) -> Result<(), ApiError> {
+        let before = self.spec_for_cd_change(caller, vm).await?;
+        // Otherwise the downloaded CD would appear in a drive that was emptied.
+        if downloads.is_running(&before.uuid) {
+            let message = format!("a CD for {vm} is being downloaded; try again when it is inserted");
+            return Err(ApiError::new(Code::DeviceBusy, message));
+        }
+        self.store_cd(caller.clone(), &before, image, "").await
+    }
+
+    /// Downloads an image and inserts it, even if the caller disconnects meanwhile.
+    pub(crate) async fn insert_from_url(
+        &self,
+        downloads: &Arc<Downloads>,
+        caller: &Caller,
+        vm: &str,
+        url: &str,
+    ) -> Result<(), ApiError> {
+        let asked = self.spec_for_cd_change(caller, vm).await?;
+        let allowed = downloads.fetcher.config.allow(url, None)?;
+        let guard = downloads.lock_of(&asked.uuid).lock_owned().await;
+        // Clients compare the URL with their own spelling.
+        let is_printable = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
+        let url = if is_printable { url } else { allowed.as_str() }.to_owned();
+        let now = self.spec_for_cd_change(caller, vm).await?;
+        if now.cdrom_url == url {
+            return Ok(());
+        }
+        self.shared.consensus.read(|state| check_download(state, vm))?;
+        let before = VmSpec {
+            uuid: asked.uuid,
+            ..now
+        };
+        let (api, downloads, caller) = (self.clone(), downloads.clone(), caller.clone());
+        to_the_end(async move {
+            let _guard = guard;
+            let name = new_name(&api.new_request_id());
+            let inserted = async {
+                api.download(&downloads, allowed, &name).await?;
+                api.insert_download(caller, &before, &name, &url).await
+            }
+            .await;
+            if let Err(fault) = &inserted {
+                tracing::info!(vm = before.name, %fault, "a CD was not inserted");
+                api.remove_download(&name).await;
+            }
+            inserted
+        })
+        .await
+    }
+
+    /// The VM's specification, if the caller may change its CD.
+    async fn spec_for_cd_change(&self, caller: &Caller, vm: &str) -> Result<VmSpec, ApiError> {
+        let get = GetVmRequest {
+            name: vm.to_owned(),
+            ..GetVmRequest::default()
+        };
+        let found = self.get_vm(from(caller.clone(), get)).await.map_err(fault)?;
+        self.shared
+            .admit::<rpc::UpdateVm>(caller, &cd_change(vm, "", ""))?;
+        drover_proto::boot::check_supported(self.shared.consensus.read(State::feature_level))?;
+        Ok(found.into_inner().spec.unwrap_or_default())
+    }
+
+    async fn download(&self, downloads: &Downloads, url: Url, name: &str) -> Result<(), ApiError> {
+        let _turn = timeout(TURN_TIMEOUT, downloads.turns.acquire())
+            .await
+            .map_err(|_| {
+                let message = format!(
+                    "other downloads have been running for {} s; try again",
+                    TURN_TIMEOUT.as_secs()
+                );
+                ApiError::new(Code::TooManyAttempts, message)
+            })?;
+        let messages = downloads.fetcher.open(url, name.to_owned()).await?;
+        let imported = self.import_stream(from(self.own_caller(), messages)).await;
+        self.await_image(name, imported.map_err(fault)?.into_inner())
+            .await
+    }
+
+    /// Waits until the hosts report the image with its digest, which a migration compares.
+    async fn await_image(&self, name: &str, imported: ImportImageResponse) -> Result<(), ApiError> {
+        // The VM could not fail over to such a host.
+        if let Some((host, why)) = imported
+            .hosts
+            .iter()
+            .find_map(|on| Some((&on.host, on.failure.as_ref()?)))
+        {
+            let message = format!("{host} has not stored the image: {}", why.message);
+            return Err(ApiError::new(Code::ImageUnusable, message));
+        }
+        let is_reported = |state: &State| {
+            let mut hosts = imported.hosts.iter().filter_map(|on| state.host(&on.host));
+            hosts.all(|host| {
+                image_on(host, name)
+                    .is_some_and(|image| !image.blake3.is_empty() || !image.problem.is_empty())
+            })
+        };
+        let (until, mut changed) = (Instant::now() + REPORT_TIMEOUT, self.shared.consensus.changed());
+        while !self.shared.consensus.read(is_reported) {
+            // `UpdateVm` says so if the VM's own host is among the late ones.
+            if !matches!(timeout_at(until, changed.changed()).await, Ok(Ok(()))) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Inserts the image unless the VM was replaced, or its CD changed, since `before`.
+    async fn insert_download(
+        &self,
+        caller: Caller,
+        before: &VmSpec,
+        name: &str,
+        url: &str,
+    ) -> Result<(), ApiError> {
+        let now = self.spec_for_cd_change(&caller, &before.name).await?;
+        if (&now.uuid, now.cdrom_revision) != (&before.uuid, before.cdrom_revision) {
+            let message = format!(
+                "{} or its CD was changed during the download; insert it again",
+                now.name
+            );
+            return Err(ApiError::new(Code::DeviceBusy, message));
+        }
+        let if_match = Some(now.revision());
+        self.store_cd(Caller { if_match, ..caller }, &now, name, url)
+            .await
+    }
+
+    async fn store_cd(
+        &self,
+        caller: Caller,
+        before: &VmSpec,
+        image: &str,
+        url: &str,
+    ) -> Result<(), ApiError> {
+        let change = from(caller, cd_change(&before.name, image, url));
+        self.update_vm(change).await.map_err(fault)?;
+        if is_download(&before.cdrom) && before.cdrom != image {
+            let (api, name) = (self.clone(), before.cdrom.clone());
+            tokio::spawn(async move { api.remove_download(&name).await });
+        }
+        Ok(())
+    }
+
+    /// The leader refuses this while a VM or a snapshot has the image.
+    async fn remove_download(&self, name: &str) {
+        let request = DeleteImageRequest {
+            name: name.to_owned(),
+            request_id: String::new(),
+        };
+        if let Err(status) = self.delete_image(from(self.own_caller(), request)).await {
+            tracing::debug!(
+                image = name,
+                error = status.message(),
+                "a download was not removed"
+            );
+        }
+    }
+}
+
+/// Refuses a download that would be in vain.
+fn check_download(state: &State, name: &str) -> Result<(), ApiError> {
+    let has_drive = |vm: &Vm| vm.spec.as_ref().is_some_and(|spec| spec.cd_drive);
+    if state.vm(name).is_some_and(|vm| occupies(vm) && !has_drive(vm)) {
+        let message =
+            format!("{name} has no CD-ROM drive: switch it off and insert the CD then, which adds a drive");
+        return Err(ApiError::new(Code::DeviceMissing, message));
+    }
+    let count = |host: &HostSpec| {
+        host.images
+            .iter()
+            .filter(|image| is_download(&image.name))
+            .count()
+    };
+    if state
+        .hosts()
+        .flat_map(|host| &host.spec)
+        .any(|host| count(host) >= IMAGES_MAX)
+    {
+        let message = format!("the cluster has {IMAGES_MAX} downloaded CDs, the maximum: eject some first");
+        return Err(ApiError::new(Code::DeviceBusy, message));
+    }
+    Ok(())
+}
+
+fn cd_change(vm: &str, image: &str, url: &str) -> UpdateVmRequest {
+    UpdateVmRequest {
+        vm: vm.to_owned(),
+        cdrom: Some(image.to_owned()),
+        cdrom_url: url.to_owned(),
+        ..UpdateVmRequest::default()
+    }
+}

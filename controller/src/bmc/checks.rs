@@ -1,0 +1,163 @@
+//! The leader checks each BMC regularly, so that a changed password or certificate is found before the host is lost. A new
+//! leader checks all of them, because it may not reach what its predecessor did.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_proto::v1::HostState;
+use drover_proto::v1::command::Kind;
+use drover_proto::{ApiError, Code};
+use drover_state::levels::BMC_CHECKS;
+use drover_state::{State, bmc_access};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::driver::{Bmc, BmcError, Bmcs, Power};
+use crate::consensus::Consensus;
+
+const INTERVAL: Duration = Duration::from_secs(3600);
+/// The interval for a BMC that has failed its check.
+const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(300);
+/// A failure counts if it repeats after this time. By then a host that was just switched off is declared down.
+const CONFIRM_DELAY: Duration = Duration::from_secs(10);
+/// A check reads the list of accounts, one request each.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the leader looks for checks that are due.
+const TICK: Duration = Duration::from_secs(2);
+const AT_ONCE_MAX: usize = 32;
+
+/// Whether the BMC could switch its host off. `is_up`: the host answers.
+pub(crate) async fn check(bmc: Box<dyn Bmc>, is_up: bool, within: Duration) -> Result<(), BmcError> {
+    let checked = timeout(within, bmc.check()).await;
+    let late = |_| {
+        BmcError::Other(format!(
+            "the BMC did not complete its check within {} s",
+            within.as_secs()
+        ))
+    };
+    match checked.map_err(late)?? {
+        Power::Off if is_up => Err(BmcError::MisreportsOff),
+        _ => Ok(()),
+    }
+}
+
+/// Never returns.
+pub(crate) async fn check_regularly(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
+    let mut leadership = consensus.leadership();
+    while leadership.wait_for(Option::is_some).await.is_ok() {
+        tokio::select! {
+            () = check_while_leading(&consensus, &bmcs) => {}
+            _ = leadership.changed() => {}
+        }
+    }
+}
+
+async fn check_while_leading(consensus: &Consensus, bmcs: &Arc<dyn Bmcs>) {
+    // When each host's last check began.
+    let mut began: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut checks = JoinSet::new();
+    loop {
+        while checks.try_join_next().is_some() {}
+        let now = Instant::now();
+        let due = consensus.read(|state| {
+            began.retain(|host, _| state.host(host).is_some());
+            due_hosts(state, |host| began.get(host).map(|began| now - *began))
+        });
+        for host in due.into_iter().take(AT_ONCE_MAX - checks.len()) {
+            began.insert(host.clone(), now);
+            checks.spawn(check_and_record(consensus.clone(), bmcs.clone(), host));
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// `age`: the time since a host's last check.
+fn due_hosts(state: &State, age: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
+    if state.feature_level() < BMC_CHECKS || state.recovery().is_some() {
+        return Vec::new();
+    }
+    let due = state.hosts().filter_map(|host| {
+        let (name, bmc) = (&host.spec.as_ref()?.name, host.bmc.as_ref()?);
+        let interval = bmc
+            .check_problem
+            .as_ref()
+            .map_or(INTERVAL, |_| INTERVAL_AFTER_FAILURE);
+        let is_busy = bmc.switching_off_ms != 0 || bmc.switching_on;
+        (!bmc.login_rejected && !is_busy && age(name).is_none_or(|age| age >= interval)).then(|| name.clone())
+    });
+    due.collect()
+}
+
+async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: String) {
+    let Some(access) = consensus.read(|state| bmc_access(state, &name)) else {
+        return;
+    };
+    let host = || consensus.read(|state| state.host(&name).map(|host| (host.state(), host.bmc.clone())));
+    let attempt = || async {
+        let bmc = bmcs.open(&access.url, &access.login);
+        let bmc = bmc.map_err(|fault| BmcError::Other(fault.message))?;
+        check(bmc, matches!(host(), Some((HostState::Up, _))), CHECK_TIMEOUT).await
+    };
+    let is_rejected = |result: &Result<(), BmcError>| matches!(result, Err(BmcError::LoginRejected(_)));
+    let mut result = attempt().await;
+    if result.is_err() && !is_rejected(&result) {
+        sleep(CONFIRM_DELAY).await;
+        result = attempt().await;
+    }
+    let login_rejected = is_rejected(&result);
+    let problem = result.err().map(|error| match error {
+        // Power orders recognize it by this code.
+        BmcError::MisreportsOff => ApiError::new(Code::HostUp, error.to_string()),
+        _ => error.into(),
+    });
+    let note = access.note(problem, login_rejected);
+    // Only a check beside a running host shows that "off" can be believed again.
+    let is_new = matches!(host(), Some((state, Some(bmc))) if {
+        let misreports = bmc.check_problem.as_ref().is_some_and(|why| why.code == Code::HostUp.as_str());
+        bmc.check_problem != note.problem && (state == HostState::Up || login_rejected || !misreports)
+    });
+    if is_new && let Err(fault) = consensus.propose_as_leader(Kind::NoteBmcCheck(note)).await {
+        tracing::info!(host = name, %fault, "the result of a BMC's check was not recorded");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{RaiseFeatureLevel, SetHostBmcRequest};
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster};
+
+    #[test]
+    fn a_bmc_is_checked_hourly_sooner_after_a_failure_and_never_with_rejected_credentials() {
+        let mut state = cluster();
+        apply(
+            &mut state,
+            Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: BMC_CHECKS }),
+        );
+        let set = Kind::SetHostBmc(SetHostBmcRequest {
+            name: "host1".into(),
+            url: "http://bmc1".into(),
+            ..SetHostBmcRequest::default()
+        });
+        let first_due_minute = |state: &State| {
+            (0..600)
+                .find(|minutes| due_hosts(state, |_| Some(Duration::from_secs(minutes * 60))) == ["host1"])
+        };
+        assert_eq!(first_due_minute(&state), None);
+        apply(&mut state, set.clone());
+        assert_eq!(due_hosts(&state, |_| None), ["host1"]);
+        assert_eq!(first_due_minute(&state), Some(60));
+        for (login_rejected, expected) in [(false, Some(5)), (true, None)] {
+            let problem = BmcError::Other("no".to_owned()).into();
+            let note = bmc_access(&state, "host1")
+                .unwrap()
+                .note(Some(problem), login_rejected);
+            apply(&mut state, Kind::NoteBmcCheck(note));
+            assert_eq!(first_due_minute(&state), expected);
+        }
+        apply(&mut state, set);
+        assert_eq!(first_due_minute(&state), Some(60));
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides when a host counts as switched off. No IO and no clock.
+//!
+//! A BMC that was restarted, or that caches the power state, reports "off" for a running host. So a reading alone proves
+//! nothing: the BMC must also have answered `ForceOff`.
+//!
+//! | answer to `ForceOff` | readings | off |
+//! | --- | --- | --- |
+//! | accepted | on, then off | at once |
+//! | accepted | only off | after [`POWER_CUT_TIME`] |
+//! | refused, as many BMCs do for a host that is off | off | after [`CACHE_TIME`], with the command repeated |
+//!
+//! Only the first row holds for a BMC that is known to report "off" for a running host: it may be another machine's.
+
+use std::time::Duration;
+
+use super::driver::Power;
+
+/// How long a BMC may take to cut the power after it has accepted the command.
+const POWER_CUT_TIME: Duration = Duration::from_secs(10);
+/// How long a BMC may report an outdated power state. Some cache it for more than 30 s.
+pub(super) const CACHE_TIME: Duration = Duration::from_secs(35);
+
+/// What a BMC has answered so far. Times count from any fixed instant.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    misreports_off: bool,
+    has_seen_on: bool,
+    accepted_at: Option<Duration>,
+    /// Since when the BMC has reported only "off" and refused the command.
+    refused_since: Option<Duration>,
+}
+
+impl Evidence {
+    pub(super) fn new(misreports_off: bool) -> Self {
+        Self {
+            misreports_off,
+            ..Self::default()
+        }
+    }
+
+    /// Whether `ForceOff` must be sent, or sent again.
+    pub(super) fn needs_command(&self) -> bool {
+        self.accepted_at.is_none()
+    }
+
+    pub(super) fn on_accepted(&mut self, now: Duration) {
+        self.accepted_at = Some(now);
+    }
+
+    pub(super) fn on_refused(&mut self, now: Duration) {
+        self.refused_since.get_or_insert(now);
+    }
+
+    /// A request has failed in another way: the BMC may be restarting.
+    pub(super) fn on_failure(&mut self) {
+        *self = Self::new(self.misreports_off);
+    }
+
+    /// Takes a reading that was requested at `now`; returns whether the host is off.
+    pub(super) fn on_reading(&mut self, now: Duration, power: &Power) -> bool {
+        if *power != Power::Off {
+            (self.has_seen_on, self.refused_since) = (true, None);
+            return false;
+        }
+        let has_lasted = |since: Option<Duration>, time| since.is_some_and(|since| now >= since + time);
+        let has_changed = self.has_seen_on && self.accepted_at.is_some();
+        let has_waited = has_lasted(self.accepted_at, POWER_CUT_TIME)
+            || self.accepted_at.is_none() && has_lasted(self.refused_since, CACHE_TIME);
+        has_changed || has_waited && !self.misreports_off || drover_failpoints::seeded_bug("first-off-counts")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn on() -> Power {
+        Power::Other("On".to_owned())
+    }
+
+    #[test]
+    fn readings_without_an_answered_command_prove_nothing() {
+        let mut evidence = Evidence::default();
+        assert!(!evidence.on_reading(at(0), &Power::Off));
+        assert!(!evidence.on_reading(at(1), &on()));
+        assert!(!evidence.on_reading(at(600), &Power::Off));
+        assert!(evidence.needs_command());
+    }
+
+    #[test]
+    fn a_change_after_the_command_counts_at_once_and_an_unchanged_off_only_later() {
+        for (first, off_at) in [(on(), 2), (Power::Off, 11)] {
+            let mut evidence = Evidence::default();
+            assert!(!evidence.on_reading(at(0), &first));
+            evidence.on_accepted(at(1));
+            let first_off = (2..).find(|now| evidence.on_reading(at(*now), &Power::Off));
+            assert_eq!(first_off, Some(off_at));
+        }
+    }
+
+    #[test]
+    fn a_refusal_counts_only_after_the_cache_has_expired() {
+        let mut evidence = Evidence::default();
+        evidence.on_refused(at(0));
+        assert!(evidence.needs_command());
+        assert!(!evidence.on_reading(at(34), &Power::Off));
+        assert!(evidence.on_reading(at(35), &Power::Off));
+        assert!(!evidence.on_reading(at(36), &on()));
+        assert!(
+            !evidence.on_reading(at(90), &Power::Off),
+            "that refusal was for a running host"
+        );
+    }
+
+    #[test]
+    fn a_bmc_that_misreports_must_show_a_change() {
+        let mut evidence = Evidence::new(true);
+        evidence.on_accepted(at(0));
+        assert!(!evidence.on_reading(at(600), &Power::Off));
+        evidence.on_reading(at(601), &on());
+        assert!(evidence.on_reading(at(602), &Power::Off));
+    }
+
+    #[test]
+    fn a_bmc_that_may_have_restarted_gets_the_command_again() {
+        let mut evidence = Evidence::default();
+        evidence.on_reading(at(0), &on());
+        evidence.on_accepted(at(1));
+        evidence.on_failure();
+        assert!(!evidence.on_reading(at(20), &Power::Off));
+        assert!(evidence.needs_command());
+    }
+}

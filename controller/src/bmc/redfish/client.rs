@@ -1,0 +1,298 @@
+//! Requests to a Redfish service: TLS, redirects, authentication and errors.
+//!
+//! ```text
+//!   Basic ── 401 ──> log in ──> session ── 401 ──> log in again
+//!                      └─ refused ──> rejected: no further request is sent
+//! ```
+//!
+//! Basic comes first because it leaves no session behind if the controller dies. Most BMCs have a self-signed certificate
+//! with a wrong name or date, so the configured certificate itself is always accepted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION};
+use axum::http::{Method, Response, StatusCode};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use drover_pki::KnownServers;
+use drover_proto::{ApiError, Code};
+use rustls::ClientConfig;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+use url::Url;
+
+use crate::bmc::driver::BmcError;
+use crate::http_client::{self, HttpError, authority};
+
+const ROOT: &str = "/redfish/v1/";
+/// If the root names no other path.
+const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
+const SESSION_HEADER: &str = "x-auth-token";
+/// The shortest timeout of a session that the standard allows.
+const SESSION_LIFETIME_MIN: Duration = Duration::from_secs(30);
+/// Timeout of one request. BMCs are slow.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// The description of a system has a few KiB.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Characters of a BMC's text in a message.
+const TEXT_CHARS_MAX: usize = 200;
+
+pub(super) struct Client {
+    pub(super) url: Url,
+    pub(super) user: String,
+    password: String,
+    tls: Option<Arc<ClientConfig>>,
+    login: Mutex<Login>,
+}
+
+enum Login {
+    /// A session is needed.
+    None,
+    Basic,
+    Session {
+        token: String,
+        path: Option<String>,
+        began: Instant,
+    },
+    Rejected,
+}
+
+/// Text from a BMC or a user, for a message.
+pub(super) fn printable(text: &str) -> String {
+    text.chars()
+        .filter(|char| !char.is_control())
+        .take(TEXT_CHARS_MAX)
+        .collect()
+}
+
+fn header(answer: &Response<Bytes>, name: &str) -> Option<String> {
+    Some(answer.headers().get(name)?.to_str().ok()?.to_owned())
+}
+
+impl Client {
+    pub(super) fn new(url: &str, user: &str, password: &str, certificate: &str) -> Result<Self, ApiError> {
+        let wrong = |field: &str, what: &str| ApiError::new(Code::InvalidArgument, what).field(field);
+        if url.contains('@') {
+            return Err(wrong("url", "url must not contain a user; set it separately"));
+        }
+        let parsed = Url::parse(url)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"));
+        let Some(url) = parsed else {
+            let expected = "https://ADDRESS, such as https://10.0.1.11, optionally with the path of a system";
+            return Err(wrong(
+                "url",
+                &format!("invalid url {:?}: expected {expected}", printable(url)),
+            ));
+        };
+        let tls = match (url.scheme() == "https", certificate.trim().is_empty()) {
+            (true, false) => {
+                let known = KnownServers::from_pem(certificate.as_bytes());
+                Some(Arc::new(
+                    known
+                        .map_err(|error| wrong("certificate", &error.to_string()))?
+                        .client(),
+                ))
+            }
+            (false, true) => None,
+            (true, true) => {
+                let what = "certificate is missing: most BMCs have a self-signed one, so specify the certificate to trust";
+                return Err(wrong("certificate", what));
+            }
+            (false, false) => return Err(wrong("certificate", "certificate has no effect with http")),
+        };
+        Ok(Self {
+            url,
+            user: user.to_owned(),
+            password: password.to_owned(),
+            tls,
+            login: Mutex::new(Login::Basic),
+        })
+    }
+
+    /// An error whose message continues after the BMC's address.
+    pub(super) fn error(&self, problem: &str) -> BmcError {
+        BmcError::Other(self.about(problem))
+    }
+
+    fn about(&self, problem: &str) -> String {
+        format!("{} {problem}", authority(&self.url))
+    }
+
+    /// The JSON of a successful response.
+    pub(super) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, BmcError> {
+        let mut login = self.login.lock().await;
+        let answer = loop {
+            if matches!(*login, Login::None) {
+                *login = self.log_in().await?;
+            }
+            let answer = self.send(&login, &method, path, body).await?;
+            // For a new session, 401 is about this resource.
+            let is_new =
+                matches!(*login, Login::Session { began, .. } if began.elapsed() < SESSION_LIFETIME_MIN);
+            if answer.status() != StatusCode::UNAUTHORIZED || is_new {
+                break answer;
+            }
+            *login = Login::None;
+        };
+        if !answer.status().is_success() {
+            return Err(self.refusal(path, &answer));
+        }
+        if answer.body().is_empty() || method != Method::GET {
+            return Ok(Value::Null);
+        }
+        let invalid = |_| self.error(&format!("returned invalid JSON for {}", printable(path)));
+        serde_json::from_slice(answer.body()).map_err(invalid)
+    }
+
+    /// The BMC has rejected Basic authentication, which it may have disabled, or has ended the session.
+    async fn log_in(&self) -> Result<Login, BmcError> {
+        let json =
+            |answer: &Response<Bytes>| serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+        let root = json(&self.send(&Login::None, &Method::GET, ROOT, None).await?);
+        let sessions = root["Links"]["Sessions"]["@odata.id"]
+            .as_str()
+            .unwrap_or(SESSIONS);
+        let credentials = json!({"UserName": self.user, "Password": self.password});
+        let answer = self
+            .send(&Login::None, &Method::POST, sessions, Some(&credentials))
+            .await?;
+        let own_link = || json(&answer)["@odata.id"].as_str().map(str::to_owned);
+        match (header(&answer, SESSION_HEADER), answer.status().as_u16()) {
+            (Some(token), 200..300) => Ok(Login::Session {
+                token,
+                path: header(&answer, LOCATION.as_str()).or_else(own_link),
+                began: Instant::now(),
+            }),
+            // With the last three it has no sessions, so the rejection of Basic stands.
+            (_, 400 | 401 | 403 | 404 | 405 | 501) => Ok(Login::Rejected),
+            _ => Err(self.error(&self.status_text(sessions, &answer))),
+        }
+    }
+
+    pub(super) async fn log_out(&self) {
+        let login = self.login.lock().await;
+        if let Login::Session { path: Some(path), .. } = &*login
+            && let Err(error) = self.send(&login, &Method::DELETE, path, None).await
+        {
+            tracing::debug!(%error, "the session of a BMC stays open");
+        }
+    }
+
+    fn refusal(&self, path: &str, answer: &Response<Bytes>) -> BmcError {
+        let text = self.status_text(path, answer);
+        match answer.status() {
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT => BmcError::Refused(self.about(&text)),
+            StatusCode::FORBIDDEN => {
+                self.error(&format!("{text}; the user {:?} lacks a privilege", self.user))
+            }
+            _ => self.error(&text),
+        }
+    }
+
+    /// The status of a response, with the BMC's own explanation.
+    fn status_text(&self, path: &str, answer: &Response<Bytes>) -> String {
+        let body: Value = serde_json::from_slice(answer.body()).unwrap_or_default();
+        let error = &body["error"];
+        let text = error["@Message.ExtendedInfo"][0]["Message"].as_str();
+        let text = text
+            .or(error["message"].as_str())
+            .map(|text| match self.password.is_empty() {
+                true => printable(text),
+                false => printable(&text.replace(&self.password, "***")),
+            });
+        let text = text.map(|text| format!(": {text}")).unwrap_or_default();
+        format!("returned {} for {}{text}", answer.status(), printable(path))
+    }
+
+    /// Sends a request and follows one redirect, for example to a path with a trailing slash.
+    async fn send(
+        &self,
+        login: &Login,
+        method: &Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Bytes>, BmcError> {
+        let url = self.resolve(&self.url, path)?;
+        let answer = self.send_to(login, method, &url, body).await?;
+        match header(&answer, LOCATION.as_str()).filter(|_| answer.status().is_redirection()) {
+            Some(location) => {
+                self.send_to(login, method, &self.resolve(&url, &location)?, body)
+                    .await
+            }
+            None => Ok(answer),
+        }
+    }
+
+    /// The URL of a link from the BMC. Credentials go to no other server; a BMC behind a port forwarding names its own
+    /// address, so only path and query count.
+    fn resolve(&self, base: &Url, link: &str) -> Result<Url, BmcError> {
+        let invalid = |_| self.error(&format!("returned the invalid link {:?}", printable(link)));
+        let named = base.join(link).map_err(invalid)?;
+        if named.scheme() == "https" && self.tls.is_none() {
+            return Err(self.error("redirects to HTTPS: use an https URL and the BMC's certificate"));
+        }
+        let mut url = self.url.clone();
+        url.set_path(named.path());
+        url.set_query(named.query());
+        Ok(url)
+    }
+
+    async fn send_to(
+        &self,
+        login: &Login,
+        method: &Method,
+        url: &Url,
+        body: Option<&Value>,
+    ) -> Result<Response<Bytes>, BmcError> {
+        let request = http_client::request(method.clone(), url)
+            .header(ACCEPT, "application/json")
+            .header("odata-version", "4.0");
+        let request = match login {
+            Login::None => request,
+            Login::Basic => {
+                let credentials = BASE64_STANDARD.encode(format!("{}:{}", self.user, self.password));
+                request.header(AUTHORIZATION, format!("Basic {credentials}"))
+            }
+            Login::Session { token, .. } => request.header(SESSION_HEADER, token),
+            Login::Rejected => {
+                let problem = "rejected the user or password; set them with `ctl host set HOST --bmc`";
+                return Err(BmcError::LoginRejected(self.about(problem)));
+            }
+        };
+        let request = match body {
+            None => request.body(Body::empty()),
+            Some(body) => request
+                .header(CONTENT_TYPE, "application/json")
+                .body(body.to_string().into()),
+        };
+        let request = request.map_err(|error| self.error(&format!("cannot be asked: {error}")))?;
+        let exchange = async {
+            let answer = http_client::send(url, self.tls.as_ref(), request).await;
+            let (head, body) = answer.map_err(|error| self.unreachable(&error))?.into_parts();
+            let body = to_bytes(body, ANSWER_BYTES_MAX).await;
+            let body = body.map_err(|error| self.error(&format!("sent an unusable response: {error}")))?;
+            Ok(Response::from_parts(head, body))
+        };
+        let late = |_| self.error(&format!("did not answer within {} s", REQUEST_TIMEOUT.as_secs()));
+        timeout(REQUEST_TIMEOUT, exchange).await.map_err(late)?
+    }
+
+    fn unreachable(&self, error: &HttpError) -> BmcError {
+        let remedy = match error {
+            HttpError::Tls(_) => {
+                "; specify its current certificate, and enable TLS 1.2 with ECDHE and AES-GCM there"
+            }
+            HttpError::Connect(_) | HttpError::Http(_) => "",
+        };
+        self.error(&format!("{error}{remedy}"))
+    }
+}

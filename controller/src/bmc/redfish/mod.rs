@@ -1,0 +1,230 @@
+//! The part of DMTF Redfish that switches a machine off: the system, its power state, the action `ComputerSystem.Reset`,
+//! and the role of the account.
+
+mod client;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Method;
+use drover_proto::ApiError;
+use drover_proto::v1::BmcLogin;
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use self::client::Client;
+use super::driver::{Bmc, BmcError, Bmcs, Power, Reset};
+
+const SYSTEMS: &str = "/redfish/v1/Systems";
+const ACCOUNTS: &str = "/redfish/v1/AccountService/Accounts";
+const ROLES: &str = "/redfish/v1/AccountService/Roles";
+/// The privilege that a reset needs.
+const RESET_PRIVILEGE: &str = "ConfigureComponents";
+/// BMCs have up to 16 accounts.
+const ACCOUNTS_MAX: usize = 16;
+/// After this time the role counts as unknown: a slow BMC can still switch the power.
+const ROLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Reaches BMCs by Redfish.
+pub struct RedfishBmcs;
+
+impl Bmcs for RedfishBmcs {
+    fn open(&self, url: &str, login: &BmcLogin) -> Result<Box<dyn Bmc>, ApiError> {
+        let bmc = Redfish::new(url, &login.user, &login.password, &login.certificate)?;
+        Ok(Box::new(bmc))
+    }
+}
+
+/// The BMC of one machine.
+pub struct Redfish {
+    client: Arc<Client>,
+    /// The path of the system, once known.
+    path: OnceCell<String>,
+}
+
+struct System {
+    power: Power,
+    /// The path of the action.
+    reset: String,
+    /// False if the BMC lists its kinds of reset without `ForceOff`.
+    may_force_off: bool,
+}
+
+fn links(collection: &Value) -> impl Iterator<Item = &str> {
+    let members = collection["Members"].as_array().into_iter().flatten();
+    members.filter_map(|member| member["@odata.id"].as_str())
+}
+
+/// Whether `list` is a list that lacks `word`.
+fn lacks(list: &Value, word: &str) -> bool {
+    list.as_array()
+        .is_some_and(|words| words.iter().all(|other| other != word))
+}
+
+impl Redfish {
+    /// A client for the BMC at `url`: `https://ADDRESS` with `certificate` (its own or its CA's, PEM), or
+    /// `http://ADDRESS`.
+    ///
+    /// # Errors
+    /// `invalid_argument`: the URL or the certificate is invalid.
+    pub fn new(url: &str, user: &str, password: &str, certificate: &str) -> Result<Self, ApiError> {
+        let client = Arc::new(Client::new(url, user, password, certificate)?);
+        let path = Some(client.url.path()).filter(|path| *path != "/");
+        Ok(Self {
+            path: OnceCell::new_with(path.map(str::to_owned)),
+            client,
+        })
+    }
+
+    async fn get(&self, path: &str) -> Result<Value, BmcError> {
+        self.client.call(Method::GET, path, None).await
+    }
+
+    /// Finds the path of the machine's system.
+    async fn find(&self) -> Result<String, BmcError> {
+        let systems = self.get(SYSTEMS).await?;
+        let problem = match links(&systems).collect::<Vec<_>>()[..] {
+            [only] => return Ok(only.to_owned()),
+            [] => format!("lists no system at {SYSTEMS}"),
+            [first, ..] => format!(
+                "has {} systems: add the path of this host's system to the URL, such as {}",
+                links(&systems).count(),
+                client::printable(first)
+            ),
+        };
+        Err(self.client.error(&problem))
+    }
+
+    async fn system(&self) -> Result<System, BmcError> {
+        let path = self.path.get_or_try_init(|| self.find()).await?;
+        let system = self.get(path).await?;
+        let lacking = |what| {
+            self.client
+                .error(&format!("has no {what} at {}", client::printable(path)))
+        };
+        let power = match system["PowerState"]
+            .as_str()
+            .ok_or_else(|| lacking("power state"))?
+        {
+            "Off" => Power::Off,
+            word => Power::Other(word.chars().take(40).collect()),
+        };
+        let action = &system["Actions"]["#ComputerSystem.Reset"];
+        Ok(System {
+            power,
+            reset: action["target"]
+                .as_str()
+                .ok_or_else(|| lacking("reset action"))?
+                .to_owned(),
+            may_force_off: !lacks(&action["ResetType@Redfish.AllowableValues"], "ForceOff"),
+        })
+    }
+
+    /// The role of our account, if the BMC shows that it may not reset the system. An account of a directory is not listed.
+    async fn insufficient_role(&self) -> Option<String> {
+        let accounts = self.get(ACCOUNTS).await.ok()?;
+        for link in links(&accounts).take(ACCOUNTS_MAX) {
+            // Most accounts may read only themselves.
+            let Ok(account) = self.get(link).await else {
+                continue;
+            };
+            if account["UserName"] != self.client.user.as_str() {
+                continue;
+            }
+            let name = account["RoleId"].as_str()?;
+            let link = account["Links"]["Role"]["@odata.id"].as_str();
+            let role = self
+                .get(&link.map_or_else(|| format!("{ROLES}/{name}"), str::to_owned))
+                .await;
+            let is_insufficient = role.map_or(name == "ReadOnly", |role| {
+                // Lenovo grants the power control as a privilege of its own.
+                let mut of_vendor = role["OemPrivileges"].as_array().into_iter().flatten();
+                lacks(&role["AssignedPrivileges"], RESET_PRIVILEGE)
+                    && (name == "ReadOnly" || of_vendor.all(|privilege| privilege == "ReadOnly"))
+            });
+            return is_insufficient.then(|| client::printable(name));
+        }
+        None
+    }
+}
+
+#[tonic::async_trait]
+impl Bmc for Redfish {
+    async fn power(&self) -> Result<Power, BmcError> {
+        Ok(self.system().await?.power)
+    }
+
+    async fn reset(&self, to: Reset) -> Result<(), BmcError> {
+        let reset_type = match to {
+            Reset::ForceOff => "ForceOff",
+            Reset::On => "On",
+        };
+        // Only an answer to the command itself is a refusal of it.
+        let system = self.system().await.map_err(|error| match error {
+            BmcError::Refused(message) => BmcError::Other(message),
+            other => other,
+        })?;
+        let order = json!({ "ResetType": reset_type });
+        self.client
+            .call(Method::POST, &system.reset, Some(&order))
+            .await
+            .map(drop)
+    }
+
+    async fn check(&self) -> Result<Power, BmcError> {
+        let system = self.system().await?;
+        // Some BMCs list only the resets that apply to the current state.
+        if system.power != Power::Off && !system.may_force_off {
+            return Err(self.client.error("does not offer the reset ForceOff"));
+        }
+        let Ok(Some(role)) = timeout(ROLE_TIMEOUT, self.insufficient_role()).await else {
+            return Ok(system.power);
+        };
+        Err(self.client.error(&format!(
+            "gives the user {:?} the role {role}, which may not switch the power: use an account with the role Operator",
+            self.client.user
+        )))
+    }
+}
+
+/// A BMC allows only a few sessions.
+impl Drop for Redfish {
+    fn drop(&mut self) {
+        if let Ok(runtime) = Handle::try_current() {
+            let client = self.client.clone();
+            runtime.spawn(async move { client.log_out().await });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::Code;
+
+    use super::*;
+
+    #[test]
+    fn what_is_no_bmc_is_refused_by_field() {
+        let cases = [
+            ("10.0.1.11", "", "url"),
+            ("ftp://10.0.1.11", "", "url"),
+            ("https://root:calvin@10.0.1.11", "x", "url"),
+            ("https://10.0.1.11", " ", "certificate"),
+            ("https://10.0.1.11", "no certificate", "certificate"),
+            ("http://10.0.1.11", "x", "certificate"),
+        ];
+        for (url, certificate, field) in cases {
+            let refused = Redfish::new(url, "root", "calvin", certificate).err().unwrap();
+            assert_eq!(
+                (refused.code, refused.field.as_str()),
+                (Code::InvalidArgument, field),
+                "{url}"
+            );
+            assert!(!refused.message.contains("calvin"), "{refused}");
+        }
+        let bmc = Redfish::new("http://10.0.1.11:8000/redfish/v1/Systems/2/", "", "", "").unwrap();
+        assert_eq!(bmc.path.get().map(String::as_str), Some("/redfish/v1/Systems/2/"));
+    }
+}
