@@ -1,5 +1,5 @@
 //! How long reads of the REST interface take: `cargo xtask bench api`. A client lists 1,000 VMs by page and reads single
-//! ones, at a follower: first alone, then while 200 streams get the events of ten changes a second.
+//! ones, also by Redfish, at a follower: first alone, then while 200 streams get the events of ten changes a second.
 
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,10 @@ struct Reads {
     page: Latency,
     /// Single VMs, which the leader answers.
     vm: Latency,
+    /// The same VMs as systems of Redfish.
+    system: Latency,
+    /// The median of `system` divided by that of `vm`.
+    system_to_vm: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -160,7 +164,7 @@ impl Port {
     async fn send(&self, connection: &Channel, method: Method, path: &str) -> Result<Body> {
         let request = Request::builder()
             .method(method)
-            .uri(format!("/api/v1{path}"))
+            .uri(path)
             .header("authorization", format!("Bearer {}", self.token))
             .header("accept", "application/json, text/event-stream");
         let answer = connection
@@ -214,23 +218,27 @@ async fn read(port: &Port, runs: u32) -> Result<Reads> {
         times.push(began.elapsed());
         anyhow::Ok(serde_json::from_slice::<serde_json::Value>(&body)?)
     };
-    let (mut pages, mut vms) = (Vec::new(), Vec::new());
+    let (mut pages, mut vms, mut systems) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..runs {
-        let (mut next, mut listed) = (Some("/vms".to_owned()), 0);
+        let (mut next, mut listed) = (Some("/api/v1/vms".to_owned()), 0);
         while let Some(path) = next.filter(|_| listed < VMS) {
             let page = get(&path, &mut pages).await?;
             listed += page["items"].as_array().map_or(0, Vec::len);
             let first = page["items"][0]["name"].as_str().context("an empty page")?;
-            get(&format!("/vms/{first}"), &mut vms).await?;
+            get(&format!("/api/v1/vms/{first}"), &mut vms).await?;
+            get(&format!("/redfish/v1/Systems/{first}"), &mut systems).await?;
             next = page["next_page"]
                 .as_str()
-                .map(|token| format!("/vms?page_token={token}"));
+                .map(|token| format!("/api/v1/vms?page_token={token}"));
         }
         ensure!(listed == VMS, "{listed} of {VMS} VMs were listed");
     }
+    let (vm, system) = (Latency::new(vms), Latency::new(systems));
     Ok(Reads {
         page: Latency::new(pages),
-        vm: Latency::new(vms),
+        system_to_vm: system.p50_ms / vm.p50_ms,
+        vm,
+        system,
     })
 }
 
@@ -239,7 +247,7 @@ async fn follow(port: &Port) -> Result<Vec<watch::Receiver<usize>>> {
     let mut counts = Vec::new();
     for _ in 0..STREAMS {
         let mut stream = port
-            .send(&port.connect()?, Method::GET, "/events")
+            .send(&port.connect()?, Method::GET, "/api/v1/events")
             .await?
             .into_data_stream();
         let (count, counted) = watch::channel(0);
@@ -258,7 +266,7 @@ async fn change(port: Port, stopped: watch::Receiver<bool>) -> Result<usize> {
     let (connection, mut ticks, mut changes) = (port.connect()?, tokio::time::interval(CHANGE_INTERVAL), 0);
     while !*stopped.borrow() {
         ticks.tick().await;
-        let path = ["/hosts/host1/cordon", "/hosts/host1/uncordon"][changes % 2];
+        let path = ["/api/v1/hosts/host1/cordon", "/api/v1/hosts/host1/uncordon"][changes % 2];
         to_bytes(
             port.send(&connection, Method::POST, path).await?,
             ANSWER_BYTES_MAX,

@@ -1,4 +1,4 @@
-//! What needs Python's packages: its lints, and the suites `operators` and `firmware-*`, which pytest runs.
+//! What needs Python's packages: its lints, and the suites `operators`, `firmware-*` and `redfish-*`, which pytest runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,6 +19,7 @@ use crate::{Outcome, web};
 
 const OPERATORS: &str = "chaos-tests/operators";
 const FIRMWARE: &str = "chaos-tests/firmware";
+const REDFISH: &str = "chaos-tests/redfish";
 const SETTINGS: &str = "chaos-tests/operators/pyproject.toml";
 
 /// Each lint's name among the tests, and its module with arguments.
@@ -33,7 +34,15 @@ const LINTS: [(&str, &[&str]); 3] = [
     ),
     (
         "Python: types (mypy)",
-        &["mypy", "--config-file", SETTINGS, "deploy", OPERATORS, FIRMWARE],
+        &[
+            "mypy",
+            "--config-file",
+            SETTINGS,
+            "deploy",
+            OPERATORS,
+            FIRMWARE,
+            REDFISH,
+        ],
     ),
 ];
 
@@ -102,28 +111,52 @@ pub fn operators(context: &Context) -> Vec<Job<'_>> {
 }
 
 pub fn firmware_bios(context: &Context) -> Vec<Job<'_>> {
-    firmware(context, "firmware-bios", "test_bios.py", minutes(30))
+    firmware(context, "firmware-bios", FIRMWARE, "test_bios.py", minutes(30))
 }
 
 pub fn firmware_installer(context: &Context) -> Vec<Job<'_>> {
-    firmware(context, "firmware-installer", "test_installer.py", minutes(120))
+    firmware(
+        context,
+        "firmware-installer",
+        FIRMWARE,
+        "test_installer.py",
+        minutes(120),
+    )
 }
 
 /// It takes all other files, so that no test is left out.
 pub fn firmware_uefi(context: &Context) -> Vec<Job<'_>> {
     let others = "not test_bios.py and not test_installer.py";
-    firmware(context, "firmware-uefi", others, minutes(120))
+    firmware(context, "firmware-uefi", FIRMWARE, others, minutes(120))
+}
+
+pub fn redfish_cluster(context: &Context) -> Vec<Job<'_>> {
+    let run = Pytest {
+        suite: "redfish-cluster",
+        folder: REDFISH,
+        selection: "not test_boot.py",
+        timeout: minutes(30),
+    };
+    vec![
+        run.job(context, Load::Guest)
+            .needing(&[Capability::Python, Capability::Openssl]),
+    ]
+}
+
+pub fn redfish_boot(context: &Context) -> Vec<Job<'_>> {
+    firmware(context, "redfish-boot", REDFISH, "test_boot.py", minutes(30))
 }
 
 fn firmware<'a>(
     context: &'a Context,
     suite: &'static str,
+    folder: &'static str,
     selection: &'static str,
     timeout: Duration,
 ) -> Vec<Job<'a>> {
     let run = Pytest {
         suite,
-        folder: FIRMWARE,
+        folder,
         selection,
         timeout,
     };
