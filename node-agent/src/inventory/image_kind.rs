@@ -658,7 +658,7 @@ mod tests {
             head
         };
         let plain = "qemu-img convert -O qcow2 a.qcow2 a-plain.qcow2";
-        let cases: [(&str, Vec<u8>, &str, &str); 7] = [
+        let cases: [(&str, Vec<u8>, &str, &str); 8] = [
             (
                 "a.vmdk",
                 b"# Disk DescriptorFile".to_vec(),
