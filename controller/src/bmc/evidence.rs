@@ -66,7 +66,7 @@ impl Evidence {
         let has_changed = self.has_seen_on && self.accepted_at.is_some();
         let has_waited = has_lasted(self.accepted_at, POWER_CUT_TIME)
             || self.accepted_at.is_none() && has_lasted(self.refused_since, CACHE_TIME);
-        has_changed || has_waited && !self.misreports_off || drover_failpoints::seeded_bug("first-off-counts")
+        has_changed || has_waited && !self.misreports_off
     }
 }
 

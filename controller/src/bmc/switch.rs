@@ -47,6 +47,9 @@ pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
     mut evidence: Evidence,
     confirm: impl Fn() -> F,
 ) -> Result<(), ApiError> {
+    if drover_failpoints::seeded_bug("first-off-counts") && *first == Power::Off {
+        return Ok(());
+    }
     let began = Instant::now();
     let (mut until, mut has_failed) = (began + OFF_TIMEOUT, false);
     evidence.on_reading(Duration::ZERO, first);
