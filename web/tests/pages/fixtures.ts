@@ -72,6 +72,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     sandbox: "ok",
     exports: "ok",
     bmc: null,
+    bmc_check_problem: null,
     bmc_problem: null,
     quarantined_ms: null,
     cordon: null,
