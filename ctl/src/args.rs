@@ -18,15 +18,12 @@ use crate::{dev, setup, support};
 pub const COMMAND_GROUPS: &[Group] = &[
     (
         "Virtual machines",
-        &["vm", "migrate", "migration", "volume", "network", "image"],
+        &["vm", "migrate", "migration", "volume", "pool", "network", "image"],
     ),
     ("Hosts", &["host", "maintenance", "placement", "balance"]),
     ("Cluster", &["cluster", "controller", "events", "ca"]),
     ("Users", &["user", "token", "whoami", "audit"]),
-    (
-        "This machine",
-        &["join", "pool", "support-bundle", "dev", "completion"],
-    ),
+    ("This machine", &["join", "support-bundle", "dev", "completion"]),
 ];
 
 /// Drover's command line.
@@ -90,7 +87,7 @@ pub enum Command {
     /// Create, resize and delete volumes, which hold the data of VM disks
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Prepare a folder of this host as storage for volumes
+    /// List the storage for volumes, or prepare a folder of this host
     #[command(subcommand)]
     Pool(pool::PoolCommand),
     /// Create, change and delete networks for VMs
@@ -169,7 +166,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         }
         Command::Ps => vm::list(&open().await?).await,
         Command::Volume(command) => volume::run(&open().await?, command).await,
-        Command::Pool(command) => pool::run(&command, out),
+        Command::Pool(command) => pool::run(global, &command).await,
         Command::Network(command) => network::run(&open().await?, command).await,
         Command::Migrate(args) => migrate::migrate(&open().await?, args).await,
         Command::Migration(command) => migrate::run(&open().await?, command).await,

@@ -206,6 +206,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::RestoreActive
         | Code::VolumeChanged
         | Code::VolumeNotReady
+        | Code::VolumeMoving
         | Code::ImageUnusable
         | Code::StaleEpoch
         | Code::HostDown

@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 15] = [
+pub const SEEDED_BUGS: [&str; 16] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -26,6 +26,7 @@ pub const SEEDED_BUGS: [&str; 15] = [
     "no-takeover-check",
     "off-while-stopping",
     "first-off-counts",
+    "move-survives-start",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

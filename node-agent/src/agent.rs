@@ -285,6 +285,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         supports_content_ids: true,
         supports_disk_boot: true,
         supports_firmware: true,
+        supports_volume_moves: true,
         snapshots: true,
         installation: installation.to_owned(),
         ..HostSpec::default()

@@ -17,7 +17,7 @@ use crate::network::Networks;
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
-/// Image imports that may run at the same time.
+/// Image imports and moves that may run at the same time.
 const CONCURRENT_IMPORTS_MAX: usize = 2;
 
 /// State that the agent's tasks share.
@@ -42,7 +42,7 @@ pub struct Context {
     pub processes: Arc<dyn Processes>,
     /// The pools and images.
     pub storage: Arc<dyn Storage>,
-    /// The content ids of the volumes to import images into; an import whose id disappears is cancelled.
+    /// The content ids to fill by imports and moves; one whose id disappears is cancelled.
     pub imports: Arc<Mutex<BTreeSet<u64>>>,
     /// Limits concurrent imports, so that storage and threads remain available for VMs.
     pub import_permits: Semaphore,

@@ -37,7 +37,7 @@ pub mod observed;
 mod snapshots;
 
 pub use devices::{target_mib, with_slots};
-pub use snapshots::{content_of, name_of as name_of_removal, progress as progress_of};
+pub use snapshots::{content_of, fill_orders, name_of as name_of_removal, progress as progress_of};
 
 use drover_proto::Code;
 use drover_proto::v1::{

@@ -1,4 +1,4 @@
-//! Snapshots, restores and image imports on this host: calls the VMM, copies volume content and reports the results.
+//! Snapshots, restores, image imports and moves on this host: calls the VMM, copies volume content and reports the results.
 //! [`crate::reconcile`] decides what to do, [`crate::host::snapshots`] knows the files.
 
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::controllers::REPORT_TIMEOUT;
 use crate::host::snapshots;
 use crate::machine::Descriptors;
 use crate::pause::pause_point;
-use crate::reconcile::{progress_of, with_slots};
+use crate::reconcile::{content_of, progress_of, with_slots};
 use crate::vmm_handle::{VmmHandle, call_vmm, wait_for_info};
 
 /// Time between two progress reports.
@@ -191,16 +191,21 @@ pub async fn remove(context: &Context, removal: &Removal) -> Result<(), ApiError
     self::report(context, report, REPORT_TIMEOUT).await
 }
 
-/// Imports an image into a volume and reports the result. Stops without a report if the import is no longer desired.
+/// Imports an image into a volume or copies a moving one, and reports the result. Stops without a report if that is no longer
+/// desired.
 ///
 /// # Errors
-/// Temporary ones, after which it has to be tried again: also that the pool's storage is not mounted now.
-pub async fn import_image(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+/// Temporary ones, after which it has to be tried again: also that the storage of an import is not mounted now.
+pub async fn fill(context: &Context, volume: &Volume) -> Result<(), ApiError> {
     pause_point("agent.before_fill").await;
-    let filled = import_with_progress(context, volume).await;
+    let filled = fill_with_progress(context, volume).await;
     let (news, reason) = match filled {
         Ok(()) => (VolumeUpdate::Filled, None),
         Err(fault) if fault.code == Code::VmStopped => return Ok(()),
+        Err(fault) if volume.moving.is_some() => {
+            tracing::warn!(volume = volume.name, "cannot move the volume: {fault}");
+            (VolumeUpdate::Failed, Some(fault.into()))
+        }
         Err(fault) => {
             // Without its storage the failure says nothing about the image.
             context.storage.check_pool(&volume.pool).await?;
@@ -216,26 +221,31 @@ pub async fn import_image(context: &Context, volume: &Volume) -> Result<(), ApiE
     report_volume(context, volume, news, None, reason, REPORT_TIMEOUT).await
 }
 
-async fn import_with_progress(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+async fn fill_with_progress(context: &Context, volume: &Volume) -> Result<(), ApiError> {
     let permit = context.import_permits.acquire().await;
     let _permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    let imports = context.imports.clone();
+    let (imports, content_id) = (context.imports.clone(), content_of(volume).content_id);
     if !imports
         .lock()
         .expect("the lock is never poisoned")
-        .contains(&volume.content_id)
+        .contains(&content_id)
     {
         return Err(ApiError::new(Code::VmStopped, "no longer desired on this host"));
     }
-    tracing::info!(volume = volume.name, image = volume.image, "importing the image");
     let done = Arc::new(AtomicU64::new(0));
-    let (content_id, done_bytes) = (volume.content_id, done.clone());
+    let done_bytes = done.clone();
     let may_continue = move |bytes: u64| {
         done_bytes.store(bytes, Ordering::Relaxed);
         let imports = imports.lock().expect("the lock is never poisoned");
         imports.contains(&content_id)
     };
-    let filled = context.storage.import_image(volume, Arc::new(may_continue));
+    let filled = if let Some(target) = volume.move_target() {
+        tracing::info!(volume = volume.name, pool = target.pool, "copying the volume");
+        (context.storage).copy_content(volume, target, Arc::new(may_continue))
+    } else {
+        tracing::info!(volume = volume.name, image = volume.image, "importing the image");
+        context.storage.import_image(volume, Arc::new(may_continue))
+    };
     let reporting = async {
         loop {
             let progress = SnapshotProgress {
@@ -266,7 +276,7 @@ async fn report_volume(
     let request = ReportVolumeRequest {
         host: context.config.name.clone(),
         volume: volume.name.clone(),
-        content_id: volume.content_id,
+        content_id: content_of(volume).content_id,
         news: news.into(),
         progress,
         reason,
@@ -502,7 +512,7 @@ mod tests {
         };
 
         let refused = [
-            import_with_progress(&context, &volume(1)).await,
+            fill_with_progress(&context, &volume(1)).await,
             try_to_take(&context, &vmm, &snapshot, &[1]).await,
             restore_disks(&context, &vmm, &desired, &restore).await,
             remove(&context, &removal).await,
@@ -525,12 +535,12 @@ mod tests {
             ]
         );
         // The import is not reported as failed, which this controller would not answer: it is tried again.
-        let fault = import_image(&context, &volume(1)).await.unwrap_err();
+        let fault = fill(&context, &volume(1)).await.unwrap_err();
         assert_eq!(fault.code, Code::DiskUnusable, "{fault}");
         assert!(names_in(&dir.path().join("default")).is_empty());
 
         mark(dir.path(), "default");
-        import_with_progress(&context, &volume(1)).await.unwrap();
+        fill_with_progress(&context, &volume(1)).await.unwrap();
         restore_disks(&context, &vmm, &desired, &restore).await.unwrap();
         // There is no VMM that could take the snapshot, but its folder is there.
         try_to_take(&context, &vmm, &snapshot, &[1]).await.unwrap_err();

@@ -30,7 +30,7 @@ use crate::machine::Exit;
 use crate::network::plan::Nic;
 use crate::reconcile::action::Action;
 use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
-use crate::reconcile::{content_of, name_of_removal, reconcile};
+use crate::reconcile::{content_of, fill_orders, name_of_removal, reconcile};
 use crate::vmm;
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
@@ -193,10 +193,8 @@ impl Supervisor {
                 if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }
-                let fills = desired
-                    .image_imports
-                    .iter()
-                    .map(|volume| volume.content_id)
+                let fills = fill_orders(&desired)
+                    .map(|volume| content_of(volume).content_id)
                     .collect();
                 *self.context.imports.lock().expect("the lock is never poisoned") = fills;
                 self.desired = Some((desired, received_ns));
@@ -489,7 +487,7 @@ fn key_of(action: &Action) -> Option<&VmmId> {
         | Action::Forget { id } => Some(id),
         Action::ReportMissing { .. }
         | Action::Abort { .. }
-        | Action::ImportImage { .. }
+        | Action::Fill { .. }
         | Action::Remove { .. }
         | Action::Confirm => None,
     }
@@ -501,8 +499,8 @@ fn slot_of(action: &Action) -> String {
         Action::ReportMissing { vm, epoch, .. } => format!("gone {vm} {epoch}"),
         Action::Abort { migration, .. } => format!("abort {migration}"),
         Action::Remove { removal } => format!("content {}", name_of_removal(removal)),
-        // Import and removal of the same content must not overlap.
-        Action::ImportImage { volume } => format!("content {}", name_of_removal(&content_of(volume))),
+        // Filling and removal of the same content must not overlap.
+        Action::Fill { volume } => format!("content {}", name_of_removal(&content_of(volume))),
         // These have their own slots, so that reports for the VMM do not wait for their retries.
         Action::Destroy { id, .. } => format!("destroy {id}"),
         Action::Outcome { id, .. } => format!("outcome {id}"),

@@ -225,6 +225,8 @@ codes! {
     VolumeChanged = "volume_changed", FailedPrecondition;
     /// The import of the volume's image is still in progress or has failed.
     VolumeNotReady = "volume_not_ready", FailedPrecondition;
+    /// The volume is being moved to another pool.
+    VolumeMoving = "volume_moving", FailedPrecondition;
     /// The image cannot be read or used as disk content, or a different image already has its name.
     ImageUnusable = "image_unusable", FailedPrecondition;
     /// A snapshot of the VM is in progress.

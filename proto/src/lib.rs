@@ -54,6 +54,18 @@ impl v1::Volume {
     pub fn is_on_export(&self) -> bool {
         !self.export.is_empty()
     }
+
+    /// The volume as it is once its move is committed; `None` if it is not moving.
+    pub fn move_target(&self) -> Option<Self> {
+        let moving = self.moving.as_ref()?;
+        Some(Self {
+            pool: moving.pool.clone(),
+            content_id: moving.content_id,
+            initial_bytes: 0,
+            moving: None,
+            ..self.clone()
+        })
+    }
 }
 
 impl v1::HostCheck {

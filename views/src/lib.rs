@@ -18,6 +18,7 @@ mod network;
 mod openapi;
 mod options;
 mod placement;
+mod pool;
 mod reason;
 pub mod requests;
 mod snapshot;
@@ -47,6 +48,7 @@ pub use network::{NetworkKind, NetworkView};
 pub use openapi::require_all_keys;
 pub use options::{Compression, OptionsView};
 pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRuleKind, PlacementRuleView};
+pub use pool::ClusterPoolView;
 pub use reason::ReasonView;
 pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};
@@ -54,4 +56,4 @@ pub use vm::{
     CloudView, DiskView, LeftBehindView, MemoryView, NicView, PlacementView, Priority, RestartPolicy,
     SpecView, VmState, VmView, vm_state_word,
 };
-pub use volume::{PoolSpace, PoolView, VolumeState, VolumeView};
+pub use volume::{PoolSpace, PoolView, VolumeMoveView, VolumeState, VolumeView};

@@ -130,22 +130,35 @@ pub struct VolumeView {
     pub state: VolumeState,
     /// Reason why the import failed; null if it did not fail.
     pub reason: Option<ReasonView>,
-    /// Reason why no host is importing the image at the moment; null if no import is waiting.
+    /// The move to another pool; null if none is in progress.
+    pub moving: Option<VolumeMoveView>,
+    /// Reason why the last move ended without a change of pool; null if none did.
+    pub move_failure: Option<ReasonView>,
+    /// Reason why no host works on the import or the move at the moment; null if neither is waiting.
     pub pending_reason: Option<String>,
     /// Old name of `pending_reason`, with the same value.
     pub waits: Option<String>,
-    /// Progress of the import; null if no import is running, or its progress is unknown.
+    /// Progress of the import or the move; null if neither is running, or its progress is unknown.
     pub progress: Option<BytesView>,
     /// Name of the image from which the volume was created; null if there was none.
     pub image: Option<String>,
     /// Whether a VM has run with the volume, so that its file exists.
     pub used: bool,
-    /// Number in the name of the volume's file, `data-N.raw`; a restore changes it. Null if the file is `data.raw`.
+    /// Number in the name of the volume's file, `data-N.raw`; a restore or a move changes it. Null if the file is `data.raw`.
     pub content: Option<u64>,
     /// Names of the VMs that have the volume as a disk.
     pub vms: Vec<String>,
     /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
+}
+
+/// A move of a volume. It is complete when the volume has this `pool` and `content`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct VolumeMoveView {
+    /// Name of the target pool.
+    pub pool: String,
+    /// Number in the name of the volume's new file.
+    pub content: u64,
 }
 
 view_enum! {
@@ -180,6 +193,10 @@ impl From<v1::Volume> for VolumeView {
             pending_reason,
             export,
             read_only,
+            moving,
+            move_failure,
+            move_in_backup: _,
+            provisional_copy: _,
         } = volume;
         let state = match (filling, &reason) {
             (false, _) => VolumeState::Ready,
@@ -197,6 +214,11 @@ impl From<v1::Volume> for VolumeView {
             size_bytes,
             state,
             reason: ReasonView::from_proto(reason),
+            moving: moving.map(|moving| VolumeMoveView {
+                pool: moving.pool,
+                content: moving.content_id,
+            }),
+            move_failure: ReasonView::from_proto(move_failure),
             waits: pending_reason.clone(),
             pending_reason,
             progress: progress.map(BytesView::from),

@@ -499,6 +499,18 @@ impl Client {
         })
     }
 
+    /// Begins to move a volume to another pool.
+    pub fn move_volume(&self, name: &str, pool: &str) -> Result<Volume, ApiError> {
+        let request = drover_proto::v1::MoveVolumeRequest {
+            request_id: request_id(),
+            name: name.to_owned(),
+            pool: pool.to_owned(),
+        };
+        self.call(&request, |mut client, request| async move {
+            client.move_volume(request).await
+        })
+    }
+
     /// Deletes a volume, and with `remove_content` its data.
     pub fn delete_volume(&self, name: &str, remove_content: bool) -> Result<Volume, ApiError> {
         let request = DeleteVolumeRequest {

@@ -1,6 +1,6 @@
-//! The storage that all hosts share: one pool, and the exports of an NBD server.
+//! The storage that all hosts share: two pools, and the exports of an NBD server.
 //!
-//! The pool is a real folder of sparse files, so that hosts create, grow, copy and remove contents and snapshots with
+//! A pool is a real folder of sparse files, so that hosts create, grow, copy and remove contents and snapshots with
 //! the agent's own code (`drover_node_agent::host::{volumes, snapshots}`). Such work comes after [`delay`], and after
 //! [`check_space`] if it needs space. Guests write no bytes. The model here is what one process cannot have of real
 //! storage: the locks and fencing tokens of VMMs on several hosts, and who wrote to a disk last.
@@ -20,9 +20,10 @@ use drover_proto::{ApiError, Code};
 use drover_vmm_config::DiskConfig;
 
 use crate::kernel::random;
+use crate::timeline::violation;
 
-/// The name of the pool, which every host has.
-pub const POOL: &str = "default";
+/// The names of the pools, which every host has.
+pub const POOLS: [&str; 2] = ["default", "fast"];
 /// The only NBD server. It has an export of every name.
 const NBD_HOST: &str = "10.0.9.1";
 /// Size of the disk on each export.
@@ -41,6 +42,10 @@ struct Storage {
     tokens: BTreeMap<String, Token>,
     /// By content, the guest that acquired it for writing last.
     writers: BTreeMap<String, u64>,
+    /// By content, how often it was acquired for writing.
+    versions: BTreeMap<String, u64>,
+    /// By copy of a move that no VMM has acquired yet: the original, and its version that was copied.
+    copies: BTreeMap<String, (String, u64)>,
 }
 
 /// A fencing token: the writer generation, then the epoch.
@@ -55,6 +60,8 @@ fn storage() -> MutexGuard<'static, Storage> {
         locks: BTreeMap::new(),
         tokens: BTreeMap::new(),
         writers: BTreeMap::new(),
+        versions: BTreeMap::new(),
+        copies: BTreeMap::new(),
     });
     STORAGE.lock().expect("a panic ends the run")
 }
@@ -74,20 +81,33 @@ pub fn set_full(on: bool) {
     storage().full = on;
 }
 
-/// The pool's folder. The first call creates it in `parent`, with the mark of the cluster.
-pub fn mount(parent: &Path, cluster_id: &str) -> PathBuf {
+/// The pools' folders, by name. The first call creates them in `parent`, with the mark of the cluster.
+pub fn mount(parent: &Path, cluster_id: &str) -> BTreeMap<String, PathBuf> {
     let create = || {
-        let folder = parent.join("pool");
-        let mark = Mark {
-            cluster_id: cluster_id.to_owned(),
-            pool: POOL.to_owned(),
-        };
-        fs::create_dir_all(&folder)
-            .and_then(|()| fs::write(folder.join(MARK_FILE), mark.to_string()))
-            .expect("the run's folder is writable");
+        let folder = parent.join("pools");
+        for pool in POOLS {
+            let mark = Mark {
+                cluster_id: cluster_id.to_owned(),
+                pool: pool.to_owned(),
+            };
+            fs::create_dir_all(folder.join(pool))
+                .and_then(|()| fs::write(folder.join(pool).join(MARK_FILE), mark.to_string()))
+                .expect("the run's folder is writable");
+        }
         folder
     };
-    storage().folder.get_or_insert_with(create).clone()
+    let folder = storage().folder.get_or_insert_with(create).clone();
+    POOLS.map(|pool| (pool.to_owned(), folder.join(pool))).into()
+}
+
+/// A host begins to copy the content `from` to `to`. If several do, the first counts.
+pub fn note_copy(from: &Path, to: &Path) {
+    let (from, to) = (key_of(from), key_of(to));
+    let mut storage = storage();
+    if !storage.versions.contains_key(&to) {
+        let version = storage.versions.get(&from).copied().unwrap_or_default();
+        storage.copies.entry(to).or_insert((from, version));
+    }
 }
 
 /// How long the storage takes for the next operation.
@@ -112,10 +132,10 @@ pub fn check_space(code: Code) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The pool as a host reports it.
-pub fn status() -> PoolStatus {
+/// A pool as a host reports it.
+pub fn status(pool: &str) -> PoolStatus {
     PoolStatus {
-        name: POOL.to_owned(),
+        name: pool.to_owned(),
         size_bytes: POOL_BYTES,
         free_bytes: if storage().full { 0 } else { POOL_BYTES / 2 },
         problem: String::new(),
@@ -123,8 +143,8 @@ pub fn status() -> PoolStatus {
 }
 
 /// The writer generation of the fencing token of a volume in the pool; 0 if it has none.
-pub fn writer_generation(volume: &str) -> u64 {
-    let token = storage().tokens.get(&format!("{volume}/writer")).copied();
+pub fn writer_generation(pool: &str, volume: &str) -> u64 {
+    let token = storage().tokens.get(&format!("{pool}/{volume}/writer")).copied();
     token.map_or(0, |(generation, _)| generation)
 }
 
@@ -229,6 +249,17 @@ impl Disk {
         }
         if self.writable {
             storage.writers.insert(self.key.clone(), guest);
+            *storage.versions.entry(self.key.clone()).or_default() += 1;
+        }
+        if let Some((original, copied)) = storage.copies.remove(&self.key)
+            && storage.versions.get(&original).is_some_and(|now| *now != copied)
+        {
+            drop(storage);
+            let message = format!(
+                "{} is used, but {original} had a writer after it was copied",
+                self.key
+            );
+            violation("no-write-lost", message);
         }
         Ok(())
     }

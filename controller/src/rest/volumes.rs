@@ -1,15 +1,16 @@
-//! Volumes.
+//! Volumes and pools.
 
 use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, ResizeVolumeRequest, Volume,
+    CancelVolumeMoveRequest, DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, MoveVolumeRequest,
+    ResizeVolumeRequest, Volume,
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
-use drover_views::VolumeView;
 use drover_views::requests::NewVolume;
+use drover_views::{ClusterPoolView, VolumeView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -24,6 +25,9 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_volumes, create_volume))
         .routes(routes!(get_volume, resize_volume, delete_volume))
+        .routes(routes!(move_volume))
+        .routes(routes!(cancel_volume_move))
+        .routes(routes!(list_pools))
 }
 
 list_query! { VolumeQuery of "volumes" {
@@ -133,4 +137,58 @@ async fn delete_volume(
         remove_content: !query.keep_data,
     };
     answer(call.api.delete_volume(call.with(request))).await
+}
+
+/// The target of a move.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewVolumeMove {
+    /// Name of the pool to which the volume moves.
+    pool: String,
+}
+
+/// Move a volume to another pool
+///
+/// No VM may run with the volume; starting one ends the move. The move has ended when `moving` is null; if it has
+/// failed, `move_failure` says why.
+#[utoipa::path(post, path = "/volumes/{volume}/move", request_body = NewVolumeMove, responses((status = 200, body = VolumeView)))]
+async fn move_volume(
+    call: Call,
+    At(name): At<String>,
+    Input(to): Input<NewVolumeMove>,
+) -> Answer<VolumeView> {
+    let request = MoveVolumeRequest {
+        request_id: call.id(),
+        name,
+        pool: to.pool,
+    };
+    answer(call.api.move_volume(call.with(request))).await
+}
+
+/// Cancel the move of a volume
+#[utoipa::path(post, path = "/volumes/{volume}/move/cancel", responses((status = 200, body = VolumeView)))]
+async fn cancel_volume_move(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<VolumeView> {
+    let request = CancelVolumeMoveRequest {
+        request_id: call.id(),
+        name,
+        content_id: 0,
+    };
+    answer(call.api.cancel_volume_move(call.with(request))).await
+}
+
+list_query! { PoolQuery of "pools" {} }
+
+/// List the pools
+#[utoipa::path(get, path = "/pools", params(PoolQuery), responses((status = 200, body = Page<ClusterPoolView>)))]
+async fn list_pools(call: Call, Params(query): Params<PoolQuery>) -> Answer<Page<ClusterPoolView>> {
+    let allow_stale = query.allow_stale();
+    let hosts = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale }))).await?;
+    let volumes = message(
+        call.api
+            .list_volumes(call.with(ListVolumesRequest { allow_stale })),
+    )
+    .await?;
+    let pools = ClusterPoolView::list(&hosts.hosts, &volumes.volumes);
+    let name = |pool: &ClusterPoolView| pool.name.clone();
+    Ok(Json(query.part().of(pools, name, std::convert::identity)?))
 }

@@ -94,6 +94,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
         stopping,
         removals: state.removals_for(host),
         image_imports: state.imports_for(host),
+        volume_moves: state.moves_for(host),
         gateways,
     };
     desired.revision = digest(&desired.encode_to_vec()).max(1);

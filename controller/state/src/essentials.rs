@@ -73,6 +73,7 @@ fn volume(volume: &Volume) -> Volume {
         size_bytes: volume.size_bytes,
         content_id: volume.content_id,
         writer_generation: volume.writer_generation,
+        moving: volume.moving.clone(),
         ..Volume::default()
     }
 }

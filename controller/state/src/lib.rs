@@ -55,6 +55,7 @@ mod validate;
 mod vm_checks;
 mod vm_uuid;
 mod volume_content;
+mod volume_moves;
 mod volumes;
 
 pub use affinity::{broken_rules, broken_rules_as_seen};
@@ -84,7 +85,7 @@ pub use subjects::action_and_subject;
 pub use validate::export;
 pub use vm_uuid::uuid_of;
 pub use volume_content::{check_content_unchanged, content_hosts, exported_snapshot, volume_content};
-pub use volumes::{check_nbd_support, is_importing};
+pub use volumes::{check_nbd_support, content_to_fill, is_importing};
 
 /// Checks the name of a new image by the rule for the images of VMs and volumes.
 ///

@@ -16,6 +16,7 @@
 //! | snapshot → network, image, unchanged read-only volume | refused | |
 //! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |
 //! | removal, leader's import progress → volume | stays | by content id |
+//! | move → volume | refused; that of UEFI variables ends | by content id |
 //! | volume → image | refused during the import, then history | by digest |
 //! | active migration → host | refused | |
 //! | network's gateway, BMC login, leader's leases → host | removed | |

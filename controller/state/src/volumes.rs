@@ -15,6 +15,7 @@ use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
 use crate::state::{State, spec_of, specs_of};
+use crate::volume_moves::check_not_moving;
 
 impl State {
     /// One volume, without its VMs: see [`State::volumes_with_users`].
@@ -37,7 +38,8 @@ impl State {
                 .flatten()
                 .cloned()
                 .collect(),
-            pending_reason: self.import_pending_reason(volume),
+            pending_reason: (self.move_pending_reason(volume))
+                .unwrap_or_else(|| self.import_pending_reason(volume)),
             ..volume.clone()
         };
         self.volumes.values().map(with_users).collect()
@@ -116,13 +118,19 @@ pub fn is_importing(volume: &Volume) -> bool {
     volume.importing && volume.reason.is_none()
 }
 
-/// Refuses a volume whose image import is not complete.
+/// The content that a host is to fill for the volume: from an image, or as the copy of a move.
+pub fn content_to_fill(volume: &Volume) -> Option<u64> {
+    let moving = volume.moving.as_ref().map(|moving| moving.content_id);
+    moving.or(is_importing(volume).then_some(volume.content_id))
+}
+
+/// Refuses a volume that is being moved, or whose image import is not complete.
 ///
 /// # Errors
-/// `volume_not_ready`, of `field`.
+/// `volume_moving`, `volume_not_ready`, of `field`.
 pub(crate) fn check_ready(field: &str, volume: &Volume) -> Result<(), ApiError> {
     if !volume.importing {
-        return Ok(());
+        return check_not_moving(field, volume);
     }
     let Volume { name, image, .. } = volume;
     let message = match &volume.reason {

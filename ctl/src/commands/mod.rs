@@ -18,6 +18,7 @@ pub mod user;
 pub mod vm;
 pub mod volume;
 pub mod volume_export;
+pub mod volume_move;
 
 use std::path::PathBuf;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! `ctl pool`: marks folders as pools. Works on files only, since the agent does not offer the pool to the cluster yet.
+//! `ctl pool`: lists pools, and marks folders as pools. `init` works on files only, since the agent does not offer the pool to
+//! the cluster yet.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -7,14 +8,18 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
+use drover_views::ClusterPoolView;
 
-use super::parse_name;
+use super::{Global, Session, parse_name};
+use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
-use crate::output::Output;
 
 /// `ctl pool …`
 #[derive(Debug, Subcommand)]
 pub enum PoolCommand {
+    /// List pools, their hosts and their free space
+    #[command(alias = "ls")]
+    List,
     /// Initialize a folder on this host as a pool; needed only if `ctl host show` says so
     Init {
         /// Folder of the pool, as in the agent's configuration
@@ -29,15 +34,28 @@ pub enum PoolCommand {
 }
 
 /// `ctl pool …`
-pub fn run(command: &PoolCommand, out: Output) -> Result<()> {
-    let PoolCommand::Init {
-        folder,
-        name,
-        cluster,
-    } = command;
-    let mark = init(folder, name, cluster)?;
-    let sentence = format!("{} is pool {name} of cluster {cluster}", folder.display());
-    out.done(&mark, &sentence)
+pub async fn run(global: &Global, command: &PoolCommand) -> Result<()> {
+    match command {
+        PoolCommand::List => {
+            let session = Session::open(global).await?;
+            session.out.list(&list(&session).await?)
+        }
+        PoolCommand::Init {
+            folder,
+            name,
+            cluster,
+        } => {
+            let mark = init(folder, name, cluster)?;
+            let sentence = format!("{} is pool {name} of cluster {cluster}", folder.display());
+            global.out().done(&mark, &sentence)
+        }
+    }
+}
+
+/// The cluster's pools, by name.
+pub async fn list(session: &Session) -> Result<Vec<ClusterPoolView>> {
+    let hosts = session.client.hosts(RetryPolicy::default()).await?;
+    Ok(ClusterPoolView::list(&hosts, &session.client.volumes().await?))
 }
 
 /// Marks the folder as this pool; fails if it is marked as another one.

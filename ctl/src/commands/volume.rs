@@ -1,11 +1,11 @@
-//! `ctl volume create|resize|list|delete`; `export` is in [`volume_export`].
+//! `ctl volume create|resize|list|delete`; `export` is in [`volume_export`], `move` in [`volume_move`].
 
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
-use super::{Session, volume_export};
+use super::{Session, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::parse_mib;
@@ -24,6 +24,8 @@ pub enum VolumeCommand {
         #[arg(value_parser = parse_mib, value_name = "SIZE")]
         size: u64,
     },
+    /// Move a volume to another pool, while no VM runs with it
+    Move(volume_move::MoveArgs),
     /// List volumes and the VMs that use them
     #[command(alias = "ls")]
     List,
@@ -55,7 +57,7 @@ pub struct CreateVolumeArgs {
     /// Use an NBD export, nbd://HOST/NAME or nbd://HOST:PORT/NAME; its last 64 KiB are reserved
     #[arg(long, value_name = "URI", conflicts_with_all = ["size", "image", "pool"])]
     pub nbd: Option<String>,
-    /// Pool for the volume; the VM's hosts must have it (see `ctl host show`) [default: default]
+    /// Pool for the volume; the VM's hosts must have it (see `ctl pool list`) [default: default]
     #[arg(long)]
     pub pool: Option<String>,
     /// Do not wait for the import of the image
@@ -97,6 +99,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
             space.lines().iter().for_each(|line| session.out.note(line));
             Ok(())
         }
+        VolumeCommand::Move(args) => volume_move::run(session, args).await,
         VolumeCommand::Export(args) => volume_export::run(session, &args).await,
         VolumeCommand::Delete { volume, keep_data } => {
             let view = delete(session, &volume, !keep_data).await?;
@@ -168,7 +171,7 @@ pub async fn delete(session: &Session, name: &str, remove_content: bool) -> Resu
 }
 
 /// Warns a person if the volumes of the pool may grow beyond its size. The volume was changed, so errors do not matter here.
-async fn warn_if_promised(session: &Session, changed: &VolumeView) {
+pub async fn warn_if_promised(session: &Session, changed: &VolumeView) {
     if !session.out.is_verbose() || changed.export.is_some() {
         return;
     }

@@ -1,6 +1,7 @@
-//! The table of volumes.
+//! The tables of volumes and pools.
 
-use drover_views::VolumeView;
+use drover_views::units::bytes;
+use drover_views::{ClusterPoolView, VolumeView};
 
 use super::cell::joined;
 use crate::output::Tabular;
@@ -18,9 +19,41 @@ impl Tabular for VolumeView {
             self.name.clone(),
             self.export.clone().unwrap_or_else(|| self.pool.clone()),
             self.size(),
-            self.state.to_string(),
+            match &self.moving {
+                Some(moving) => format!("moving to {}", moving.pool),
+                None => self.state.to_string(),
+            },
             joined(&self.vms, ","),
             instant(self.created_ms),
+        ]
+    }
+}
+
+impl Tabular for ClusterPoolView {
+    const HEAD: &'static [&'static str] = &["NAME", "SCOPE", "HOSTS", "SIZE", "FREE", "VOLUMES"];
+
+    fn id(&self) -> &str {
+        &self.name
+    }
+
+    fn row(&self) -> Vec<String> {
+        /// Longer lists of hosts are shown as a number.
+        const NAMES_MAX: usize = 3;
+        let hosts = match self.hosts.len() {
+            0..=NAMES_MAX => joined(&self.hosts, ","),
+            count => count.to_string(),
+        };
+        let space = |space: Option<u64>| space.map_or_else(|| "-".to_owned(), bytes);
+        vec![
+            self.name.clone(),
+            if self.shared { "shared" } else { "local" }.to_owned(),
+            match self.unusable_hosts.len() {
+                0 => hosts,
+                count => format!("{hosts} (unusable on {count})"),
+            },
+            space(self.size_bytes),
+            space(self.free_bytes),
+            format!("{} ({})", self.volumes, bytes(self.volumes_bytes)),
         ]
     }
 }

@@ -934,6 +934,14 @@ impl Controller for Service {
         )
     }
 
+    async fn move_volume(&self, _: Request<v1::MoveVolumeRequest>) -> Answer<v1::Volume> {
+        Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
+    }
+
+    async fn cancel_volume_move(&self, _: Request<v1::CancelVolumeMoveRequest>) -> Answer<v1::Volume> {
+        Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
+    }
+
     async fn delete_volume(&self, request: Request<v1::DeleteVolumeRequest>) -> Answer<v1::Volume> {
         let request = request.into_inner();
         let mut state = self.enter("delete_volume", &request.request_id)?;

@@ -11,10 +11,10 @@ use rustix::io::Errno;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Blocks of this size that contain only zeros are not written.
 const PIECE_BYTES: usize = 64 << 10;
-/// Free space that an image must leave on its file system, which may also hold the agent's own folder.
-const RESERVE_BYTES: u64 = 512 << 20;
+/// Free space that an image or a move must leave on its file system, which may also hold the agent's own folder.
+pub const RESERVE_BYTES: u64 = 512 << 20;
 
-/// Copies `from` to `to`, which must be empty and of the same size. `may_continue` gets the number of processed bytes and
+/// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.
 pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
     let bytes = from.metadata()?.len();

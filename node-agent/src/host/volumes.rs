@@ -10,9 +10,11 @@
 //! The file `writer` beside it contains the volume's fencing token, which VMMs check and update. It refuses the disk to a run
 //! that was replaced by a later one, even on a host that is cut off. It belongs to the volume, not to one of its contents.
 //!
-//! Content from a snapshot or an image gets its own file `data-<content>.raw`, created in the same way: complete or not at
+//! Content from a snapshot, an image or another pool gets its own file `data-<content>.raw`, created in the same way: complete or not at
 //! all, and never over an existing file. The controllers decide which file is current (`Volume.content`), so an interrupted
 //! copy or a late agent does no harm. Files are removed only when the controllers order it by volume and content id.
+
+pub mod moves;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
@@ -260,13 +262,7 @@ pub fn import_image(
         &temp_name,
         may_continue,
         |to, may_continue| disk.copy_to(to, may_continue),
-    )?;
-    // The content may have been removed by order of the controllers just before it was linked.
-    if may_continue(bytes) {
-        return Ok(());
-    }
-    remove(&path).map_err(|error| unusable(volume, &path, &error.to_string()))?;
-    Err(not_desired())
+    )
 }
 
 /// Opens the volume's file for reading and changes nothing; blocks on storage. `None`: no VM has needed the file yet. The
@@ -363,20 +359,25 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
     }
     fs::metadata(pool)?; // Fail if the pool's storage is missing.
     let folder = pool.join(volume);
-    let entries = match fs::read_dir(&folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
     // Remove temporary files first, so that none of them can be linked afterwards.
+    match remove_temp_files(&folder, content) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        removed => removed?,
+    }
+    remove(&folder.join(data_file(content)))?;
+    File::open(&folder)?.sync_all()
+}
+
+/// Removes the incomplete files of a content, of all hosts.
+fn remove_temp_files(folder: &Path, content: u64) -> io::Result<()> {
     let temp_prefix = format!(".{}.", data_file(content));
-    for entry in entries {
+    for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(&temp_prefix) {
             remove(&entry.path())?;
         }
     }
-    remove(&folder.join(data_file(content)))?;
-    File::open(&folder)?.sync_all()
+    Ok(())
 }
 
 /// Creates the volume's file unless it exists, and checks its size; blocks on storage. `creator`: the VMM that needs it, on
@@ -664,11 +665,9 @@ mod tests {
         // An import that is cancelled halfway leaves nothing behind.
         let (code, _) = put(&of(&content), &|bytes| bytes < MIB).unwrap_err();
         assert_eq!((code, left()), (Code::VmStopped, 0));
-        // Neither does one that is cancelled after the file has its final name.
+        // A file with its final name stays: the order may have ended because another host has reported this file.
         let path = pool.join("data/data-9.raw");
-        let (code, _) = put(&of(&content), &|_| !path.exists()).unwrap_err();
-        assert_eq!((code, left()), (Code::VmStopped, 0));
-        put(&of(&content), &go_on).unwrap();
+        put(&of(&content), &|_| !path.exists()).unwrap();
         let mut found = fs::read(&path).unwrap();
         assert!(found.split_off(content.len()).iter().all(|byte| *byte == 0));
         assert!(found == content && left() == 1);

@@ -224,6 +224,14 @@ pub trait Storage: Send + Sync {
     /// Creates the volume's content from its image, unless it exists; fails with `vm_stopped` if it is cancelled.
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError>;
 
+    /// Creates the content of `target` as a copy of the volume's, unless it exists; fails with `vm_stopped` if it is cancelled.
+    async fn copy_content(
+        &self,
+        volume: &Volume,
+        target: Volume,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError>;
+
     /// Creates the volume's content from a snapshot's file, unless it exists; fails with `vm_stopped` if it is cancelled.
     async fn restore_content(
         &self,

@@ -191,6 +191,22 @@ impl Storage for LinuxStorage {
         .await
     }
 
+    async fn copy_content(
+        &self,
+        volume: &Volume,
+        target: Volume,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let (from, to) = (self.pool_of_volume(volume)?, self.pool_of_volume(&target)?);
+        let (config, volume) = (self.config.clone(), volume.clone());
+        blocking(move || {
+            let source = (from.claim(Code::DiskUnusable)?, &volume);
+            let target = (to.claim(Code::DiskUnusable)?, &target);
+            volumes::moves::copy_content(source, target, &config.name, &*may_continue)
+        })
+        .await
+    }
+
     async fn restore_content(
         &self,
         volume: &Volume,

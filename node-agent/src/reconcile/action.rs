@@ -181,8 +181,8 @@ pub enum Action {
         /// The restore's number.
         restore: u64,
     },
-    /// Import an image into a volume.
-    ImportImage {
+    /// Import an image into a volume, or copy a moving one.
+    Fill {
         /// The volume.
         volume: Box<Volume>,
     },

@@ -142,8 +142,15 @@ pub fn removals(desired: &HostDesired, observed: &Observed) -> impl Iterator<Ite
     })
 }
 
-/// The removal that would delete this volume's content.
+/// The volumes for which this host must fill a content: from an image, or as the copy of a move.
+pub fn fill_orders(desired: &HostDesired) -> impl Iterator<Item = &Volume> {
+    desired.image_imports.iter().chain(&desired.volume_moves)
+}
+
+/// The removal that would delete the content that is filled for this volume.
 pub fn content_of(volume: &Volume) -> Removal {
+    let target = volume.move_target();
+    let volume = target.as_ref().unwrap_or(volume);
     Removal {
         pool: volume.pool.clone(),
         volume: volume.name.clone(),
@@ -152,15 +159,15 @@ pub fn content_of(volume: &Volume) -> Removal {
     }
 }
 
-/// Image imports that can start now. An outdated order would create a file that nobody removes again.
+/// Image imports and moves that can start now. An outdated order would create a file that nobody removes again.
 pub fn fills(desired: &HostDesired, observed: &Observed) -> impl Iterator<Item = Action> {
     let is_due = |volume: &&Volume| {
         let told = (name_of(&content_of(volume)), 0);
         !observed.reported.contains(&told)
     };
-    let due = desired.image_imports.iter().filter(is_due);
+    let due = fill_orders(desired).filter(is_due);
     due.map(|volume| match observed.confirmed {
-        true => Action::ImportImage {
+        true => Action::Fill {
             volume: Box::new(volume.clone()),
         },
         false => Action::Confirm,
@@ -261,7 +268,7 @@ mod tests {
             }
             Action::BeginRestore { restore, .. } => format!("begin {restore}"),
             Action::Remove { removal } => format!("remove {}{}", removal.snapshot, removal.volume),
-            Action::ImportImage { volume } => format!("fill {} {}", volume.name, volume.content_id),
+            Action::Fill { volume } => format!("fill {} {}", volume.name, volume.content_id),
             other => format!("{other:?}"),
         };
         actions.iter().map(word).collect::<Vec<_>>().join(", ")
@@ -365,7 +372,7 @@ mod tests {
         let only = |observed: &Observed| reconcile(&wanted, observed).pop();
         assert_eq!(only(&observed), Some(Action::Confirm));
         observed.confirmed = true;
-        let Some(Action::ImportImage { volume }) = only(&observed) else {
+        let Some(Action::Fill { volume }) = only(&observed) else {
             panic!("{:?}", only(&observed));
         };
         observed.reported.insert((name_of(&content_of(&volume)), 0));

@@ -180,8 +180,8 @@ pub(super) async fn execute(
             snapshots::remove(context, &removal).await?;
             Ok(Effect::Reported(name_of_removal(&removal), 0))
         }
-        (Action::ImportImage { volume }, _) => {
-            snapshots::import_image(context, &volume).await?;
+        (Action::Fill { volume }, _) => {
+            snapshots::fill(context, &volume).await?;
             Ok(Effect::Reported(name_of_removal(&content_of(&volume)), 0))
         }
         (Action::ReportEnd { id, state, reason }, Some(vmm)) => {

@@ -51,6 +51,10 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             progress: None,
             pending_reason: String::new(),
             read_only: false,
+            moving: None,
+            move_failure: None,
+            move_in_backup: 0,
+            provisional_copy: false,
         };
         Self {
             request_id: String::new(),

@@ -713,6 +713,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/pools": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the pools */
+        get: operations["list_pools"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/session": {
         parameters: {
             query?: never;
@@ -1366,6 +1383,50 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/volumes/{volume}/move": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Move a volume to another pool
+         * @description No VM may run with the volume; starting one ends the move. The move has ended when `moving` is null; if it has
+         *     failed, `move_failure` says why.
+         */
+        post: operations["move_volume"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/volumes/{volume}/move/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel the move of a volume */
+        post: operations["cancel_volume_move"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
 }
 export type webhooks = Record<string, never>;
 export interface components {
@@ -1523,6 +1584,37 @@ export interface components {
              * @description Size of the user data, in bytes.
              */
             user_data_bytes: number;
+        };
+        /** @description A pool: storage for volumes and snapshots. */
+        ClusterPoolView: {
+            /**
+             * Format: int64
+             * @description Free space, in bytes, as the host with the least reports it; null if the size is.
+             */
+            free_bytes: number | null;
+            /** @description Names of the hosts that offer the pool, up or not. */
+            hosts: string[];
+            /** @description Name of the pool. */
+            name: string;
+            /** @description Whether several hosts have the pool. Otherwise its VMs can neither migrate nor fail over. */
+            shared: boolean;
+            /**
+             * Format: int64
+             * @description Size of the pool's file system, in bytes; null if no host that is up has reported it.
+             */
+            size_bytes: number | null;
+            /** @description Names of the hosts that are configured with the pool, but cannot use it. The host shows the reason. */
+            unusable_hosts: string[];
+            /**
+             * Format: int64
+             * @description Number of volumes in the pool.
+             */
+            volumes: number;
+            /**
+             * Format: int64
+             * @description Size to which these volumes may grow, in bytes.
+             */
+            volumes_bytes: number;
         };
         /** @description The cluster with its controllers, settings and placement policy. */
         ClusterView: {
@@ -2857,6 +2949,11 @@ export interface components {
              */
             size_bytes?: number | null;
         };
+        /** @description The target of a move. */
+        NewVolumeMove: {
+            /** @description Name of the pool to which the volume moves. */
+            pool: string;
+        };
         /** @description A NIC of a VM. */
         NicView: {
             /** @description IPv4 address assigned to the NIC; null if the network has no subnet. */
@@ -2928,6 +3025,13 @@ export interface components {
         Page_BalanceMoveView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["BalanceMoveView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_ClusterPoolView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["ClusterPoolView"][];
             /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
@@ -3780,6 +3884,16 @@ export interface components {
              */
             size_bytes: number;
         };
+        /** @description A move of a volume. It is complete when the volume has this `pool` and `content`. */
+        VolumeMoveView: {
+            /**
+             * Format: int64
+             * @description Number in the name of the volume's new file.
+             */
+            content: number;
+            /** @description Name of the target pool. */
+            pool: string;
+        };
         /**
          * @description State of a volume.
          *
@@ -3793,7 +3907,7 @@ export interface components {
         VolumeView: {
             /**
              * Format: int64
-             * @description Number in the name of the volume's file, `data-N.raw`; a restore changes it. Null if the file is `data.raw`.
+             * @description Number in the name of the volume's file, `data-N.raw`; a restore or a move changes it. Null if the file is `data.raw`.
              */
             content: number | null;
             /**
@@ -3805,9 +3919,11 @@ export interface components {
             export: string | null;
             /** @description Name of the image from which the volume was created; null if there was none. */
             image: string | null;
+            move_failure: components["schemas"]["ReasonView"] | null;
+            moving: components["schemas"]["VolumeMoveView"] | null;
             /** @description Name of the volume. */
             name: string;
-            /** @description Reason why no host is importing the image at the moment; null if no import is waiting. */
+            /** @description Reason why no host works on the import or the move at the moment; null if neither is waiting. */
             pending_reason: string | null;
             /** @description Name of the pool that stores the volume; empty for a volume on an NBD export. */
             pool: string;
@@ -5195,6 +5311,34 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    list_pools: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_ClusterPoolView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     get_session: {
         parameters: {
             query?: never;
@@ -6422,6 +6566,68 @@ export interface operations {
                 };
                 content: {
                     "application/octet-stream": string;
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    move_volume: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewVolumeMove"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    cancel_volume_move: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
                 };
             };
             default: components["responses"]["Refusal"];

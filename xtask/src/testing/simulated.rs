@@ -11,7 +11,7 @@ use crate::{Outcome, sim};
 const SEEDS: &str = "2000";
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 10] = [
+pub const FOUND_BY: [(&str, &[&str]); 11] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "wanted-vms-run"],
@@ -33,6 +33,7 @@ pub const FOUND_BY: [(&str, &[&str]); 10] = [
     ("no-takeover-check", &["one-runner"]),
     ("off-while-stopping", &["off-means-off"]),
     ("first-off-counts", &["one-runner", "one-writer", "off-means-off"]),
+    ("move-survives-start", &["no-write-lost"]),
 ];
 
 /// The search without bugs, and one job for each bug.

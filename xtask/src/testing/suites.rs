@@ -248,6 +248,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("snapshots::"),
             cluster!("vm_import::"),
             cluster!("volume_export::"),
+            cluster!("volume_moves::"),
             cluster!("volumes::"),
         ]),
     },

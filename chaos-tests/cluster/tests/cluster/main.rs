@@ -40,6 +40,7 @@ mod tour;
 mod upgrade;
 mod vm_import;
 mod volume_export;
+mod volume_moves;
 mod volumes;
 
 use drover_capabilities::{Capability, require};

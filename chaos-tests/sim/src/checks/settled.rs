@@ -5,7 +5,7 @@ use std::time::Duration;
 use drover_proto::Code;
 use drover_proto::v1::{DrainPhase, HostState, SnapshotPhase, Vm, VmState};
 use drover_state::placement::select_host;
-use drover_state::{State, drain_phase, epoch_of, host_of, is_importing, is_permanent, start_purpose};
+use drover_state::{State, content_to_fill, drain_phase, epoch_of, host_of, is_permanent, start_purpose};
 
 use super::with;
 use crate::cluster::{cluster, until};
@@ -170,7 +170,10 @@ fn unended_operation(state: &State) -> Option<String> {
             snapshot.phase()
         )
     });
-    let imports = state.volumes_with_users().into_iter().filter(is_importing);
+    let imports = state
+        .volumes_with_users()
+        .into_iter()
+        .filter(|volume| content_to_fill(volume).is_some());
     let hosts = state.hosts().filter_map(|host| {
         let name = &host.spec.as_ref()?.name;
         match drain_phase(host) {
@@ -186,7 +189,7 @@ fn unended_operation(state: &State) -> Option<String> {
         .filter(|server| !server.is_on() && state.host(server.name).is_some());
     let mut all = migrations
         .chain(snapshots)
-        .chain(imports.map(|volume| format!("{} is being imported", volume.name)))
+        .chain(imports.map(|volume| format!("{} is being imported or moved", volume.name)))
         .chain(off.map(|server| format!("{} is switched off", server.name)))
         .chain(hosts);
     all.next()

@@ -75,7 +75,7 @@ impl Host {
         controllers: Vec<SocketAddr>,
         credentials: Arc<Credentials>,
     ) -> Self {
-        let pool = crate::storage::mount(folder.parent().expect("it is in the run's folder"), cluster_id);
+        let pools = crate::storage::mount(folder.parent().expect("it is in the run's folder"), cluster_id);
         let (disk, addr) = (Disk::install(folder), (machine.ip(), PORT).into());
         let config = Config {
             cluster_id: cluster_id.to_owned(),
@@ -93,7 +93,7 @@ impl Host {
             cpus: None,
             huge_pages: false,
             post_copy: true,
-            pools: [(crate::storage::POOL.to_owned(), pool)].into(),
+            pools,
             exports: true,
             networks: NetworksConfig::default(),
             sandbox: SandboxMode::Off,

@@ -23,11 +23,11 @@ use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::storage::{POOL, check_space, delay, status, writer_generation};
+use crate::storage::{POOLS, check_space, delay, note_copy, status, writer_generation};
 
 pub struct Folders {
     real: LinuxStorage,
-    pool: PathBuf,
+    pools: BTreeMap<String, PathBuf>,
     images_dir: PathBuf,
     firmware: Vec<String>,
     digests: Arc<Digests>,
@@ -39,7 +39,7 @@ impl Folders {
         let unwatched = PoolMonitor::start(&config.cluster_id, &BTreeMap::new());
         let folders = Self {
             real: LinuxStorage::start(config, unwatched, Confinement::default()),
-            pool: config.pools[POOL].clone(),
+            pools: config.pools.clone(),
             images_dir: config.images_dir.clone(),
             firmware: firmware::names(&config.firmware_dirs),
             digests: Arc::new(Digests::load(&config.data_dir)),
@@ -47,6 +47,10 @@ impl Folders {
         };
         folders.scan_images();
         folders
+    }
+
+    fn path(&self, volume: &Volume) -> PathBuf {
+        volumes::path(&self.pools[&volume.pool], volume)
     }
 
     fn scan_images(&self) {
@@ -65,7 +69,7 @@ impl Folders {
 impl Storage for Folders {
     async fn describe(&self, spec: &mut HostSpec, _: Instant) {
         spec.images.clone_from(&self.images.borrow());
-        spec.pools = vec![POOL.to_owned()];
+        spec.pools = POOLS.map(str::to_owned).into();
         spec.firmware.clone_from(&self.firmware);
     }
 
@@ -76,7 +80,7 @@ impl Storage for Folders {
     }
 
     fn pool_statuses(&self) -> Vec<PoolStatus> {
-        vec![status()]
+        POOLS.map(status).into()
     }
 
     async fn check_pool(&self, _: &str) -> Result<(), ApiError> {
@@ -87,14 +91,14 @@ impl Storage for Folders {
         delay().await;
         let (mut volumes, last_snapshot) = self.real.list_pool(name).await?;
         for volume in &mut volumes {
-            volume.writer_generation = writer_generation(&volume.name);
+            volume.writer_generation = writer_generation(name, &volume.name);
         }
         Ok((volumes, last_snapshot))
     }
 
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         delay().await;
-        if !volumes::path(&self.pool, volume).exists() {
+        if !self.path(volume).exists() {
             check_space(Code::DiskUnusable)?;
         }
         self.real.volume_files(volume, creator, writes).await
@@ -104,6 +108,20 @@ impl Storage for Folders {
         delay().await;
         check_space(Code::DiskUnusable)?;
         self.real.import_image(volume, may_continue).await
+    }
+
+    /// The delay comes after the copy, so that VMs can start between the copy and its report.
+    async fn copy_content(
+        &self,
+        volume: &Volume,
+        target: Volume,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        check_space(Code::DiskUnusable)?;
+        note_copy(&self.path(volume), &self.path(&target));
+        self.real.copy_content(volume, target, may_continue).await?;
+        tokio::time::sleep(crate::kernel::random::millis(1, 6000)).await;
+        Ok(())
     }
 
     async fn restore_content(

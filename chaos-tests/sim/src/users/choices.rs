@@ -139,6 +139,16 @@ impl Choices<'_> {
         self.volume(|volume| volume.vms.is_empty())
     }
 
+    /// A volume in a pool with which no VM runs, preferably one of a VM.
+    pub fn idle_volume(&self) -> Option<Volume> {
+        let is_idle = |volume: &Volume| {
+            let mut vms = volume.vms.iter().filter_map(|name| self.0.vm(name));
+            !volume.is_on_export() && !vms.any(drover_state::occupies)
+        };
+        let of_vm = self.volume(|volume| is_idle(volume) && !volume.vms.is_empty());
+        of_vm.or_else(|| self.volume(is_idle))
+    }
+
     /// A new volume: empty, of an image, or on an export.
     pub fn new_volume(&self) -> Option<Volume> {
         let name = unused_name("d", 5, |name| self.0.volume(name).is_some())?;

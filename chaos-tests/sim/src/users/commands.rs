@@ -138,6 +138,9 @@ pub const COMMANDS: &[Command] = &[
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
     command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;
         ResizeVolumeRequest { size_bytes: volume.size_bytes + (16 << 20), name: volume.name }),
+    command!("MoveVolume", 6, |of| let volume = of.idle_volume()?;
+        MoveVolumeRequest { pool: crate::storage::POOLS.into_iter().find(|pool| *pool != volume.pool)?.to_owned(), name: volume.name }),
+    command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
     command!("CreateNetwork", 1, |_| let number = one_of([1, 2]);
         CreateNetworkRequest { network: Some(v1::Network {

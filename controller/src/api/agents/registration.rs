@@ -66,6 +66,7 @@ pub(crate) async fn register_host(
             spec.firmware.clear();
             spec.supports_firmware = false;
         }
+        spec.supports_volume_moves &= state.feature_level() >= drover_state::levels::VOLUME_MOVES;
         refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
         check_registration(state.lineage(), request.lineage, request.has_runs)?;

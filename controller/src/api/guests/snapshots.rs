@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ReportVolumeResponse, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmState, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, is_importing};
+use drover_state::{State, content_to_fill};
 
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
@@ -128,7 +128,7 @@ pub(crate) async fn report_volume(
     call.caller.check_speaks_for(&request.host)?;
     let is_current = |state: &State| {
         let volume = state.volume(&request.volume);
-        volume.is_some_and(|volume| volume.content_id == request.content_id && is_importing(volume))
+        volume.and_then(content_to_fill) == Some(request.content_id)
     };
     match request.news() {
         VolumeUpdate::Unspecified => {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::v1::{Snapshot, SnapshotPhase, SnapshotProgress, Vm, Volume};
-use drover_state::is_importing;
+use drover_state::content_to_fill;
 
 /// Entries in the table, more than a cluster ever runs at the same time. If it is full, it is cleared, and the next
 /// reports fill it again.
@@ -53,12 +53,12 @@ impl SnapshotTable {
         vm
     }
 
-    /// The volume with the progress of its image import.
+    /// The volume with the progress of its image import or its move.
     pub(crate) fn merge_volume(&self, volume: Volume) -> Volume {
-        if !is_importing(&volume) {
+        let Some(content) = content_to_fill(&volume) else {
             return volume;
-        }
-        let progress = self.lock().get(&(String::new(), volume.content_id)).copied();
+        };
+        let progress = self.lock().get(&(String::new(), content)).copied();
         Volume { progress, ..volume }
     }
 }

@@ -413,6 +413,10 @@ impl Tx<'_> {
                 None if self.state.volumes.len() >= VOLUMES_MAX => continue,
                 None => {}
             }
+            self.abort_move(
+                &volume.name,
+                reason(Code::VolumeInUse, format!("VM {vm} runs with it")),
+            );
             self.state
                 .removals
                 .remove(&(volume.name.clone(), volume.content_id));

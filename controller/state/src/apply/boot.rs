@@ -294,7 +294,12 @@ impl Tx<'_> {
     pub(super) fn delete_variables(&mut self, old: &VmSpec) {
         let unused = |name: &&str| self.state.find_user(name, "", |_| true).is_none();
         let name = old.variables_volume().filter(unused);
-        let Some(volume) = name.and_then(|name| self.state.volumes.remove(name)) else {
+        let Some(name) = name else { return };
+        self.abort_move(
+            name,
+            super::reason(Code::VolumeNotFound, "the volume was deleted"),
+        );
+        let Some(volume) = self.state.volumes.remove(name) else {
             return;
         };
         self.remove_content(&volume, volume.content_id);

@@ -249,6 +249,9 @@ impl Tx<'_> {
             let message = format!("{name} does not have volume {}", quoted(volume));
             return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
         }
+        if let Some(volume) = self.state.volume(volume) {
+            crate::volume_moves::check_not_moving("volume", volume)?;
+        }
         self.request_detach(name, &format!("volume {volume}"), |spec, revision| {
             let disk = spec.disks.iter_mut().find(|disk| disk.volume == *volume);
             disk.expect("it was just found").detach_revision = revision;

@@ -3,9 +3,9 @@
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
-//! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `networks`, `snapshots`,
-//! `migrations`, `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`; `audit`
-//! writes the audit log.
+//! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
+//! `snapshots`, `migrations`, `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`;
+//! `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -35,6 +35,7 @@ mod restarts;
 mod snapshots;
 mod vm_uuids;
 mod vms;
+mod volume_moves;
 mod volumes;
 
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};

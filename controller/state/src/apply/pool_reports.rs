@@ -1,8 +1,9 @@
-//! Adopts what the pools hold after a restore of the cluster: volumes that were created, resized, restored from a snapshot
-//! or deleted after the backup. Only records change; nothing is removed from a pool.
+//! Adopts what the pools hold after a restore of the cluster: volumes that were created, resized, moved, restored from a
+//! snapshot or deleted after the backup. Only records change; nothing is removed from a pool.
 //!
 //! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
-//! snapshot restore that never began.
+//! snapshot restore that never began. A newer file in another pool may be the copy of a move that was never committed, so
+//! it counts only if a later writer has had it, or if the recorded file is gone.
 
 use std::collections::BTreeSet;
 
@@ -56,10 +57,42 @@ impl State {
         let last = restores.fold(runs.last_snapshot, |last, file| last.max(file.content_id));
         let is_news = self.restored_backup.is_some() && last >= self.next_snapshot;
         runs.last_snapshot = if is_news { last } else { 0 };
-        runs.volumes.retain(|found| self.finding(found).is_some());
+        let left = self.left_folders(runs);
+        // A folder that its volume has left is the evidence for a move.
+        let has_left = |found: &PoolVolume| self.is_left(found) && left.contains(&found.name);
+        (runs.volumes).retain(|found| has_left(found) || self.finding(found, &left).is_some());
     }
 
-    fn finding(&self, found: &PoolVolume) -> Option<Finding> {
+    /// The volumes that the report has in another pool, and whose recorded file it lacks.
+    fn left_folders(&self, runs: &HostRuns) -> BTreeSet<String> {
+        let is_elsewhere = |found: &&PoolVolume| {
+            let known = self.volume(&found.name);
+            !found.files.is_empty() && known.is_some_and(|known| known.pool != found.pool)
+        };
+        let elsewhere = runs.volumes.iter().filter(is_elsewhere);
+        let elsewhere: BTreeSet<&String> = elsewhere.map(|found| &found.name).collect();
+        let left = runs.volumes.iter().filter(|found| self.is_left(found));
+        let left = left.filter(|found| elsewhere.contains(&found.name));
+        left.map(|found| found.name.clone()).collect()
+    }
+
+    /// Whether the hosts that have this pool all have the same other pools.
+    fn hosts_have_same_pools(&self, pool: &str) -> bool {
+        let specs = self.hosts().filter_map(|host| host.spec.as_ref());
+        let sets = specs
+            .map(|spec| &spec.pools)
+            .filter(|pools| pools.iter().any(|has| has == pool));
+        sets.collect::<BTreeSet<_>>().len() <= 1
+    }
+
+    /// Whether this is the volume's recorded folder, and has no file any more.
+    fn is_left(&self, found: &PoolVolume) -> bool {
+        let known = self.volume(&found.name);
+        found.files.is_empty() && known.is_some_and(|known| known.pool == found.pool)
+    }
+
+    /// `left`: see [`State::left_folders`].
+    fn finding(&self, found: &PoolVolume, left: &BTreeSet<String>) -> Option<Finding> {
         let backup = self.restored_backup.as_ref()?;
         let in_recovery = self.recovery.is_some();
         let generation = Some(found.writer_generation).filter(|generation| *generation <= EPOCH_MAX)?;
@@ -86,8 +119,26 @@ impl State {
             return Some(Finding::Changed(Box::new(of_file(file, &unknown))));
         };
         let is_used_since = !in_recovery && known.writer_generation > backup.generation_floor;
-        if known.pool != found.pool || known.is_on_export() || is_used_since {
+        if known.is_on_export() || is_used_since || known.moving.is_some() {
             return None;
+        }
+        // The host of a running VM knows best which content it has.
+        let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &found.name);
+        let may_replace = || !in_recovery || !self.vms().any(is_reported);
+        if known.pool != found.pool {
+            let of_move = |file: &&PoolFile| file.content_id == known.move_in_backup && file.content_id != 0;
+            let of_move = found.files.iter().filter(is_valid).find(of_move);
+            let file = newer.first().copied().or(of_move)?;
+            let is_written = generation > known.writer_generation;
+            let is_newer_copy =
+                known.provisional_copy && created_ms(file).is_some() && file.content_id > known.content_id;
+            let has_moved = is_written || is_newer_copy || left.contains(&found.name);
+            let volume = Volume {
+                provisional_copy: !is_written,
+                ..of_file(file, known)
+            };
+            let is_named = fields::name("pool", &found.pool).is_ok();
+            return (has_moved && is_named && may_replace()).then(|| Finding::Changed(Box::new(volume)));
         }
         // A volume that was deleted with `--keep-data` leaves its file beside that of its successor.
         let is_successor =
@@ -101,20 +152,21 @@ impl State {
                 initialized: known.initialized || generation >= known.writer_generation,
                 importing: false,
                 reason: None,
+                provisional_copy: known.provisional_copy && generation <= known.writer_generation,
                 writer_generation: generation.max(known.writer_generation),
                 ..known.clone()
             };
             return (volume != *known).then(|| Finding::Changed(Box::new(volume)));
         }
         let is_deleted = in_recovery && known.initialized && found.files.is_empty();
+        // It may have moved to a pool that the reporting host lacks.
+        let is_deleted = is_deleted && self.hosts_have_same_pools(&known.pool);
         let finding = match newer.first() {
             Some(file) => Finding::Changed(Box::new(of_file(file, known))),
             None if is_deleted => Finding::Deleted,
             None => return None,
         };
-        // The host of a running VM knows best which content it has.
-        let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &found.name);
-        (!in_recovery || !self.vms().any(is_reported)).then_some(finding)
+        may_replace().then_some(finding)
     }
 }
 
@@ -124,9 +176,13 @@ impl Tx<'_> {
             self.state.next_snapshot = runs.last_snapshot + RESTORE_GAP;
         }
         let mut written = BTreeSet::new();
-        for found in &runs.volumes {
-            match self.state.finding(found) {
+        let mut left = self.state.left_folders(runs);
+        // Folders with files come first, so that a volume that has moved is not taken for deleted.
+        let (empty, filled): (Vec<_>, Vec<_>) = runs.volumes.iter().partition(|found| found.files.is_empty());
+        for found in filled.into_iter().chain(empty) {
+            match self.state.finding(found, &left) {
                 Some(Finding::Changed(volume)) => {
+                    left.remove(&found.name);
                     let generation = volume.writer_generation;
                     let before = self.adopt_file(*volume, found);
                     if before.is_some_and(|before| before.writer_generation < generation) {
@@ -152,6 +208,18 @@ impl Tx<'_> {
         let mut changes = Vec::new();
         match &before {
             None => changes.push("was created after the backup".to_owned()),
+            // The files do not tell which, and a new volume must not reach the VMs of the old one.
+            Some(before) if before.pool != found.pool => {
+                // Nobody could attach UEFI variables again.
+                let stores_variables = |vm: &Vm| spec_of(vm).variables_volume() == Some(name.as_str());
+                if !self.state.vms().any(stores_variables) {
+                    self.detach_deleted_volume(name);
+                }
+                changes.push(format!(
+                    "was moved from pool {} after the backup, or deleted and created again; a stopped VM may need it attached again",
+                    before.pool
+                ));
+            }
             Some(before) if before.content_id != content && content >= CREATION_IDS_MIN => {
                 self.detach_deleted_volume(name);
                 changes.push("was deleted and created again after the backup".to_owned());

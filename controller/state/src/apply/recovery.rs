@@ -249,6 +249,10 @@ impl Tx<'_> {
         let now_s = u32::try_from(self.now_ms / 1_000).unwrap_or(u32::MAX);
         backup.lineage.restores = now_s.max(backup.lineage.restores.saturating_add(1));
         backup.skip_ids();
+        backup
+            .volumes
+            .values_mut()
+            .for_each(super::volume_moves::forget_move);
         for host in backup.hosts.values_mut() {
             host.set_state(HostState::Down);
             if let Some(bmc) = &mut host.bmc {

@@ -230,6 +230,7 @@ impl Tx<'_> {
         if self.hold_if_unsafe(name) {
             return Ok(self.vm_response(name, true));
         }
+        self.abort_moves_of(spec);
         self.raise_writer_generation(spec);
         let known = self.known_vm("vm", name)?;
         let seed = cloud::build_seed(self.state, known);

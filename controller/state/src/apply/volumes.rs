@@ -13,6 +13,7 @@ use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
 use crate::state::{spec_of, specs_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot};
+use crate::volume_moves::check_not_moving;
 use crate::volumes::check_ready;
 use crate::{fields, validate, volumes};
 
@@ -97,18 +98,25 @@ impl Tx<'_> {
 
     /// A new content id. It names the volume's file and is unique, also among clusters on the same storage, so nobody
     /// mistakes an old file for this one and a late removal cannot hit it. The id combines the time and the event
-    /// counter, which rises with every created or deleted volume. JSON represents it exactly.
-    fn new_content_id(&self) -> u64 {
+    /// counter, which rises with every created, moved or deleted volume. JSON represents it exactly.
+    pub(super) fn new_content_id(&self) -> u64 {
         self.rising_ms().saturating_mul(1_000) + self.state.next_event % 1_000
+    }
+
+    /// The volume that the field `name` of a request names.
+    pub(super) fn known_volume(&self, name: &str) -> Result<&Volume, ApiError> {
+        self.state.volume(name).ok_or_else(|| {
+            let message = format!("volume {} not found", quoted(name));
+            ApiError::new(Code::VolumeNotFound, message).field("name")
+        })
     }
 
     pub(super) fn delete_volume(&mut self, delete: &DeleteVolume) -> Applied {
         let name = delete.name.as_str();
         check_volume_unused(self.state, name)?;
-        let Some(volume) = self.state.volumes.remove(name) else {
-            let message = format!("volume {} not found", quoted(name));
-            return Err(ApiError::new(Code::VolumeNotFound, message).field("name"));
-        };
+        let volume = self.known_volume(name)?.clone();
+        check_not_moving("name", &volume)?;
+        self.state.volumes.remove(name);
         // Partly imported content is useless.
         let removes = !volume.is_on_export() && (delete.remove_content || volume.importing);
         if removes {
@@ -120,9 +128,13 @@ impl Tx<'_> {
         Ok(answer(volume))
     }
 
-    /// A host has imported an image into a volume, or failed to.
+    /// A host has imported an image into a volume or copied a moving one, or failed to.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
         let name = &report.volume;
+        let target = self.state.volume(name).and_then(Volume::move_target);
+        if let Some(target) = target.filter(|target| target.content_id == report.content_id) {
+            return self.report_move(report, target);
+        }
         let awaited = |volume: &&mut Volume| volume.importing && volume.content_id == report.content_id;
         let asked = self
             .state
@@ -151,10 +163,7 @@ impl Tx<'_> {
                 ("volume.failed", message)
             }
             VolumeUpdate::Failed => return Ok(CommandResponse::default()),
-            other => {
-                let message = format!("news is {}, expected FILLED or FAILED", other.as_str_name());
-                return Err(ApiError::new(Code::InvalidArgument, message).field("news"));
-            }
+            other => return Err(unknown_news(other)),
         };
         let volume = volume.clone();
         self.event(kind, format!("volume/{name}"), message);
@@ -163,10 +172,7 @@ impl Tx<'_> {
 
     pub(super) fn resize_volume(&mut self, resize: &ResizeVolume) -> Applied {
         let name = &resize.name;
-        let Some(volume) = self.state.volume(name) else {
-            let message = format!("volume {} not found", quoted(name));
-            return Err(ApiError::new(Code::VolumeNotFound, message).field("name"));
-        };
+        let volume = self.known_volume(name)?;
         if volume.is_on_export() {
             let message = format!(
                 "{name} is on the export {}, whose size is only read when the volume is created: delete the volume (this keeps the data) and create it again",
@@ -225,12 +231,17 @@ impl Tx<'_> {
 
     /// Raises the writer generation, so that VMs that only read these volumes notice the change.
     pub(super) fn raise_writer_generation(&mut self, spec: &VmSpec) {
-        let floor = self.state.restored_backup.unwrap_or_default().generation_floor;
         for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
-            if let Some(volume) = self.state.volumes.get_mut(&disk.volume) {
-                volume.writer_generation = volume.writer_generation.max(floor) + 1;
+            let next = (self.state.volume(&disk.volume)).map(|volume| self.next_writer_generation(volume));
+            if let Some((volume, next)) = self.state.volumes.get_mut(&disk.volume).zip(next) {
+                volume.writer_generation = next;
             }
         }
+    }
+
+    pub(super) fn next_writer_generation(&self, volume: &Volume) -> u64 {
+        let floor = self.state.restored_backup.unwrap_or_default().generation_floor;
+        volume.writer_generation.max(floor) + 1
     }
 
     /// The VM has run, so its volumes have files. A host that does not find one lacks the storage and must not create
@@ -246,7 +257,12 @@ impl Tx<'_> {
     }
 }
 
-fn answer(volume: Volume) -> CommandResponse {
+pub(super) fn unknown_news(news: VolumeUpdate) -> ApiError {
+    let message = format!("news is {}, expected FILLED or FAILED", news.as_str_name());
+    ApiError::new(Code::InvalidArgument, message).field("news")
+}
+
+pub(super) fn answer(volume: Volume) -> CommandResponse {
     CommandResponse {
         volume: Some(volume),
         current: true,

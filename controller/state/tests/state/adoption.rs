@@ -2,6 +2,7 @@
 
 use crate::common::*;
 use crate::recovery::{formed, formed_at_level, is_on, pieces, says};
+use crate::volume_moves::{begin_move, copied, removals, run_again, with_both_pools};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -820,4 +821,89 @@ fn a_reported_network_replaces_the_backups_network_of_its_name() {
     assert_eq!(c.state.network("lan"), old.state.network("lan"));
     let nics = |vm| c.vm(vm).spec.as_ref().unwrap().nics.len();
     assert_eq!((nics("one"), nics("two")), (0, 1));
+}
+
+#[test]
+fn a_copy_in_another_pool_counts_only_after_a_later_writer_or_without_the_original() {
+    for backup_has_move in [false, true] {
+        let mut old = with_one();
+        old.ok(Kind::RegisterHost(with_both_pools("host2")));
+        end(&mut old, "one", stop);
+        let before = old.state.clone();
+        let copy = begin_move(&mut old, "db", "fast");
+        old.ok(create_volume("later", "", MIB));
+        let backup = if backup_has_move {
+            old.state.clone()
+        } else {
+            before
+        };
+        old.ok(copied(
+            "host2",
+            "db",
+            copy,
+            drover_proto::v1::VolumeUpdate::Filled,
+        ));
+        let (original, written) = (folder(&backup, "db"), folder(&old.state, "db"));
+        let unwritten = PoolVolume {
+            writer_generation: 0,
+            ..written.clone()
+        };
+        let emptied = PoolVolume {
+            files: Vec::new(),
+            ..original.clone()
+        };
+        for (folders, pool) in [
+            ([&original, &unwritten], "default"),
+            ([&original, &written], "fast"),
+            ([&emptied, &unwritten], "fast"),
+            ([&emptied, &written], "fast"),
+        ] {
+            for order in [[0, 1], [1, 0]] {
+                let mut c = restored(&backup, &old);
+                for host in HOSTS {
+                    report_pool(&mut c, host, order.map(|at| folders[at].clone()).into());
+                }
+                end_recovery(&mut c);
+                let db = c.state.volume("db").unwrap();
+                assert_eq!((&*db.pool, &db.moving), (pool, &None), "{folders:?}");
+                assert_eq!(db.content_id == copy, pool == "fast");
+                assert_eq!(removals(&c), []);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_moved_volume_is_found_by_a_late_host_and_an_outdated_copy_does_not_win() {
+    let mut old = with_one();
+    old.ok(Kind::RegisterHost(with_both_pools("host2")));
+    end(&mut old, "one", stop);
+    let backup = old.state.clone();
+    let outdated = begin_move(&mut old, "db", "fast");
+    run_again(&mut old, "one", "host1");
+    end(&mut old, "one", stop);
+    let copy = begin_move(&mut old, "db", "fast");
+    let unwritten = |pool: &str, content_id| PoolVolume {
+        pool: pool.into(),
+        name: "db".into(),
+        files: vec![PoolFile {
+            content_id,
+            size_bytes: 8 * MIB,
+        }],
+        writer_generation: 0,
+    };
+    let emptied = PoolVolume {
+        files: Vec::new(),
+        ..folder(&old.state, "db")
+    };
+    let copies = [unwritten("other", outdated), unwritten("fast", copy)];
+    for order in [[0, 1], [1, 0]] {
+        let mut c = restored(&backup, &old);
+        report_pool(&mut c, "host1", vec![emptied.clone()]);
+        end_recovery(&mut c);
+        for (host, at) in ["host2", "host3"].into_iter().zip(order) {
+            report_pool(&mut c, host, vec![emptied.clone(), copies[at].clone()]);
+        }
+        assert_eq!(content(&c.state, "db").0, copy, "{order:?}");
+    }
 }

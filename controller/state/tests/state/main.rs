@@ -37,4 +37,5 @@ mod restarts;
 mod snapshots;
 mod upgrade;
 mod volume_content;
+mod volume_moves;
 mod volumes;

@@ -29,7 +29,8 @@ use crate::support::callers::{agent, host_spec};
 /// Registers a host that can do everything, and keeps it up for as long as the test lasts.
 async fn host(cluster: &Cluster, at: usize, name: &'static str, agent_addr: &str) {
     let spec = v1::HostSpec {
-        pools: vec!["default".into()],
+        pools: vec!["default".into(), "fast".into()],
+        supports_volume_moves: true,
         networks: vec!["lan".into()],
         networking: "ok".into(),
         device_model: 10,

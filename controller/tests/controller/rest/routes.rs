@@ -205,6 +205,17 @@ async fn storage_and_networks(program: &mut Program) {
     assert_eq!(volume["size_bytes"], 128 * MIB);
     let listed = program.read("GET /volumes?consistent=true", &[]).await;
     assert_eq!(listed["items"][0]["name"], "data");
+    let pools = program.read("GET /pools?consistent=true", &[]).await;
+    assert_eq!(pools["items"][0]["volumes_bytes"], 128 * MIB);
+    assert_eq!(pools["items"][1]["name"], "fast");
+    let to = json!({"pool": "fast"});
+    let moving = program.done("POST /volumes/{volume}/move", &["data"], to).await;
+    assert_eq!(moving["moving"]["pool"], "fast");
+    let stays = program
+        .read("POST /volumes/{volume}/move/cancel", &["data"])
+        .await;
+    assert_eq!(stays["move_failure"]["code"], "cancelled");
+    assert_eq!(stays["pool"], "default");
 
     let new = json!({"name": "lan", "subnet": "10.1.0.0/24"});
     program.done("POST /networks", &[], new).await;

@@ -1,0 +1,143 @@
+//! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the entries are in
+//! `apply::volume_moves`.
+
+use drover_proto::v1::{Host, HostState, Vm, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{self, invalid, listed, quoted};
+use crate::hosts::{has_pool, host_name};
+use crate::limits::HOST_TASKS_MAX;
+use crate::snapshots::is_usable;
+use crate::state::{State, occupies, spec_of, specs_of};
+use crate::vm_checks::check_no_restore;
+use crate::volumes::check_ready;
+
+impl State {
+    /// The volumes that this host must copy.
+    pub(crate) fn moves_for(&self, host: &str) -> Vec<Volume> {
+        let volumes = self.volumes.values();
+        let volumes = volumes.filter(|volume| self.move_host(volume) == Some(host));
+        volumes.take(HOST_TASKS_MAX).cloned().collect()
+    }
+
+    /// The host that copies a moving volume. Another one takes over if it goes down.
+    pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
+        let to = &volume.moving.as_ref()?.pool;
+        let mut hosts = self.hosts_with_pools(&volume.pool, to);
+        hosts.find(|host| supports_moves(host)).map(host_name)
+    }
+
+    /// Why a move waits for a host; `None` if it does not.
+    pub(crate) fn move_pending_reason(&self, volume: &Volume) -> Option<String> {
+        let to = &volume.moving.as_ref()?.pool;
+        self.move_host(volume).is_none().then(|| no_host(volume, to))
+    }
+
+    fn hosts_with_pools<'s>(&'s self, one: &str, other: &str) -> impl Iterator<Item = &'s Host> {
+        let has_both = move |host: &&Host| has_pool(host, one) && has_pool(host, other);
+        let hosts = self.hosts.values().filter(has_both);
+        hosts.filter(|host| host.state() == HostState::Up)
+    }
+}
+
+fn supports_moves(host: &Host) -> bool {
+    host.spec.as_ref().is_some_and(|spec| spec.supports_volume_moves)
+}
+
+fn no_host(volume: &Volume, to: &str) -> String {
+    format!("no host that is up has both pool {} and pool {to}", volume.pool)
+}
+
+/// Refuses a volume that is being moved.
+///
+/// # Errors
+/// `volume_moving`, of `field`.
+pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    let Some(moving) = &volume.moving else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
+        volume.name, moving.pool
+    );
+    Err(ApiError::new(Code::VolumeMoving, message).field(field))
+}
+
+/// Whether the volume may move to the pool `to`.
+pub(crate) fn check_move(state: &State, volume: &Volume, to: &str) -> Result<(), ApiError> {
+    let name = &volume.name;
+    fields::name("pool", to)?;
+    if volume.is_on_export() {
+        let message = format!(
+            "volume {name} is on the export {}; only volumes in pools can move",
+            volume.export
+        );
+        return Err(invalid("name", message));
+    }
+    check_ready("name", volume)?;
+    if volume.pool == to {
+        return Err(invalid("pool", format!("volume {name} is already in pool {to}")));
+    }
+    if !state.hosts().any(|host| has_pool(host, to)) {
+        let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
+        return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
+    }
+    check_idle(state, name)?;
+    check_no_snapshots(state, volume)?;
+    let hosts: Vec<&Host> = state.hosts_with_pools(&volume.pool, to).collect();
+    if hosts.is_empty() {
+        let message = format!(
+            "{}; add one of the pools to a host of the other",
+            no_host(volume, to)
+        );
+        return Err(ApiError::new(Code::NoHostFits, message).field("pool"));
+    }
+    if !hosts.iter().any(|host| supports_moves(host)) {
+        let message = format!(
+            "the agent of {} is too old to move volumes; upgrade it",
+            host_name(hosts[0])
+        );
+        return Err(ApiError::new(Code::ProtocolVersion, message).field("pool"));
+    }
+    Ok(())
+}
+
+/// Refuses a volume whose file a VMM may have open. Readers count, because the old file is removed.
+fn check_idle(state: &State, name: &str) -> Result<(), ApiError> {
+    let has = |vm: &&Vm| {
+        specs_of(vm)
+            .flat_map(|spec| &spec.disks)
+            .any(|disk| disk.volume == name)
+    };
+    for vm in state.vms().filter(has) {
+        check_no_restore("name", vm)?;
+        // A VM that is known only from a backup may run on a host that has not reported.
+        if occupies(vm) || vm.adoptable_epoch != 0 {
+            let message = format!(
+                "VM {0} may be running with volume {name}; only volumes of stopped VMs can move: run `ctl vm shutdown {0}` first",
+                spec_of(vm).name
+            );
+            return Err(ApiError::new(Code::VolumeInUse, message).field("name"));
+        }
+    }
+    Ok(())
+}
+
+/// Snapshots stay in their pool, and could not be restored into the moved volume.
+fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
+    let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
+    let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
+    let snapshots: Vec<String> = snapshots
+        .filter(|snapshot| snapshot.volumes.iter().any(is_this))
+        .map(|snapshot| format!("snapshot {} of {}", snapshot.id, snapshot.vm))
+        .collect();
+    if snapshots.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "volume {} is part of {}; snapshots cannot move with it: delete them first",
+        volume.name,
+        listed(&snapshots)
+    );
+    Err(ApiError::new(Code::VolumeInUse, message).field("name"))
+}

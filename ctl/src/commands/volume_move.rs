@@ -1,0 +1,118 @@
+//! `ctl volume move`
+
+use clap::Args;
+use drover_proto::{Code, rpc, v1};
+use drover_views::VolumeView;
+
+use super::{Session, pool, volume};
+use crate::failure::{CliError, Exit, Result};
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
+
+/// `ctl volume move …`
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// Name of the volume
+    pub volume: String,
+    /// Target pool; one host must have both pools (see `ctl pool list`)
+    #[arg(long, required_unless_present = "cancel")]
+    pub pool: Option<String>,
+    /// Cancel the move that is in progress
+    #[arg(long, conflicts_with_all = ["pool", "no_wait"])]
+    pub cancel: bool,
+    /// Do not wait for the end of the move
+    #[arg(long)]
+    pub no_wait: bool,
+    /// How long to wait
+    #[command(flatten)]
+    pub timeout: TimeoutArg,
+}
+
+/// `ctl volume move …`
+pub async fn run(session: &Session, args: MoveArgs) -> Result<()> {
+    let name = args.volume;
+    let Some(pool) = args.pool else {
+        let view = cancel(session, &name, 0).await?;
+        let sentence = format!("move cancelled, {name} stays in pool {}", view.pool);
+        return session.out.done(&view, &sentence);
+    };
+    let request = v1::MoveVolumeRequest {
+        request_id: String::new(),
+        name: name.clone(),
+        pool: pool.clone(),
+    };
+    let begun = VolumeView::from(session.client.ask::<rpc::MoveVolume>(request).await?);
+    if args.no_wait {
+        let sentence = format!("moving {name} to pool {pool}; see `ctl volume list`");
+        session.out.done(&begun, &sentence)?;
+    } else {
+        let view = moved(session, &begun, args.timeout.deadline()).await?;
+        session.out.done(&view, &format!("{name} moved to pool {pool}"))?;
+        volume::warn_if_promised(session, &view).await;
+    }
+    warn_if_local(session, &pool).await;
+    Ok(())
+}
+
+async fn cancel(session: &Session, name: &str, content_id: u64) -> Result<VolumeView> {
+    let request = v1::CancelVolumeMoveRequest {
+        request_id: String::new(),
+        name: name.to_owned(),
+        content_id,
+    };
+    Ok(session.client.ask::<rpc::CancelVolumeMove>(request).await?.into())
+}
+
+/// Waits for the end of the move that `begun` has. Ctrl-C cancels it.
+async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
+    let name = &begun.name;
+    let content = begun.moving.as_ref().map_or(0, |moving| moving.content);
+    let ask = async || {
+        let mut views = session.client.volumes().await?.into_iter().map(VolumeView::from);
+        let found = views.find(|view| view.name == *name && view.created_ms == begun.created_ms);
+        found.ok_or_else(|| {
+            let message = format!("{name} was deleted in the meantime");
+            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
+        })
+    };
+    let status = |view: &VolumeView| {
+        if view.content == Some(content) {
+            return WaitStatus::Done;
+        }
+        if view.moving != begun.moving {
+            let (code, why) = match &view.move_failure {
+                Some(reason) => (reason.code.as_str(), reason.message.as_str()),
+                None => (
+                    Code::VolumeChanged.as_str(),
+                    "another move has begun; see `ctl events`",
+                ),
+            };
+            let message = format!("the move has ended with {name} in pool {}: {why}", view.pool);
+            return WaitStatus::Failed(CliError::new(Exit::Failed, code, message));
+        }
+        match (&view.pending_reason, view.progress) {
+            (None, Some(progress)) => WaitStatus::Progress(progress),
+            (reason, _) => WaitStatus::Pending(reason.clone().unwrap_or_default()),
+        }
+    };
+    let wait = Wait::new(session.out, format!("the move of {name}"), deadline);
+    match wait.until(ask, status).await {
+        Err(failure) if failure.exit == Exit::Interrupted => {
+            let pool = cancel(session, name, content).await?.pool;
+            Err(CliError::interrupted(format!(
+                "move cancelled, {name} stays in pool {pool}"
+            )))
+        }
+        ended => ended,
+    }
+}
+
+/// The move was accepted, so errors do not matter here.
+async fn warn_if_local(session: &Session, name: &str) {
+    let pools = pool::list(session).await.unwrap_or_default();
+    if pools.iter().any(|pool| pool.name == name && !pool.shared) {
+        let warning = format!(
+            "warning: only one host has pool {name}; a VM with a volume there can neither migrate nor fail over"
+        );
+        session.out.note(&warning);
+    }
+}
