@@ -1,6 +1,9 @@
 //! QEMU and busybox: the installed ones, else from their packages; and QEMU's command line.
 
 use std::ffi::OsString;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -39,6 +42,7 @@ impl Tools {
             });
         }
         let root = unpack(cache, QEMU, "qemu-system-x86")?;
+        link_installed_firmware(&root)?;
         Ok(Self {
             busybox,
             qemu: root.join("usr/bin").join(QEMU),
@@ -54,10 +58,8 @@ impl Tools {
                 "LD_LIBRARY_PATH",
                 std::env::join_paths(libraries).unwrap_or_default(),
             );
-            // Packages that this machine has, such as seabios, are not unpacked.
             for firmware in FIRMWARE {
                 command.arg("-L").arg(root.join(firmware));
-                command.arg("-L").arg(Path::new("/").join(firmware));
             }
         }
         command
@@ -109,6 +111,20 @@ impl Tools {
             .args(["-append", "console=ttyS0 quiet panic=-1"]);
         command
     }
+}
+
+/// Packages that this machine has, such as seabios, are not unpacked, but QEMU looks for firmware relative to its program.
+fn link_installed_firmware(root: &Path) -> Result<(), Error> {
+    for firmware in FIRMWARE {
+        let link = root.join(firmware);
+        let parent = link.parent().unwrap_or(root);
+        fs::create_dir_all(parent).map_err(Error::io(parent))?;
+        match symlink(Path::new("/").join(firmware), &link) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            linked => linked.map_err(Error::io(&link))?,
+        }
+    }
+    Ok(())
 }
 
 /// The CPU for a QEMU that prints this `--version`. Before 8.2 it does not let KVM intercept a guest's XSETBV, so guests could not
