@@ -10,11 +10,12 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 16] = [
+pub const SEEDED_BUGS: [&str; 17] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
     "no-epoch-check",
+    "mirror-misses-writes",
     "vote-not-synced",
     "no-grace-after-mass-loss",
     "delays-by-wall-clock",

@@ -2,14 +2,18 @@
 //! progress.
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use drover_proto::v1::Progress;
+
+use crate::rate_limiter::RateLimiter;
 
 /// Shared between the engine's thread and the VMM's control server.
 pub struct Control {
     cancelled: AtomicBool,
     post_copy: AtomicBool,
+    rate_limiter: OnceLock<RateLimiter>,
     on_progress: Box<dyn Fn(Progress) + Send + Sync>,
 }
 
@@ -20,6 +24,7 @@ impl Control {
         Self {
             cancelled: AtomicBool::new(false),
             post_copy: AtomicBool::new(false),
+            rate_limiter: OnceLock::new(),
             on_progress: Box::new(on_progress),
         }
     }
@@ -44,6 +49,11 @@ impl Control {
 
     pub(crate) fn post_copy_requested(&self) -> bool {
         self.post_copy.load(Ordering::Acquire)
+    }
+
+    /// The limit that disks and memory share; the first call sets its `rate`, bytes a second.
+    pub(crate) fn rate_limiter(&self, rate: Option<u64>) -> &RateLimiter {
+        self.rate_limiter.get_or_init(|| RateLimiter::new(rate))
     }
 
     pub(crate) fn report(&self, progress: Progress) {

@@ -401,6 +401,8 @@ pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
     let millis = |length: Duration| u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let millis32 = |length: Duration| u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
     v1::Forecast {
+        disk_bytes: 0,
+        disk_ms: 0,
         memory_bytes: input.memory,
         populated_bytes: input.populated,
         dirty_bytes_per_s: windows

@@ -22,7 +22,7 @@
 //! The parts: [`codec`] is the wire format; [`handshake`], [`convergence`], [`bandwidth`], [`meter`] and [`digest`]
 //! are pure rules, which [`forecast`] simulates beforehand; [`source::SourceProtocol`] and [`target::TargetProtocol`]
 //! are the protocol as state machines without IO; [`source::run`] and [`target::run`] drive them over byte streams
-//! ([`transport`]) and a VM ([`vm`]).
+//! ([`transport`]) and a VM ([`vm`]). Disks that move with the VM are copied first, by [`disks`].
 //!
 //! The engine does not decide which side may run. After the pause it resumes the guest on neither side, and Ready
 //! only means that the target could run it: the replicated log decides (ARCHITECTURE.md, section 3), and each
@@ -34,12 +34,14 @@ pub mod codec;
 pub mod control;
 pub mod convergence;
 pub mod digest;
+pub mod disks;
 pub mod encode;
 pub mod forecast;
 pub mod handshake;
 pub mod meter;
 mod pages;
 pub mod post_copy;
+mod rate_limiter;
 mod received;
 pub mod run_permission;
 pub mod snapshot_stage;

@@ -286,6 +286,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         supports_disk_boot: true,
         supports_firmware: true,
         supports_volume_moves: true,
+        local_pool: config.local_pool_name().unwrap_or_default(),
         snapshots: true,
         installation: installation.to_owned(),
         ..HostSpec::default()

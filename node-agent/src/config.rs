@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
+use drover_proto::pool_mark::local_pool_name;
 use serde::Deserialize;
 
 use crate::inventory::firmware;
@@ -61,6 +62,9 @@ pub struct Config {
     /// The folders of the pools, by name, on storage that all hosts with the pool share.
     #[serde(default)]
     pub pools: BTreeMap<String, PathBuf>,
+    /// The folder of this host's own pool. Loading adds it to `pools`, under [`Config::local_pool_name`].
+    #[serde(default)]
+    pub local_pool: Option<PathBuf>,
     /// Allow volumes on NBD exports, which this host must be able to reach.
     #[serde(default = "yes")]
     pub exports: bool,
@@ -142,6 +146,17 @@ impl Config {
         for field in [&mut config.data_dir, &mut config.images_dir, &mut config.vmm] {
             *field = base.join(&field);
         }
+        if let Some((name, folder)) = config.local_pool_name().zip(config.local_pool.clone())
+            && (!is_name(&name) || config.pools.insert(name.clone(), folder).is_some())
+        {
+            return Err(ConfigError::Value {
+                path: path.to_owned(),
+                field: "local_pool",
+                problem: format!(
+                    "its name {name:?} must have at most 63 characters, and must not be in `pools`"
+                ),
+            });
+        }
         for folder in config.pools.values_mut().chain(&mut config.firmware_dirs) {
             *folder = base.join(&folder);
         }
@@ -152,6 +167,11 @@ impl Config {
             problem,
         })?;
         Ok(config)
+    }
+
+    /// The name of this host's own pool, if it has one.
+    pub fn local_pool_name(&self) -> Option<String> {
+        self.local_pool.as_ref().map(|_| local_pool_name(&self.name))
     }
 
     fn check(&self) -> Result<(), (&'static str, String)> {

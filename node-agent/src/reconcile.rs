@@ -319,6 +319,9 @@ fn step_for_role(
         return None;
     }
     if !is_started {
+        if let Some(why) = devices::obstacle_to_moves(status, desired_vm, &migration.disks) {
+            return Some(abort(desired_vm, why));
+        }
         return Some(Action::StartOutgoing {
             id,
             request: outgoing_request(migration),
@@ -348,6 +351,7 @@ fn outgoing_request(migration: &Migration) -> StartOutgoingRequest {
         target_host: migration.to.clone(),
         target_epoch: migration.epoch,
         options: migration.options,
+        disk_slots: migration.disks.iter().map(|disk| disk.slot).collect(),
     }
 }
 

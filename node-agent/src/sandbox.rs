@@ -335,7 +335,7 @@ pub async fn pass_tun_fds(folder: &Path, count: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Passes what an outgoing migration needs: TCP sockets and this host's certificate, or a connection to the new VMM of an
+/// Passes what an outgoing migration needs: TCP sockets and this host's certificate, or connections to the new VMM of an
 /// upgrade.
 ///
 /// # Errors
@@ -347,6 +347,7 @@ pub async fn pass_migration_fds(
 ) -> Result<(), ApiError> {
     if let Some(path) = request.target_addr.strip_prefix(LOCAL_PREFIX) {
         let at = Path::new(path).to_owned();
+        let count = 1 + usize::from(!request.disk_slots.is_empty());
         let open = move || {
             let invalid = || io::Error::from(io::ErrorKind::InvalidInput);
             let folder = at.parent().ok_or_else(invalid)?;
@@ -355,7 +356,9 @@ pub async fn pass_migration_fds(
                 .and_then(|name| name.to_str())
                 .ok_or_else(invalid)?;
             let (path, _folder) = process::short_socket_path(folder, name)?;
-            Ok(vec![UnixStream::connect(path)?.into()])
+            (0..count)
+                .map(|_| Ok(UnixStream::connect(&path)?.into()))
+                .collect()
         };
         return pass(folder, Kind::Peer, path, open).await;
     }

@@ -18,6 +18,7 @@
 
 mod boot;
 mod devices;
+mod moving_disks;
 mod setup;
 
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
+use self::moving_disks::{discard_copies, received_volumes, store_copies};
 use self::setup::start;
 use crate::clock::boottime_ns;
 use crate::context::Context;
@@ -88,6 +90,7 @@ pub async fn supervise(
             let _ = events.send(event).await;
         }
     };
+    let received = fresh.as_ref().map(received_volumes).unwrap_or_default();
     if let Some(desired) = fresh
         && let Err(fault) = start(&context, &vmm, &desired).await
     {
@@ -95,7 +98,8 @@ pub async fn supervise(
         context.networks.detach(&vmm.id);
         vmm.exited.store(true, Ordering::SeqCst);
         let reason = fault.into();
-        return notify(VmmEvent::Exited(Exit { reason, lock: None })).await;
+        notify(VmmEvent::Exited(Exit { reason, lock: None })).await;
+        return discard_copies(&context, &received).await;
     }
     let tasks = async {
         tokio::join!(
@@ -117,6 +121,7 @@ pub async fn supervise(
     vmm.exited.store(true, Ordering::SeqCst);
     context.networks.detach(&vmm.id);
     notify(VmmEvent::Exited(exit)).await;
+    discard_copies(&context, &received).await;
 }
 
 /// Reports the devices of a running VMM.
@@ -271,7 +276,7 @@ fn build_of(vmm: &VmmHandle) -> Option<VmmBuild> {
 
 /// Asks the controllers to commit the hand-over until one knows the outcome. Also returns when the answered request was sent.
 async fn commit(context: &Context, vmm: &VmmHandle, migration: &str) -> (u64, CommitHandoverResponse) {
-    let request = CommitHandoverRequest {
+    let mut request = CommitHandoverRequest {
         host: context.config.name.clone(),
         migration: migration.to_owned(),
         vm: vmm.id.vm.clone(),
@@ -281,8 +286,20 @@ async fn commit(context: &Context, vmm: &VmmHandle, migration: &str) -> (u64, Co
             .and_then(|info| info.migration)
             .is_some_and(|migration| migration.post_copy),
         vmm: build_of(vmm),
+        stored_disks: 0,
     };
     loop {
+        if request.stored_disks == 0 {
+            match store_copies(context, migration).await {
+                Ok(stored) => request.stored_disks = stored,
+                Err(fault) => {
+                    tracing::warn!(vmm = %vmm.id, "cannot store the copies of its disks: {fault}");
+                    // The commit is refused without them, and both are tried again until the log has an outcome.
+                    let phase = MigrationPhase::Ready.into();
+                    let _ = abort(context, migration.to_owned(), fault.into(), phase).await;
+                }
+            }
+        }
         let answer = context.controllers.call("commit", COMMIT_TIMEOUT, |mut client| {
             let request = request.clone();
             let sent_ns = boottime_ns();

@@ -62,10 +62,31 @@ impl v1::Volume {
             pool: moving.pool.clone(),
             content_id: moving.content_id,
             initial_bytes: 0,
+            writer_generation: moving.writer_generation,
             moving: None,
             ..self.clone()
         })
     }
+}
+
+/// Free space that a copy must leave in its pool, so that running VMs do not run out of space first, bytes.
+pub const POOL_RESERVE_BYTES: u64 = 512 << 20;
+
+/// Whether `needed` bytes may be copied into `pool`, which has `free` bytes.
+///
+/// # Errors
+/// `disk_unusable`
+pub fn check_free_space(pool: &str, free: u64, needed: u64) -> Result<(), ApiError> {
+    if free >= needed.saturating_add(POOL_RESERVE_BYTES) {
+        return Ok(());
+    }
+    let message = format!(
+        "{pool} has {} MiB free, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
+        free >> 20,
+        needed.div_ceil(1 << 20),
+        POOL_RESERVE_BYTES >> 20
+    );
+    Err(ApiError::new(Code::DiskUnusable, message))
 }
 
 impl v1::HostCheck {

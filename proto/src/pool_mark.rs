@@ -16,6 +16,11 @@ pub struct Mark {
     pub pool: String,
 }
 
+/// The name of a host's own pool. It is valid only if the host's name has at most 57 characters.
+pub fn local_pool_name(host: &str) -> String {
+    format!("local-{host}")
+}
+
 impl Mark {
     /// Reads the file's content. Fields that this version does not know are skipped.
     pub fn parse(content: &[u8]) -> Result<Self, serde_json::Error> {

@@ -154,6 +154,8 @@ pub struct PlannedMoveView {
     pub expected_ms: Option<u64>,
     /// Estimated blackout, in microseconds; null if the VM cannot be migrated.
     pub expected_blackout_us: Option<u64>,
+    /// Size of the volumes that move with the VM, in bytes. Their holes are not copied.
+    pub disk_bytes: u64,
     /// Reason why the VM cannot be migrated; null if it can.
     pub obstacle: Option<ReasonView>,
 }
@@ -165,6 +167,7 @@ impl From<v1::PlannedMove> for PlannedMoveView {
             to: some(planned.to),
             expected_ms: some(planned.expected_ms),
             expected_blackout_us: some(planned.expected_blackout_us),
+            disk_bytes: planned.disk_bytes,
             obstacle: ReasonView::from_proto(planned.obstacle),
         }
     }

@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::MovedDiskView;
 use crate::enums::view_enum;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
@@ -19,6 +20,8 @@ pub struct DryRunView {
     pub from: Option<String>,
     /// Name of the target host; null if no host is suitable.
     pub to: Option<String>,
+    /// The volumes that would move with the VM.
+    pub disks: Vec<MovedDiskView>,
     /// Whether the migration would be accepted and is predicted to converge.
     pub feasible: bool,
     /// Old name of `feasible`, with the same value.
@@ -66,6 +69,10 @@ pub struct ForecastView {
     pub bytes: u64,
     /// Predicted number of rounds, including the last pass during the blackout.
     pub rounds: u32,
+    /// Data on the disks that would move, in bytes. Not part of `bytes`.
+    pub disk_bytes: u64,
+    /// The part of `total_ms` for copying these disks, in milliseconds.
+    pub disk_ms: u64,
     /// Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
     /// after the last round.
     pub blackout_us: u64,
@@ -144,6 +151,7 @@ impl From<v1::MigrationForecast> for DryRunView {
             vm: reported.vm,
             from: some(reported.from),
             to: some(reported.to),
+            disks: reported.disks.into_iter().map(MovedDiskView::from).collect(),
             feasible,
             works: feasible,
             findings: reported.findings.into_iter().map(finding).collect(),
@@ -165,6 +173,8 @@ impl From<v1::Forecast> for ForecastView {
             total_ms: reported.total_ms,
             bytes: reported.bytes,
             rounds: reported.rounds,
+            disk_bytes: reported.disk_bytes,
+            disk_ms: reported.disk_ms,
             blackout_us: reported.blackout_us,
             max_downtime_ms: reported.max_downtime_ms,
             throttle_percent: reported.throttle_percent,

@@ -41,8 +41,8 @@ pub use host::{HostImageView, HostState, HostView};
 pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use migration::{
-    BlackoutView, EncodingView, MigrationPhase, MigrationView, PostCopyView, ProgressView, ReceiptView,
-    StreamView,
+    BlackoutView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView, MovedDiskView, PostCopyView,
+    ProgressView, ReceiptView, StreamView,
 };
 pub use network::{NetworkKind, NetworkView};
 pub use openapi::require_all_keys;

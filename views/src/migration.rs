@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::BytesView;
 use crate::enums::view_enum;
 use crate::forecast::ForecastView;
 use crate::options::OptionsView;
@@ -24,6 +25,8 @@ pub struct MigrationView {
     pub from: String,
     /// Name of the target host. It equals `from` for a VMM upgrade.
     pub to: String,
+    /// The volumes that move with the VM.
+    pub disks: Vec<MovedDiskView>,
     /// Current phase of the migration.
     pub phase: MigrationPhase,
     /// Phase in which the migration was aborted, or `post-copy` if it ended there without a receipt; otherwise null.
@@ -77,6 +80,8 @@ pub struct ReceiptView {
     pub post_copy: Option<PostCopyView>,
     /// Reason why post-copy was allowed but not available; null if it was available or not allowed.
     pub post_copy_unavailable: Option<String>,
+    /// The copy of the disks; null if none moved.
+    pub disks: Option<DiskReceiptView>,
 }
 
 /// Compression statistics of the pages that were sent with content.
@@ -128,6 +133,39 @@ pub struct BlackoutView {
     pub flush: u64,
 }
 
+/// A volume that changes its pool in a migration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct MovedDiskView {
+    /// Name of the volume.
+    pub volume: String,
+    /// Name of its pool before the migration.
+    pub from_pool: String,
+    /// Name of its pool after the migration.
+    pub to_pool: String,
+    /// Size of the volume, in bytes. Its holes are not copied.
+    pub size_bytes: u64,
+}
+
+impl From<v1::MovedDisk> for MovedDiskView {
+    fn from(disk: v1::MovedDisk) -> Self {
+        Self {
+            volume: disk.volume,
+            from_pool: disk.from_pool,
+            to_pool: disk.to_pool,
+            size_bytes: disk.size_bytes,
+        }
+    }
+}
+
+/// What the copy of a migration's disks took.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct DiskReceiptView {
+    /// Data sent, including the guest's writes meanwhile, in bytes. Not part of the receipt's `bytes`.
+    pub bytes: u64,
+    /// The part of the receipt's `total_ms` before the memory was sent, in milliseconds.
+    pub copy_ms: u64,
+}
+
 /// The progress of a running migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ProgressView {
@@ -151,6 +189,8 @@ pub struct ProgressView {
     pub streams: u32,
     /// Progress of each TCP stream; empty outside pre-copy.
     pub by_stream: Vec<StreamView>,
+    /// The copy of the disks, which precedes round 1; null if none moves.
+    pub disks: Option<BytesView>,
 }
 
 /// The progress of one TCP stream of a migration.
@@ -206,6 +246,7 @@ impl From<v1::Migration> for MigrationView {
             vm_uuid: some(migration.vm_uuid),
             from: migration.from,
             to: migration.to,
+            disks: migration.disks.into_iter().map(MovedDiskView::from).collect(),
             phase: phase.into(),
             ended_in: ended_in.map(MigrationPhase::from),
             reason: ReasonView::from_proto(migration.reason),
@@ -228,6 +269,10 @@ impl From<v1::Receipt> for ReceiptView {
             total_ms: receipt.total_ms,
             bytes: receipt.bytes,
             rounds: receipt.rounds,
+            disks: receipt.disks.map(|disks| DiskReceiptView {
+                bytes: disks.bytes,
+                copy_ms: disks.copy_ms,
+            }),
             blackout_us: BlackoutView {
                 pause: blackout.pause,
                 last_pages: blackout.last_pages,
@@ -272,6 +317,7 @@ impl From<v1::Progress> for ProgressView {
     fn from(progress: v1::Progress) -> Self {
         Self {
             round: progress.round,
+            disks: progress.disks.map(BytesView::from),
             bytes_sent: progress.bytes_sent,
             bytes_total: progress.bytes_total,
             bytes_remaining: progress.bytes_remaining,

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 pub struct ClusterPoolView {
     /// Name of the pool.
     pub name: String,
-    /// Whether several hosts have the pool. Otherwise its VMs can neither migrate nor fail over.
+    /// Whether several hosts have the pool. Otherwise its VMs cannot fail over, and a migration copies their disks.
     pub shared: bool,
     /// Names of the hosts that offer the pool, up or not.
     pub hosts: Vec<String>,
@@ -19,7 +19,7 @@ pub struct ClusterPoolView {
     pub unusable_hosts: Vec<String>,
     /// Size of the pool's file system, in bytes; null if no host that is up has reported it.
     pub size_bytes: Option<u64>,
-    /// Free space, in bytes, as the host with the least reports it; null if the size is.
+    /// Free space, in bytes, as the host with the least reports it; null if `size_bytes` is null.
     pub free_bytes: Option<u64>,
     /// Number of volumes in the pool.
     pub volumes: u64,

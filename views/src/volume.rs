@@ -176,6 +176,7 @@ view_enum! {
 impl From<v1::Volume> for VolumeView {
     fn from(volume: v1::Volume) -> Self {
         let v1::Volume {
+            unplaced: _,
             name,
             pool,
             size_bytes,

@@ -1,6 +1,7 @@
 //! Reads the VMM's configuration, and opens the devices that it names.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use drover_proto::{ApiError, Code, slots};
 pub use drover_vmm_config::*;
@@ -72,7 +73,17 @@ pub fn open_disk(disk: &DiskConfig, epoch: u64) -> Result<Disk, ApiError> {
     }
     let record = |fence: &FenceConfig| Some(Fence::open(fence.path.as_ref()?, token(fence)));
     let fence = disk.fence.as_ref().and_then(record).transpose()?;
-    Disk::on_file(FileDisk::open(path, read_only, fence)?, path, read_only, serial)
+    let file = FileDisk::open(disk.mirror_path.as_ref().unwrap_or(path), read_only, fence)?;
+    Disk::on_file(file, path, read_only, serial)
+}
+
+/// Opens the disks into which the source of a migration mirrors, with their slots. They are writable even if the guest's are not.
+pub fn open_mirror_targets(config: &Config) -> Result<Vec<(u32, Arc<Disk>)>, ApiError> {
+    let open = |disk: &DiskConfig| {
+        let (slot, path) = disk.slot.zip(disk.mirror_path.as_ref())?;
+        Some(Disk::open(path, false, "").map(|disk| (slot, Arc::new(disk))))
+    };
+    config.disks.iter().filter_map(open).collect()
 }
 
 /// Creates the specifications of the devices: opens the disks' files, and looks up the taps.

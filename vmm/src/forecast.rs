@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
+use drover_migration::bandwidth;
 use drover_migration::convergence::{Flush, Intent};
+use drover_migration::disks::SourceDisk;
 use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Threads, WorkingSet};
 use drover_migration::source;
 use drover_proto::ApiError;
@@ -12,7 +14,7 @@ use drover_proto::v1::{Forecast, ForecastRequest};
 
 use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
-use crate::machine::Machine;
+use crate::machine::{Machine, disks_in};
 use crate::memory::Memory;
 
 /// Times after the start at which the log is read: short enough to measure the rate of a fast writer, long enough to
@@ -80,5 +82,11 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
         costs: costs.with_measured_times(&options),
     };
     let intent = Intent::from_options(&options);
-    Ok(forecast::forecast(&input, &intent))
+    let mut forecast = forecast::forecast(&input, &intent);
+    let disks = disks_in(vm, &request.disk_slots)?;
+    forecast.disk_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
+    let disk_time = bandwidth::time(forecast.disk_bytes, forecast.bandwidth_bytes_per_s);
+    forecast.disk_ms = u64::try_from(disk_time.as_millis()).unwrap_or(u64::MAX);
+    forecast.total_ms = forecast.total_ms.saturating_add(forecast.disk_ms);
+    Ok(forecast)
 }

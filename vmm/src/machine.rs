@@ -13,6 +13,7 @@ mod connect;
 mod hotplug;
 mod incoming;
 mod migration;
+mod moving_disks;
 mod outgoing;
 mod screen;
 mod snapshot_engine;
@@ -32,6 +33,7 @@ use tokio::sync::watch;
 use tracing::{error, info};
 
 use self::migration::{Migration, migration_number};
+pub(crate) use self::moving_disks::disks_in;
 use crate::config::Config;
 use crate::devices::console::Console;
 use crate::devices::gate::LimitHolder;
@@ -166,8 +168,8 @@ impl Machine {
             spawn("watch", Arc::downgrade(&machine), watch_loop)?;
         }
         let failed = machine.core().reason.is_some();
-        if let Some(listener) = opened.listener.filter(|_| !failed) {
-            machine.start_incoming(listener)?;
+        if let Some(resources) = opened.incoming.filter(|_| !failed) {
+            machine.start_incoming(resources)?;
         }
         Ok(machine)
     }

@@ -4,6 +4,7 @@
 //! permissions. The exception is a target's host certificate, which is read immediately.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use drover_migration::transport::{Listener, LocalListener};
 use drover_pki::Credentials;
@@ -15,9 +16,28 @@ use crate::boot::{Images, firmware};
 use crate::caps;
 use crate::config::{self, Config, Incoming};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
+use crate::devices::virtio::blk::disk::Disk;
 use crate::snapshot;
 use crate::uffd::Uffd;
 use crate::vm::Shape;
+
+/// What the target of a migration receives with.
+#[derive(Debug)]
+pub struct IncomingResources {
+    /// Its listener.
+    pub listener: IncomingListener,
+    /// The disks that move with the VM, with their slots.
+    pub disks: Vec<(u32, Arc<Disk>)>,
+}
+
+impl IncomingResources {
+    fn open(config: &Config, incoming: &Incoming) -> Result<Self, ApiError> {
+        Ok(Self {
+            disks: config::open_mirror_targets(config)?,
+            listener: IncomingListener::open(config, incoming)?,
+        })
+    }
+}
 
 /// The listener of a target, with its other resources.
 #[derive(Debug)]
@@ -123,8 +143,8 @@ impl VmResources {
 pub struct OpenedResources {
     /// The VM's resources.
     pub resources: Result<VmResources, ApiError>,
-    /// The listener, for a target.
-    pub listener: Option<Result<IncomingListener, ApiError>>,
+    /// For a target.
+    pub incoming: Option<Result<IncomingResources, ApiError>>,
 }
 
 impl OpenedResources {
@@ -134,7 +154,7 @@ impl OpenedResources {
         // A VM that cannot be built does not listen for its source.
         let incoming = config.incoming.as_ref().filter(|_| resources.is_ok());
         Self {
-            listener: incoming.map(|incoming| IncomingListener::open(config, incoming)),
+            incoming: incoming.map(|incoming| IncomingResources::open(config, incoming)),
             resources,
         }
     }

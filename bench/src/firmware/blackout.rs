@@ -192,6 +192,7 @@ impl Agent<'_> {
         let mut target = self.launch(target_epoch, incoming)?;
         let listening = |info: VmmInfo| Some(info.listen_addr).filter(|address| !address.is_empty());
         let request = StartOutgoingRequest {
+            disk_slots: Vec::new(),
             migration: migration.to_owned(),
             target_addr: await_info(&mut target, listening)?,
             target_host: host(target_epoch).to_owned(),

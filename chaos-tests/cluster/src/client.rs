@@ -313,7 +313,8 @@ impl Client {
         })
     }
 
-    fn create(&self, volume: Volume) -> Result<Volume, ApiError> {
+    /// Creates this volume.
+    pub fn create(&self, volume: Volume) -> Result<Volume, ApiError> {
         let request = CreateVolumeRequest {
             request_id: request_id(),
             volume: Some(volume),
@@ -592,7 +593,7 @@ impl Client {
             vm: vm.to_owned(),
             to: to.to_owned(),
             options: Some(options),
-            upgrade: false,
+            ..MigrateVmRequest::default()
         };
         self.call(&request, |mut client, request| async move {
             client.migrate_vm(request).await
@@ -624,7 +625,7 @@ impl Client {
             vm: vm.to_owned(),
             to: to.to_owned(),
             options: Some(options),
-            upgrade: false,
+            ..MigrateVmRequest::default()
         };
         self.call(&request, |mut client, request| async move {
             client.forecast_migration(request).await

@@ -179,6 +179,8 @@ pub struct Disk {
     key: String,
     /// `None` for an export, which has no locks.
     file: Option<PathBuf>,
+    /// The name of `file` until the hand-over, if a migration brings it.
+    mirror: Option<PathBuf>,
     writable: bool,
     /// Where the token is stored, and this VMM's token.
     fence: Option<(String, Token)>,
@@ -195,6 +197,7 @@ impl Disk {
             vmm,
             key: key_of(&config.path),
             file: config.export()?.is_none().then(|| config.path.clone()),
+            mirror: config.mirror_path.clone(),
             writable: !config.read_only,
             fence,
         })
@@ -205,11 +208,25 @@ impl Disk {
         self.writable.then_some(self.key.as_str())
     }
 
+    /// For the source of a migration: the content, and its version that the mirror has sent.
+    pub fn version(&self) -> (String, u64) {
+        let version = storage().versions.get(&self.key).copied();
+        (self.key.clone(), version.unwrap_or_default())
+    }
+
+    /// For the target: if the disk moves, it is a copy of this version.
+    pub fn note_mirrored(&self, original: (String, u64)) {
+        if self.mirror.is_some() {
+            storage().copies.insert(self.key.clone(), original);
+        }
+    }
+
     /// Its size now. Fails if it does not exist.
     pub fn bytes(&self) -> Result<u64, ApiError> {
         match &self.file {
             None => look_at_export(&self.key).map(|export| export.size_bytes),
             Some(file) => fs::metadata(file)
+                .or_else(|error| self.mirror.as_ref().map_or(Err(error), fs::metadata))
                 .map(|metadata| metadata.len())
                 .map_err(|error| unusable(&self.key, &error.to_string())),
         }
@@ -250,6 +267,11 @@ impl Disk {
         if self.writable {
             storage.writers.insert(self.key.clone(), guest);
             *storage.versions.entry(self.key.clone()).or_default() += 1;
+        }
+        if self.mirror.as_ref().is_some_and(|temporary| temporary.exists()) {
+            drop(storage);
+            let message = format!("{} is used, but has only its temporary name", self.key);
+            return Ok(());
         }
         if let Some((original, copied)) = storage.copies.remove(&self.key)
             && storage.versions.get(&original).is_some_and(|now| *now != copied)

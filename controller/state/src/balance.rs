@@ -8,6 +8,7 @@ use drover_proto::v1::{BalanceMove, BalancePlan, HostState, Vm, VmState};
 
 use crate::admission::assign_to;
 use crate::affinity::broken_rules;
+use crate::local_pools::has_local_disks;
 use crate::placement;
 use crate::purpose::Purpose;
 use crate::state::{State, host_of, is_committed, spec_of};
@@ -90,6 +91,7 @@ fn best_move(state: &State, now_ms: u64) -> Option<BalanceMove> {
             && vm.snapshot.is_empty()
             && spec_of(vm).host.is_empty()
             && host_of(vm) == from
+            && !has_local_disks(state, spec_of(vm))
             && now_ms.saturating_sub(moved_ms) >= MOVE_COOLDOWN_MS
     };
     let mut found: Option<(u64, BalanceMove)> = None;
@@ -154,6 +156,7 @@ fn rule_fix(state: &State, now_ms: u64) -> Option<BalanceMove> {
         !spec_of(vm).rules.is_empty()
             && spec_of(vm).host.is_empty()
             && vm.snapshot.is_empty()
+            && !has_local_disks(state, spec_of(vm))
             && vm.state() == VmState::Running
             && vm.desired_running
             && vm.migration.is_empty()

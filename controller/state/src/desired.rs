@@ -49,7 +49,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
                 role: VmRole::Incoming.into(),
                 migration: Some(migration.clone()),
                 started_by_migration: String::new(),
-                volumes: volumes_of(state, vm),
+                volumes: volumes_of(state, vm).into_iter().map(after_move).collect(),
                 networks: networks_of(state, vm),
                 device_model,
                 optional_cpu_features: vm.optional_cpu_features.clone(),
@@ -158,6 +158,11 @@ fn volumes_of(state: &State, vm: &Vm) -> Vec<Volume> {
         .iter()
         .filter_map(|disk| snapshots::volume_for_run(state, vm, &disk.volume))
         .collect()
+}
+
+/// The volume as the target of a migration gets it.
+fn after_move(volume: Volume) -> Volume {
+    volume.move_target().unwrap_or(volume)
 }
 
 /// The networks of the VM's NICs, in order.

@@ -126,10 +126,14 @@ impl MigrationSpeed {
     }
 }
 
-/// Duration of a migration in ms, and the blackout in µs.
+/// Duration of a migration without its disks in ms, and the blackout in µs.
 fn took(migration: &Migration) -> Option<(u64, u64)> {
     let receipt = migration.receipt.as_ref()?;
-    Some((receipt.total_ms.max(1), receipt.blackout_us?.total))
+    let copy_ms = receipt.disks.map_or(0, |disks| disks.copy_ms);
+    Some((
+        receipt.total_ms.saturating_sub(copy_ms).max(1),
+        receipt.blackout_us?.total,
+    ))
 }
 
 /// Plans a drain: target, obstacle and estimated duration of each VM.
@@ -182,6 +186,10 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             );
             plan.times_assumed |= expected.is_none();
             (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);
+            planned.disk_bytes = found.disks.iter().map(|disk| disk.size_bytes).sum();
+            // The state does not know how much of a thin volume is used, nor how fast the pools are.
+            plan.times_assumed |= planned.disk_bytes > 0;
+            planned.expected_ms += (planned.disk_bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S;
             assign_to(&mut later, &spec.name, &found.to);
             planned.to = found.to;
         }

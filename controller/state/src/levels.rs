@@ -103,7 +103,7 @@ pub const IDENTITIES: u32 = 2;
 /// Boot modes, the UEFI variables, the boot order and the CD-ROM drive.
 pub const FIRMWARE: u32 = drover_proto::boot::FEATURE_LEVEL;
 
-/// Volumes move between pools.
+/// Volumes move between pools, and hosts have pools of their own.
 pub const VOLUME_MOVES: u32 = 2;
 
 /// The labels of a host change in one command with its BMC.
@@ -115,7 +115,8 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::RaiseFeatureLevel(raise) => raise.level,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::uses_boot_options) => FIRMWARE,
         Kind::RegisterHost(spec) if spec.supports_firmware || !spec.firmware.is_empty() => FIRMWARE,
-        Kind::RegisterHost(spec) if spec.supports_volume_moves => VOLUME_MOVES,
+        Kind::RegisterHost(spec) if spec.supports_volume_moves || !spec.local_pool.is_empty() => VOLUME_MOVES,
+        Kind::PlanMigration(plan) if plan.move_disks || !plan.pool.is_empty() => VOLUME_MOVES,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
         {

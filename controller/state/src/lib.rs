@@ -39,6 +39,8 @@ mod images;
 mod labels;
 pub mod levels;
 pub mod limits;
+mod local_pools;
+mod moving_disks;
 mod networks;
 pub mod placement;
 mod power;

@@ -10,15 +10,16 @@
 
 use std::cmp::Reverse;
 
-use drover_proto::v1::{Cordon, Host, HostCapacity, HostFit, PlacementExplanation, Vm, VmSpec};
+use drover_proto::v1::{Cordon, Host, HostCapacity, HostFit, MovedDisk, PlacementExplanation, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::affinity::{Rules, broken_rules};
 use crate::cpu::check_cpu;
-use crate::fields::{quoted, truncate};
+use crate::fields::{listed, quoted, truncate};
 use crate::hosts::{host_name, is_drained};
 use crate::images::check_images;
 use crate::limits::{HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX};
+use crate::moving_disks::{Selection, moving_disks};
 pub use crate::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
 use crate::{boot, networks, snapshots, volumes};
@@ -195,7 +196,10 @@ fn evaluate_host(
     if !matches!(purpose, Purpose::Restore { .. }) {
         check_images(state, spec, host)?;
     }
-    volumes::check_pools(state, spec, host)?;
+    match purpose {
+        Purpose::Migrate { from } => drop(moving_disks(state, spec, (from, host), Selection::Local)?),
+        _ => volumes::check_pools(state, spec, host)?,
+    }
     networks::check_networks(state, spec, host)?;
     check_cpu(state, spec, purpose, host)?;
     check_device_model(state, spec, purpose, host)?;
@@ -315,8 +319,8 @@ fn check_capacity(spec: &VmSpec, host: &Host, usage: Usage) -> Result<Score, Api
 pub(crate) fn target_checks(
     state: &State,
     spec: &VmSpec,
-    from: &str,
-    host: &Host,
+    (from, host): (&str, &Host),
+    disks: &Result<Vec<MovedDisk>, ApiError>,
 ) -> Vec<(&'static str, Result<String, ApiError>)> {
     let usage = state.usages().get(host_name(host)).copied().unwrap_or_default();
     let purpose = Purpose::Migrate { from };
@@ -343,11 +347,7 @@ pub(crate) fn target_checks(
         ),
     ];
     if !spec.disks.is_empty() {
-        let has_pools = volumes::check_pools(state, spec, host);
-        checks.push((
-            "pools",
-            has_pools.map(|()| "has the pools of all volumes".to_owned()),
-        ));
+        checks.push(("pools", disks.clone().map(|disks| describe(&disks))));
     }
     if !spec.cdrom.is_empty() {
         let has_cd = boot::check_cd(state, spec, purpose, host);
@@ -371,6 +371,14 @@ pub(crate) fn target_checks(
         checks.push(("rules", met.map(|_| "meets the placement rules".to_owned())));
     }
     checks
+}
+
+fn describe(moved: &[MovedDisk]) -> String {
+    let Some(first) = moved.first() else {
+        return "has the pools of all volumes".to_owned();
+    };
+    let volumes: Vec<String> = moved.iter().map(|disk| disk.volume.clone()).collect();
+    format!("takes {} into pool {}", listed(&volumes), first.to_pool)
 }
 
 /// Scores every host for the VM, or explains why it is not suitable.

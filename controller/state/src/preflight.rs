@@ -4,11 +4,13 @@
 //! A plan is refused with the first failed check; the dry run lists all. Problems that the two VMMs find later are not
 //! covered.
 
-use drover_proto::v1::{Host, MigrationOptions, PlanMigration, Vm, VmState};
+use drover_proto::v1::{Host, MigrationOptions, MovedDisk, PlanMigration, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
+use crate::hosts::has_pool;
 use crate::levels::QUARANTINED_TARGETS;
+use crate::moving_disks::{Selection, moving_disks};
 use crate::purpose::Purpose;
 use crate::state::{State, commit_us, host_of, pause_us, spec_of, state_us};
 use crate::vm_checks::{check_no_snapshot, wrong_vm_state};
@@ -37,6 +39,8 @@ pub struct Preflight {
     pub to: String,
     /// The options with the cluster's defaults; unchanged if they are invalid.
     pub options: MigrationOptions,
+    /// The disks that move with the VM.
+    pub disks: Vec<MovedDisk>,
     /// The checks.
     pub checks: Vec<PreflightCheck>,
     /// How long the guest has no network after the migration, because of a bridge with a spanning tree, seconds.
@@ -73,6 +77,24 @@ impl Preflight {
 /// # Errors
 /// `vm_not_found`
 pub fn preflight(state: &State, plan: &PlanMigration) -> Result<Preflight, ApiError> {
+    preflight_with(state, plan, selection_of(plan))
+}
+
+/// The disks that the plan allows to move.
+pub(crate) fn selection_of(plan: &PlanMigration) -> Selection<'_> {
+    match plan.pool.as_str() {
+        "" if plan.move_disks && !plan.to.is_empty() => Selection::Unreachable,
+        "" => Selection::Local,
+        pool => Selection::Into(pool),
+    }
+}
+
+/// [`preflight`] with these disks instead of the plan's.
+pub(crate) fn preflight_with(
+    state: &State,
+    plan: &PlanMigration,
+    disks: Selection<'_>,
+) -> Result<Preflight, ApiError> {
     let vm = state.vm(&plan.vm).ok_or_else(|| {
         ApiError::new(Code::VmNotFound, format!("VM {} not found", quoted(&plan.vm))).field("vm")
     })?;
@@ -94,6 +116,7 @@ pub fn preflight(state: &State, plan: &PlanMigration) -> Result<Preflight, ApiEr
             Ok(options) => *options,
             Err(_) => plan.options.unwrap_or_default(),
         },
+        disks: Vec::new(),
         checks: Vec::new(),
         network_delay_s: 0,
     };
@@ -104,12 +127,21 @@ pub fn preflight(state: &State, plan: &PlanMigration) -> Result<Preflight, ApiEr
         found.add("snapshot", Err(taken));
     }
     found.add("state", check_running(vm, &plan.vm));
-    if plan.upgrade {
+    if let Selection::Into(pool) = disks
+        && !state.hosts().any(|host| has_pool(host, pool))
+    {
+        let message = format!("no host has a pool {}; see `ctl pool list`", quoted(pool));
+        found.add(
+            "pools",
+            Err(ApiError::new(Code::PoolNotFound, message).field("pool")),
+        );
+    } else if plan.upgrade {
         check_upgrade(state, vm, &plan.vm, &mut found);
+        check_disks_of_upgrade(state, vm, disks, &mut found);
     } else if plan.to.is_empty() {
-        select_target(state, vm, &mut found);
+        select_target(state, vm, disks, &mut found);
     } else {
-        check_target(state, vm, &plan.vm, &mut found);
+        check_target(state, vm, &plan.vm, disks, &mut found);
     }
     check_post_copy(state, &mut found);
     if !plan.upgrade {
@@ -157,19 +189,62 @@ fn check_running(vm: &Vm, name: &str) -> Result<String, ApiError> {
 }
 
 /// No target was given: selects the best one.
-fn select_target(state: &State, vm: &Vm, found: &mut Preflight) {
+fn select_target(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
     let from = found.from.clone();
-    match placement::select_host(state, spec_of(vm), Purpose::Migrate { from: &from }) {
+    let has_wanted_pool = |name: &str| match disks {
+        Selection::Into(pool) => state.host(name).is_some_and(|host| has_pool(host, pool)),
+        _ => true,
+    };
+    let purpose = Purpose::Migrate { from: &from };
+    let selected =
+        placement::select_host_among(state, spec_of(vm), purpose, has_wanted_pool).and_then(|to| {
+            let message = "no suitable host has the requested pool; see `ctl pool list`, or name a host";
+            to.ok_or_else(|| ApiError::new(Code::NoHostFits, message))
+        });
+    match selected {
         Ok(to) => {
             found.add("target", Ok(format!("{to} is the best suitable host")));
             if let Some(host) = state.host(&to) {
-                for (check, outcome) in placement::target_checks(state, spec_of(vm), &from, host) {
+                for (check, outcome) in target_checks(state, vm, host, disks, found) {
                     found.add(check, outcome.map(|good| format!("{to}: {good}")));
                 }
             }
             found.to = to;
         }
         Err(fault) => found.add("target", Err(fault.field("to"))),
+    }
+}
+
+/// [`placement::target_checks`]; notes the disks that move.
+fn target_checks(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    disks: Selection<'_>,
+    found: &mut Preflight,
+) -> Vec<(&'static str, Result<String, ApiError>)> {
+    let route = (host_of(vm), host);
+    let disks = moving_disks(state, spec_of(vm), route, disks);
+    let checks = placement::target_checks(state, spec_of(vm), route, &disks);
+    found.disks = disks.unwrap_or_default();
+    checks
+}
+
+/// An upgrade moves disks only on request.
+fn check_disks_of_upgrade(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
+    let (from, is_requested) = (
+        host_of(vm),
+        matches!(disks, Selection::Into(_) | Selection::Volume(..)),
+    );
+    let Some(host) = state.host(from).filter(|_| is_requested) else {
+        return;
+    };
+    match moving_disks(state, spec_of(vm), (from, host), disks) {
+        Ok(disks) => found.disks = disks,
+        Err(fault) => {
+            let message = format!("{} runs on {from}: {}", spec_of(vm).name, fault.message);
+            found.add("pools", Err(ApiError::new(fault.code, message).field("pool")));
+        }
     }
 }
 
@@ -229,7 +304,7 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
 }
 
 /// A target was given: checks everything about it.
-fn check_target(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
+fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found: &mut Preflight) {
     let (from, to) = (found.from.clone(), found.to.clone());
     let refused = |code, message: String| Err(ApiError::new(code, message).field("to"));
     let Some(host) = state.host(&to) else {
@@ -259,7 +334,7 @@ fn check_target(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
         let message = format!("{to}: {}", placement::quarantine_message(&to));
         found.add("host_up", refused(Code::NoHostFits, message));
     }
-    for (check, outcome) in placement::target_checks(state, spec_of(vm), &from, host) {
+    for (check, outcome) in target_checks(state, vm, host, disks, found) {
         let outcome = match outcome {
             Ok(good) => Ok(format!("{to}: {good}")),
             Err(fault) => refused(

@@ -280,6 +280,14 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
         ));
     }
     host_lists(&spec)?;
+    let own = drover_proto::pool_mark::local_pool_name(&spec.name);
+    if !spec.local_pool.is_empty() && spec.local_pool != own {
+        let message = format!(
+            "spec.local_pool must be {own} or empty, got {}",
+            quoted(&spec.local_pool)
+        );
+        return Err(invalid("spec.local_pool", message));
+    }
     networks::check_host(&mut spec)?;
     spec.vmm = spec.vmm.as_ref().map(vmm_build);
     spec.post_copy = spec.post_copy.chars().take(POST_COPY_CHARS_MAX).collect();

@@ -1,7 +1,7 @@
 //! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the entries are in
-//! `apply::volume_moves`.
+//! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
-use drover_proto::v1::{Host, HostState, Vm, Volume};
+use drover_proto::v1::{Host, HostState, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, invalid, listed, quoted};
@@ -22,14 +22,14 @@ impl State {
 
     /// The host that copies a moving volume. Another one takes over if it goes down.
     pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
-        let to = &volume.moving.as_ref()?.pool;
+        let to = copied_to(volume)?;
         let mut hosts = self.hosts_with_pools(&volume.pool, to);
         hosts.find(|host| supports_moves(host)).map(host_name)
     }
 
     /// Why a move waits for a host; `None` if it does not.
     pub(crate) fn move_pending_reason(&self, volume: &Volume) -> Option<String> {
-        let to = &volume.moving.as_ref()?.pool;
+        let to = copied_to(volume)?;
         self.move_host(volume).is_none().then(|| no_host(volume, to))
     }
 
@@ -40,7 +40,16 @@ impl State {
     }
 }
 
-fn supports_moves(host: &Host) -> bool {
+/// The pool into which a host must copy the volume; `None` if it does not move, or moves with a migration.
+fn copied_to(volume: &Volume) -> Option<&str> {
+    let moving = volume
+        .moving
+        .as_ref()
+        .filter(|moving| moving.migration.is_empty());
+    moving.map(|moving| moving.pool.as_str())
+}
+
+pub(crate) fn supports_moves(host: &Host) -> bool {
     host.spec.as_ref().is_some_and(|spec| spec.supports_volume_moves)
 }
 
@@ -63,8 +72,13 @@ pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiEr
     Err(ApiError::new(Code::VolumeMoving, message).field(field))
 }
 
-/// Whether the volume may move to the pool `to`.
-pub(crate) fn check_move(state: &State, volume: &Volume, to: &str) -> Result<(), ApiError> {
+/// Whether the volume may move to the pool `to`. Returns the VM that runs with it, if there is one: then a migration must move
+/// it, which has further checks.
+pub(crate) fn check_move<'a>(
+    state: &'a State,
+    volume: &Volume,
+    to: &str,
+) -> Result<Option<&'a Vm>, ApiError> {
     let name = &volume.name;
     fields::name("pool", to)?;
     if volume.is_on_export() {
@@ -82,12 +96,15 @@ pub(crate) fn check_move(state: &State, volume: &Volume, to: &str) -> Result<(),
         let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
         return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
     }
-    check_idle(state, name)?;
+    if let Some(vm) = users(state, name).find(|vm| vm.state() == VmState::Running) {
+        return Ok(Some(vm));
+    }
+    check_unused_by_others(state, name, "")?;
     check_no_snapshots(state, volume)?;
     let hosts: Vec<&Host> = state.hosts_with_pools(&volume.pool, to).collect();
     if hosts.is_empty() {
         let message = format!(
-            "{}; add one of the pools to a host of the other",
+            "{}; add one of the pools to a host of the other, or start the volume's VM and migrate that",
             no_host(volume, to)
         );
         return Err(ApiError::new(Code::NoHostFits, message).field("pool"));
@@ -99,22 +116,25 @@ pub(crate) fn check_move(state: &State, volume: &Volume, to: &str) -> Result<(),
         );
         return Err(ApiError::new(Code::ProtocolVersion, message).field("pool"));
     }
-    Ok(())
+    Ok(None)
 }
 
-/// Refuses a volume whose file a VMM may have open. Readers count, because the old file is removed.
-fn check_idle(state: &State, name: &str) -> Result<(), ApiError> {
-    let has = |vm: &&Vm| {
-        specs_of(vm)
-            .flat_map(|spec| &spec.disks)
-            .any(|disk| disk.volume == name)
-    };
-    for vm in state.vms().filter(has) {
+fn users<'a>(state: &'a State, name: &str) -> impl Iterator<Item = &'a Vm> {
+    state.vms().filter(move |vm| {
+        let mut disks = specs_of(vm).flat_map(|spec| &spec.disks);
+        disks.any(|disk| disk.volume == name)
+    })
+}
+
+/// Refuses a volume whose file the VMM of another VM than `except` may have open. Readers count, because the old file is
+/// removed.
+pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) -> Result<(), ApiError> {
+    for vm in users(state, name).filter(|vm| spec_of(vm).name != except) {
         check_no_restore("name", vm)?;
         // A VM that is known only from a backup may run on a host that has not reported.
         if occupies(vm) || vm.adoptable_epoch != 0 {
             let message = format!(
-                "VM {0} may be running with volume {name}; only volumes of stopped VMs can move: run `ctl vm shutdown {0}` first",
+                "VM {0} may be running with volume {name}, which can move only while at most one VM runs with it: wait, or run `ctl vm shutdown {0}`",
                 spec_of(vm).name
             );
             return Err(ApiError::new(Code::VolumeInUse, message).field("name"));
@@ -124,7 +144,7 @@ fn check_idle(state: &State, name: &str) -> Result<(), ApiError> {
 }
 
 /// Snapshots stay in their pool, and could not be restored into the moved volume.
-fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
+pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
     let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
     let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
     let snapshots: Vec<String> = snapshots

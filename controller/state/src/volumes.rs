@@ -14,6 +14,7 @@ use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
+use crate::local_pools::local_pool;
 use crate::state::{State, spec_of, specs_of};
 use crate::volume_moves::check_not_moving;
 
@@ -120,7 +121,11 @@ pub fn is_importing(volume: &Volume) -> bool {
 
 /// The content that a host is to fill for the volume: from an image, or as the copy of a move.
 pub fn content_to_fill(volume: &Volume) -> Option<u64> {
-    let moving = volume.moving.as_ref().map(|moving| moving.content_id);
+    let moving = volume
+        .moving
+        .as_ref()
+        .filter(|moving| moving.migration.is_empty());
+    let moving = moving.map(|moving| moving.content_id);
     moving.or(is_importing(volume).then_some(volume.content_id))
 }
 
@@ -242,21 +247,24 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
 /// # Errors
 /// `pool_not_found`, or that of [`check_nbd_support`].
 pub(crate) fn check_pools(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
-    for volume in spec.disks.iter().filter_map(|disk| state.volume(&disk.volume)) {
-        if volume.is_on_export() {
-            check_nbd_support(host)?;
-            continue;
-        }
-        if !has_pool(host, &volume.pool) {
-            let message = format!(
-                "pool {} missing, which contains volume {}",
-                quoted(&volume.pool),
-                volume.name
-            );
-            return Err(ApiError::new(Code::PoolNotFound, message));
-        }
+    let mut volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    volumes.try_for_each(|volume| check_pool_of(volume, host))
+}
+
+/// [`check_pools`] for one volume.
+pub(crate) fn check_pool_of(volume: &Volume, host: &Host) -> Result<(), ApiError> {
+    if volume.is_on_export() {
+        return check_nbd_support(host);
     }
-    Ok(())
+    if has_pool(host, &volume.pool) || (volume.unplaced && local_pool(host).is_some()) {
+        return Ok(());
+    }
+    let message = format!(
+        "pool {} missing, which contains volume {}",
+        quoted(&volume.pool),
+        volume.name
+    );
+    Err(ApiError::new(Code::PoolNotFound, message))
 }
 
 /// Whether the host supports volumes on NBD exports. The message continues after the host's name.

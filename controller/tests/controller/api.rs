@@ -128,6 +128,7 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
     );
 
     let commit = v1::CommitHandoverRequest {
+        stored_disks: 0,
         host: "host2".into(),
         migration: "m1".into(),
         vm: "vm1".into(),
@@ -749,6 +750,7 @@ async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migr
     client.create_vm(request).await.unwrap();
     desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
     let dry_run = |to: &str| v1::MigrateVmRequest {
+        pool: String::new(),
         request_id: "r1".into(),
         vm: "vm1".into(),
         to: to.into(),

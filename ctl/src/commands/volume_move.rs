@@ -13,7 +13,7 @@ use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 pub struct MoveArgs {
     /// Name of the volume
     pub volume: String,
-    /// Target pool; one host must have both pools (see `ctl pool list`)
+    /// Target pool; the host of a running VM, or else any host, must have both pools (see `ctl pool list`)
     #[arg(long, required_unless_present = "cancel")]
     pub pool: Option<String>,
     /// Cancel the move that is in progress
@@ -106,13 +106,12 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     }
 }
 
-/// The move was accepted, so errors do not matter here.
-async fn warn_if_local(session: &Session, name: &str) {
+/// The move or migration was accepted, so errors do not matter here.
+pub async fn warn_if_local(session: &Session, name: &str) {
     let pools = pool::list(session).await.unwrap_or_default();
     if pools.iter().any(|pool| pool.name == name && !pool.shared) {
-        let warning = format!(
-            "warning: only one host has pool {name}; a VM with a volume there can neither migrate nor fail over"
-        );
+        let warning =
+            format!("warning: only one host has pool {name}; a VM with a volume there cannot fail over");
         session.out.note(&warning);
     }
 }

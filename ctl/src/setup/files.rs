@@ -376,8 +376,15 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         make_dir(folder, 0o755)?;
     }
     give_to(&machine.user, IMAGES_DIR)?;
+    let local_pool = machine.pools.is_empty().then(|| format!("{DATA_DIR}/pool"));
+    if let Some(folder) = &local_pool {
+        make_dir(folder, 0o755)?;
+        give_to(&machine.user, folder)?;
+        let name = drover_proto::pool_mark::local_pool_name(&machine.name);
+        crate::commands::pool::init(Path::new(folder), &name, &cluster.cluster_id)?;
+    }
     let mut unit = "[Service]\n".to_owned();
-    for folder in machine.pools.values() {
+    for folder in machine.pools.values().chain(&local_pool) {
         // With `-` the agent also starts while the storage is away.
         unit += &format!("ReadWritePaths=\"-{}\"\n", folder.replace('%', "%%"));
     }
@@ -387,7 +394,7 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         .bridges
         .iter()
         .map(|(network, bridge)| (network, json!({ "bridge": bridge })));
-    let config = json!({
+    let mut config = json!({
         "cluster_id": cluster.cluster_id,
         "name": machine.name,
         "data_dir": format!("{DATA_DIR}/agent"),
@@ -401,6 +408,9 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         "networks": {"bridges": bridges.collect::<BTreeMap<_, _>>(), "vxlan": {"address": machine.address}},
         "tls": tls,
     });
+    if let Some(folder) = local_pool {
+        config["local_pool"] = folder.into();
+    }
     put(AGENT_FILE, 0o644, &format!("{config:#}\n"))
 }
 

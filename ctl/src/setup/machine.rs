@@ -35,7 +35,7 @@ pub struct MachineArgs {
     /// Address at which the other machines reach this one [default: detected from the routing table]
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
-    /// Shared storage for volumes, e.g. default=/mnt/shared; can be repeated
+    /// Shared storage for volumes, e.g. default=/mnt/shared; can be repeated [default: a pool on this machine's disk]
     #[arg(long = "pool", value_name = "NAME=FOLDER", value_parser = parse_pair)]
     pub pools: Vec<(String, String)>,
     /// Existing bridge for a VM network, e.g. lan=br0; can be repeated
@@ -129,6 +129,11 @@ impl Machine {
             vmm,
             user,
         };
+        if machine.vmm.is_some() && machine.pools.is_empty() {
+            parse_name(&drover_proto::pool_mark::local_pool_name(&machine.name)).map_err(|_| {
+                CliError::usage("--name: a host without --pool can have a name of at most 57 characters")
+            })?;
+        }
         machine.check_ports()?;
         Ok(machine)
     }

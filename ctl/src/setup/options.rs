@@ -37,7 +37,7 @@ impl HostOptions {
     /// The command that gives a machine these, and the other pools and bridges of `hosts`.
     pub fn join_command(mut self, token: &str, hosts: &[Host]) -> String {
         for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
-            for pool in &spec.pools {
+            for pool in spec.pools.iter().filter(|pool| **pool != spec.local_pool) {
                 self.pools
                     .entry(pool.clone())
                     .or_insert_with(|| FOLDER.to_owned());

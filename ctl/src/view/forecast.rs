@@ -87,6 +87,10 @@ fn course(forecast: &ForecastView) -> Vec<(&'static str, String)> {
         ),
         ("blackout", micros(forecast.blackout_us)),
     ];
+    if forecast.disk_bytes > 0 {
+        let disks = format!("{} in {}", bytes(forecast.disk_bytes), millis(forecast.disk_ms));
+        fields.push(("disks", disks));
+    }
     if let Some(reason) = &forecast.reason {
         fields.push(("reason", reason.line()));
     }

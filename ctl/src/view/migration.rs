@@ -137,7 +137,15 @@ impl Detailed for MigrationView {
             fields
                 .extend(streams.map(|stream| ("  stream", format!("{}: {}", stream.number, stream.line()))));
         }
+        for disk in &self.disks {
+            let way = format!("{}: pool {} -> {}", disk.volume, disk.from_pool, disk.to_pool);
+            fields.push(("disk", way));
+        }
         if let Some(receipt) = &self.receipt {
+            if let Some(disks) = receipt.disks {
+                let sent = format!("{} in {}", bytes(disks.bytes), millis(disks.copy_ms));
+                fields.push(("disks sent", sent));
+            }
             let blackout = &receipt.blackout_us;
             fields.extend([
                 ("total", millis(receipt.total_ms)),

@@ -4,7 +4,7 @@
 use drover_proto::{ApiError, Code};
 use prost::Message as _;
 
-use super::{Kind, bad_frame};
+use super::{DiskMessage, Kind, bad_frame};
 
 /// One region of guest memory.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -328,6 +328,8 @@ pub enum Message {
     PageAnswer(PageAnswer),
     /// Target: it has all pages.
     Complete(Complete),
+    /// Either side of the disk connection.
+    Disk(DiskMessage),
 }
 
 impl Message {
@@ -348,6 +350,7 @@ impl Message {
             Self::PageRequest(_) => Kind::PageRequest,
             Self::PageAnswer(_) => Kind::PageAnswer,
             Self::Complete(_) => Kind::Complete,
+            Self::Disk(_) => Kind::Disk,
         }
     }
 
@@ -367,6 +370,7 @@ impl Message {
             Kind::PageRequest => PageRequest::decode(payload).map(Self::PageRequest),
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),
             Kind::Complete => Complete::decode(payload).map(Self::Complete),
+            Kind::Disk => DiskMessage::decode(payload).map(Self::Disk),
             Kind::Pages
             | Kind::PagesWithoutCrc
             | Kind::PageList

@@ -19,6 +19,7 @@
 //! frame is allowed at its position is checked by the protocols of source and target.
 
 mod batch;
+mod disks;
 mod encoded;
 mod messages;
 mod page_list;
@@ -29,6 +30,7 @@ use prost::Message as _;
 
 pub use crate::pages::Run;
 pub use batch::Batch;
+pub use disks::{DiskBody, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, OfferedDisk};
 pub use encoded::{CompressedPages, Deltas};
 pub(crate) use messages::truncated;
 pub use messages::{
@@ -100,10 +102,12 @@ pub enum Kind {
     Deltas = 21,
     /// Source: pages whose content follows the frame. Only on a page stream, and if the target supports it.
     PageList = 22,
+    /// Either side, only on the disk connection.
+    Disk = 30,
 }
 
 impl Kind {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -124,6 +128,7 @@ impl Kind {
         Self::CompressedPages,
         Self::Deltas,
         Self::PageList,
+        Self::Disk,
     ];
 
     fn from_wire(byte: u8) -> Option<Self> {
@@ -301,6 +306,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::PageRequest(body) => body.encode(out).expect(full),
         Message::PageAnswer(body) => body.encode(out).expect(full),
         Message::Complete(body) => body.encode(out).expect(full),
+        Message::Disk(body) => body.encode(out).expect(full),
     }
     seal(out, message.kind(), sequence)
 }

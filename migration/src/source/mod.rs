@@ -28,7 +28,7 @@ pub use protocol::SourceProtocol;
 
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
-use page_sender::{Job, PageSender, RateLimiter};
+use page_sender::{Job, PageSender};
 use sender_pool::SenderPool;
 use stream_stats::AllStreamStats;
 
@@ -120,11 +120,11 @@ pub fn run<S: Stream>(
         Err(fault) => return Outcome::FailedRunning(fault),
     };
     let regions = RegionEnds::new(&layout);
-    let rate_limiter = RateLimiter::new(config.intent.bandwidth, origin);
+    let rate_limiter = control.rate_limiter(config.intent.bandwidth);
     let pool = SenderPool::new(
         vm,
         &regions,
-        &rate_limiter,
+        rate_limiter,
         control,
         &stream_stats,
         Encoder::uncompressed(origin),

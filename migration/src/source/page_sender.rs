@@ -1,18 +1,17 @@
 //! Sends batches of pages: reads them from the VM, encodes them as frames and writes these to a stream, within the
 //! rate limit.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::encoder::Encoder;
 use super::events::Sent;
 use super::stream_stats::StreamStats;
-use crate::bandwidth::TokenBucket;
 use crate::codec::Batch;
 use crate::control::Control;
 use crate::encode::compress::Compressor;
 use crate::encode::selector::BatchStats;
 use crate::pages::{RegionEnds, Run};
+use crate::rate_limiter::RateLimiter;
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
@@ -32,41 +31,20 @@ pub(super) struct Job {
     pub hole: bool,
 }
 
-/// The bandwidth's cap, which all streams share.
-#[derive(Debug)]
-pub(super) struct RateLimiter {
-    bucket: Option<Mutex<TokenBucket>>,
-    origin: Instant,
-}
-
-impl RateLimiter {
-    /// `rate`: bytes a second, if there is a cap.
-    pub fn new(rate: Option<u64>, origin: Instant) -> Self {
-        Self {
-            bucket: rate.map(|rate| Mutex::new(TokenBucket::new(rate))),
-            origin,
+/// Waits until `bytes` may be sent, with an eye on the cancel flag.
+fn wait_for_budget(rate_limiter: &RateLimiter, bytes: usize, control: &Control) -> Result<(), StreamError> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    let wait = rate_limiter.charge(bytes);
+    let until = Instant::now() + wait;
+    loop {
+        let left = until.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Ok(());
         }
-    }
-
-    /// Waits until `bytes` may be sent, with an eye on the cancel flag.
-    fn wait_for_budget(&self, bytes: usize, control: &Control) -> Result<(), StreamError> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(20);
-        let Some(bucket) = &self.bucket else { return Ok(()) };
-        let wait = bucket
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .wait(self.origin.elapsed(), bytes as u64);
-        let until = Instant::now() + wait;
-        loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Ok(());
-            }
-            if control.is_cancelled() {
-                return Err(StreamError::Cancelled);
-            }
-            std::thread::sleep(left.min(POLL_INTERVAL));
+        if control.is_cancelled() {
+            return Err(StreamError::Cancelled);
         }
+        std::thread::sleep(left.min(POLL_INTERVAL));
     }
 }
 
@@ -184,7 +162,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
             let Some(frame) = frame else { continue };
             let began = Instant::now();
             if job.capped {
-                rate_limiter.wait_for_budget(frame.len(), control)?;
+                wait_for_budget(rate_limiter, frame.len(), control)?;
             }
             stats.begin_frame();
             stream.send_frame(frame)?;

@@ -762,6 +762,7 @@ impl SourceProtocol {
             _ => 0,
         };
         Action::Report(Progress {
+            disks: None,
             phase: phase.into(),
             round: self.round,
             bytes_sent: self.sent.bytes,

@@ -22,11 +22,12 @@ use drover_proto::{ApiError, Code};
 
 use super::encoder::Encoder;
 use super::events::Sent;
-use super::page_sender::{Job, PageSender, RateLimiter};
+use super::page_sender::{Job, PageSender};
 use super::stream_stats::{AllStreamStats, RateMeter, StreamStats};
 use crate::codec::{Message, StreamEnd};
 use crate::control::Control;
 use crate::pages::RegionEnds;
+use crate::rate_limiter::RateLimiter;
 use crate::transport::{POLL_INTERVAL, Stream, StreamError};
 use crate::vm::SourceVm;
 

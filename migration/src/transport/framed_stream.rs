@@ -140,6 +140,14 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.write(frame, self.default_timeout())
     }
 
+    /// Sends content that the frame before has announced.
+    pub fn send_content(&mut self, content: &[u8]) -> Result<(), StreamError> {
+        self.write(content, self.default_timeout())?;
+        // It has no number of its own.
+        self.sent -= 1;
+        Ok(())
+    }
+
     /// Sends a message.
     pub fn send(&mut self, message: &Message) -> Result<(), StreamError> {
         self.send_with(message, self.default_timeout())
@@ -213,7 +221,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.receive_with(buffer, before_frame, self.default_timeout())
     }
 
-    /// Reads the next part of the content that follows a page list.
+    /// Reads the next part of the content that follows a page list, or extents of disks.
     pub fn receive_content(&mut self, out: &mut [u8]) -> Result<(), StreamError> {
         self.read(out, HEADER_BYTES, self.default_timeout())
     }

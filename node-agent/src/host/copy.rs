@@ -12,7 +12,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Blocks of this size that contain only zeros are not written.
 const PIECE_BYTES: usize = 64 << 10;
 /// Free space that an image or a move must leave on its file system, which may also hold the agent's own folder.
-pub const RESERVE_BYTES: u64 = 512 << 20;
+const RESERVE_BYTES: u64 = drover_proto::POOL_RESERVE_BYTES;
 
 /// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.

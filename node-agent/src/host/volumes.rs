@@ -14,6 +14,7 @@
 //! all, and never over an existing file. The controllers decide which file is current (`Volume.content`), so an interrupted
 //! copy or a late agent does no harm. Files are removed only when the controllers order it by volume and content id.
 
+pub mod mirrors;
 pub mod moves;
 
 use std::fs::{self, File, OpenOptions};
@@ -64,6 +65,8 @@ pub struct Files {
     pub content: PathBuf,
     /// The fencing token, for writable disks.
     pub fence: Option<PathBuf>,
+    /// The file that becomes `content`, while a migration copies the volume.
+    pub mirror: Option<PathBuf>,
 }
 
 /// Like [`ensure`], and with the fencing token's file if the VM `writes`.
@@ -79,7 +82,11 @@ pub fn files(
 ) -> Result<Files, ApiError> {
     let content = ensure(pool, volume, host, creator)?;
     let fence = writes.then(|| fence(pool, volume)).transpose()?;
-    Ok(Files { content, fence })
+    Ok(Files {
+        content,
+        fence,
+        mirror: None,
+    })
 }
 
 /// Creates the fencing token's file, empty, unless it exists. The volume's folder must exist.
@@ -502,19 +509,8 @@ fn create(
     fill: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
     let folder = pool.join(&volume.name);
-    // Never create the pool's folder: if it is missing, so is the pool's storage.
-    match fs::DirBuilder::new().mode(0o700).create(&folder) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
     let temp_name = folder.join(temp_name);
-    remove(&temp_name)?; // Left by an agent that was killed.
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&temp_name)?;
+    let file = create_temp(&folder, &temp_name)?;
     let filled = file.set_len(volume.size_bytes).and_then(|()| fill(&file));
     if let Err(error) = filled.and_then(|()| file.sync_all()) {
         remove(&temp_name)?;
@@ -531,6 +527,22 @@ fn create(
     remove(&temp_name)?;
     File::open(&folder)?.sync_all()?;
     File::open(pool)?.sync_all()
+}
+
+/// Creates the empty file `temp_name` in a volume's folder, and that folder if it is missing.
+fn create_temp(folder: &Path, temp_name: &Path) -> io::Result<File> {
+    // Never create the pool's folder: if it is missing, so is the pool's storage.
+    match fs::DirBuilder::new().mode(0o700).create(folder) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+    remove(temp_name)?; // Left by an agent that was killed.
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(temp_name)
 }
 
 fn remove(path: &Path) -> io::Result<()> {

@@ -232,6 +232,15 @@ pub trait Storage: Send + Sync {
         may_continue: MayContinue,
     ) -> Result<(), ApiError>;
 
+    /// Creates the files into which an incoming VMM receives the volume.
+    async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
+
+    /// Makes the received copy the volume's content, durably; may be repeated.
+    async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Removes the received copy, unless it was completed.
+    async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
     /// Creates the volume's content from a snapshot's file, unless it exists; fails with `vm_stopped` if it is cancelled.
     async fn restore_content(
         &self,

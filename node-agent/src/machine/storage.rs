@@ -19,7 +19,7 @@ use crate::config::Config;
 use crate::error_logger::ErrorLogger;
 use crate::host::convert::confined::Confinement;
 use crate::host::pools::{Pool, PoolMonitor};
-use crate::host::volumes::{self, Files};
+use crate::host::volumes::{self, Files, mirrors};
 use crate::host::{image_store, snapshots};
 use crate::inventory::digests::Digests;
 use crate::inventory::firmware;
@@ -205,6 +205,21 @@ impl Storage for LinuxStorage {
             volumes::moves::copy_content(source, target, &config.name, &*may_continue)
         })
         .await
+    }
+
+    async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
+        blocking(move || mirrors::begin(pool.claim(Code::DiskUnusable)?, &volume, writes)).await
+    }
+
+    async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
+        blocking(move || mirrors::complete(pool.claim(Code::DiskUnusable)?, &volume)).await
+    }
+
+    async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
+        blocking(move || mirrors::discard(pool.claim(Code::DiskUnusable)?, &volume)).await
     }
 
     async fn restore_content(

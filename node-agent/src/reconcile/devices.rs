@@ -21,9 +21,9 @@ use std::path::Path;
 
 use drover_proto::Code;
 use drover_proto::v1::{
-    DetachDiskRequest, DetachNicRequest, MigrationPhase, Network, Reason, SetMemoryRequest, VmDesired,
-    VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmmDevice, VmmDeviceState, VmmDevices,
-    VmmState, Volume,
+    DetachDiskRequest, DetachNicRequest, MigrationPhase, MovedDisk, Network, Reason, SetMemoryRequest,
+    VmDesired, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmmDevice, VmmDeviceState,
+    VmmDevices, VmmState, Volume,
 };
 
 use super::action::{Action, Detach, HotplugDevice, cd_change_name, reason};
@@ -336,6 +336,31 @@ pub fn next(
     ordered
         .into_iter()
         .find_map(|desired| step_for_device(vmm, current, revision, desired))
+}
+
+/// Why the VMM cannot mirror these disks. It knows them only by their slots, which may still hold other volumes.
+pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[MovedDisk]) -> Option<Reason> {
+    let vm = &desired_vm.vm;
+    let first = &moved.first()?.volume;
+    let Some(current) = status.devices.as_ref().filter(|all| all.supports_disk_moves) else {
+        let message =
+            format!("the VMM of {vm} is too old to move volume {first}; run `ctl vm upgrade {vm}` first");
+        return Some(reason(Code::ProtocolVersion, message));
+    };
+    let spec = with_slots(desired_vm.spec.as_ref()?);
+    let has = |moved: &MovedDisk| {
+        let mut disks = spec.disks.iter();
+        let disk = disks.find(|disk| (&disk.volume, disk.slot) == (&moved.volume, moved.slot));
+        disk.is_some_and(|disk| {
+            let desired = DesiredDevice::disk(disk, &desired_vm.volumes);
+            // The variables are not on the bus, and never change while the VM runs.
+            disk.uefi_variables
+                || (current.devices.iter()).any(|device| desired.is(device) && is_attached(device))
+        })
+    };
+    let missing = &moved.iter().find(|moved| !has(moved))?.volume;
+    let message = format!("volume {missing} is not attached to {vm} at the moment; see `ctl vm show {vm}`");
+    Some(reason(Code::DeviceBusy, message))
 }
 
 fn is_attached(device: &VmmDevice) -> bool {

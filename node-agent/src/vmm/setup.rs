@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::v1::{Balloon, BootMode, VmDesired, VmDisk, VmRole, VmSpec, Volume};
+use drover_proto::v1::{Balloon, BootMode, VmDesired, VmDisk, VmRole, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
     BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRMWARE, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig,
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::boot;
 use super::devices::serial_of;
+use super::moving_disks::received_volumes;
 use crate::context::Context;
 use crate::host::seed::{self, SEED_FILE, SEED_SERIAL};
 use crate::host::store::{note_restored, write_private};
@@ -56,7 +57,7 @@ pub(super) async fn start(
         config.restore = Some(Restore { folder });
         snapshots::restore_disks(context, vmm, desired, restore).await?;
     }
-    config.disks = disks(context, &vmm.id, spec, &desired.volumes).await?;
+    config.disks = disks(context, &vmm.id, spec, desired).await?;
     config.device_model = offered_device_model(desired.device_model, installed.device_model);
     config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features);
     let nics = context.networks.attach(&vmm.id, desired, spec.vcpus > 1).await?;
@@ -247,8 +248,9 @@ async fn disks(
     context: &Arc<Context>,
     id: &VmmId,
     spec: &VmSpec,
-    volumes: &[Volume],
+    desired: &VmDesired,
 ) -> Result<Vec<DiskConfig>, ApiError> {
+    let (volumes, received) = (&desired.volumes, received_volumes(desired));
     // A migration's target starts without disks that the source never attached; they are attached when it runs.
     let is_new = |disk: &VmDisk| {
         let used = volumes
@@ -267,12 +269,17 @@ async fn disks(
             ApiError::new(Code::VolumeNotFound, message).field("disks")
         })?;
         let (writers, writes) = (volume.writer_generation, !disk.read_only);
+        let mut mirror_path = None;
         let (path, size_bytes, fence) = if volume.is_on_export() {
             // On an NBD export, the fencing token is stored behind the disk's data.
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
-            let files = context.storage.volume_files(volume, id, writes).await?;
+            let files = match received.contains(volume) {
+                true => context.storage.begin_mirror(volume, writes).await?,
+                false => context.storage.volume_files(volume, id, writes).await?,
+            };
+            mirror_path = files.mirror;
             let fence = files.fence.map(|path| FenceConfig {
                 path: Some(path),
                 writers,
@@ -287,6 +294,7 @@ async fn disks(
             slot: Some(disk.slot),
             fence,
             uefi_variables: disk.uefi_variables,
+            mirror_path,
         });
     }
     Ok(disks)

@@ -62,6 +62,7 @@ pub async fn a_target_prepares_commits_and_runs_by_the_commits_lease() {
     });
     let commit = commit.await;
     let expected = CommitHandoverRequest {
+        stored_disks: 0,
         host: "host1".into(),
         migration: "m1".into(),
         vm: "vm1".into(),

@@ -57,6 +57,7 @@ impl World {
         install_vmm(&vmm, "");
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let config = Config {
+            local_pool: None,
             cluster_id: "test".into(),
             name: "host1".into(),
             data_dir: dir.path().join("data"),

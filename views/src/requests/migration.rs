@@ -16,6 +16,8 @@ pub struct NewMigration {
     pub vm: String,
     /// Name of the target host. Default: chosen by placement.
     pub to: Option<String>,
+    /// Name of the pool into which the VM's volumes move. Default: only those move that the target cannot reach.
+    pub pool: Option<String>,
     /// Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
     pub upgrade: bool,
     /// Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
@@ -44,6 +46,7 @@ impl From<NewMigration> for v1::MigrateVmRequest {
         let NewMigration {
             vm,
             to,
+            pool,
             upgrade,
             max_downtime_ms,
             deadline_ms,
@@ -72,6 +75,7 @@ impl From<NewMigration> for v1::MigrateVmRequest {
             request_id: String::new(),
             vm,
             to: to.unwrap_or_default(),
+            pool: pool.unwrap_or_default(),
             options: Some(options),
             upgrade,
         }

@@ -33,6 +33,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             export,
         } = new;
         let volume = v1::Volume {
+            unplaced: false,
             name,
             pool: pool.unwrap_or_default(),
             size_bytes: size_bytes.unwrap_or_default(),

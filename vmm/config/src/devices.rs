@@ -188,6 +188,10 @@ pub struct DiskConfig {
     /// Whether it stores the UEFI variables, in at least 2 MiB. The guest finds nothing in its slot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uefi_variables: bool,
+    /// For the target of a migration: the empty file into which the source mirrors the disk. It is opened instead of `path`, and
+    /// must be renamed to that before the hand-over is committed. The disk needs a `slot`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mirror_path: Option<PathBuf>,
 }
 
 /// Keeps an earlier run from a disk that a later one has acquired.

@@ -262,6 +262,7 @@ impl Config {
         for disk in &mut self.disks {
             if disk.export()?.is_none() {
                 disk.path = folder.join(&disk.path);
+                disk.mirror_path = disk.mirror_path.as_ref().map(|path| folder.join(path));
             }
         }
         Ok(self)
@@ -313,6 +314,15 @@ impl Config {
         if self.disks.len() > DISKS_MAX {
             let message = format!("{} disks are too many, at most {DISKS_MAX} are", self.disks.len());
             return Err(invalid("disks", message));
+        }
+        for disk in self.disks.iter().filter(|disk| disk.mirror_path.is_some()) {
+            if self.incoming.is_none() || disk.slot.is_none() || disk.export()?.is_some() {
+                let message = format!(
+                    "disk {} has a mirror_path, which is only for a file with a slot in an incoming VM",
+                    disk.path.display()
+                );
+                return Err(invalid("disks", message));
+            }
         }
         self.disks.iter().try_for_each(DiskConfig::check)
     }

@@ -78,6 +78,7 @@ impl Machine {
             cd_revision: vm.devices().manager.cd_drive().map(|drive| drive.revision()),
             supports_nic_hotplug: true,
             supports_nbd: true,
+            supports_disk_moves: true,
             nic_queues: u32::try_from(config::nic_pairs(&self.config)).expect("a NIC has few queues"),
         }
     }
@@ -231,6 +232,7 @@ impl Machine {
                 writers: request.writer_generation,
             }),
             uefi_variables: false,
+            mirror_path: None,
         };
         disk.check()?;
         let matches = |at: &VmmDevice| is_disk(at, &request.path);

@@ -17,12 +17,14 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR};
 use tracing::{error, info, warn};
 
 use super::Machine;
+use super::moving_disks::{self, DisksReceived};
 use crate::DEVICE_MODEL;
 use crate::backing::PAGE;
 use crate::config::Incoming;
 use crate::cpu::clock::Away;
+use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
-use crate::opened::IncomingListener;
+use crate::opened::{IncomingListener, IncomingResources};
 use crate::sandbox::{self, Thread};
 use crate::uffd::Uffd;
 use crate::vm::Shape;
@@ -38,6 +40,7 @@ struct Target<'a> {
     memory: Mutex<Option<File>>,
     /// For post-copy: the userfaultfd, or why there is none.
     uffd: Result<Uffd, ApiError>,
+    disks: &'a DisksReceived,
 }
 
 impl Target<'_> {
@@ -81,6 +84,7 @@ impl TargetVm for Target<'_> {
     }
 
     fn restore(&self, state: &[u8], after: Instant, before: Instant) -> Result<(), ApiError> {
+        self.disks.check()?;
         let vm = self.machine.built();
         vm.restore_encoded(state, Away::Since { after, before })?;
         // The source has released them. If a lock is not available, the migration fails now, which is better than
@@ -119,7 +123,7 @@ impl PostCopyVm for Target<'_> {
     }
 
     fn ready_to_run(&self, received: Received) -> Result<(), ApiError> {
-        self.machine.received_by_post_copy(received)
+        self.machine.received_by_post_copy(self.disks.add_to(received))
     }
 
     fn unregister(&self) -> Result<(), ApiError> {
@@ -148,11 +152,11 @@ impl PostCopyVm for Target<'_> {
 pub fn run(
     machine: &Arc<Machine>,
     incoming: &Incoming,
-    listener: Result<IncomingListener, ApiError>,
+    resources: Result<IncomingResources, ApiError>,
     control: &Control,
 ) {
     sandbox::apply_seccomp(Thread::Migration);
-    match listener.and_then(|listener| receive(machine, incoming, listener, control)) {
+    match resources.and_then(|resources| receive(machine, incoming, resources, control)) {
         Ok(()) => info!(
             migration = incoming.migration,
             "everything is verified and restored"
@@ -165,11 +169,13 @@ pub fn run(
 fn receive(
     machine: &Arc<Machine>,
     incoming: &Incoming,
-    listener: IncomingListener,
+    IncomingResources { listener, disks }: IncomingResources,
     control: &Control,
 ) -> Result<(), ApiError> {
     let (credentials, uffd, listener) = match listener {
-        IncomingListener::Local(listener) => return receive_local(machine, incoming, listener, control),
+        IncomingListener::Local(listener) => {
+            return receive_local(machine, incoming, listener, disks, control);
+        }
         IncomingListener::Host {
             credentials,
             uffd,
@@ -177,12 +183,7 @@ fn receive(
         } => (credentials, uffd, listener),
     };
     let config = machine.config();
-    let vm = Target {
-        machine,
-        memory: Mutex::default(),
-        uffd,
-    };
-    if let Err(fault) = &vm.uffd {
+    if let Err(fault) = &uffd {
         warn!(%fault, "this VM can be received by pre-copy only");
     }
     let addr = listener.addr()?.to_string();
@@ -195,10 +196,20 @@ fn receive(
     machine.listening(addr);
     drover_failpoints::pause_point("target.listening");
     let verify = |chain: &[CertificateDer<'_>]| check_peer(chain, &config.cluster_id, &incoming.from_host);
-    let stream = listener.accept(&credentials.rustls_server(), verify, control)?;
+    let accept = || listener.accept(&credentials.rustls_server(), verify, control);
     let admit =
         |auth: &StreamAuth| listener.accept_streams(&credentials.rustls_server(), verify, auth, control);
-    let received = target::run(&vm, stream, admit, &params(machine, incoming), control)?;
+    let engine = (&**machine, incoming.migration.as_str(), control);
+    let received = moving_disks::receive(engine, disks, accept, |disks| {
+        let vm = Target {
+            machine,
+            memory: Mutex::default(),
+            uffd,
+            disks,
+        };
+        let received = target::run(&vm, accept()?, admit, &params(machine, incoming), control)?;
+        Ok(disks.add_to(received))
+    })?;
     if received.receipt.post_copy.is_some() {
         machine.post_copy_complete(received);
         return Ok(());
@@ -227,20 +238,27 @@ fn receive_local(
     machine: &Arc<Machine>,
     incoming: &Incoming,
     listener: LocalListener,
+    disks: Vec<(u32, Arc<Disk>)>,
     control: &Control,
 ) -> Result<(), ApiError> {
     info!(migration = incoming.migration, "waiting for the previous VMM");
     machine.listening(LOCAL_ADDR.to_owned());
     drover_failpoints::pause_point("target.listening");
-    let (stream, memory) = listener.accept(control)?;
-    drop(listener);
-    let vm = Target {
-        machine,
-        memory: Mutex::new(Some(memory.into())),
-        uffd: Err(post_copy::unavailable()),
-    };
-    let none = |_: &StreamAuth| Err(ApiError::new(Code::Internal, "an upgrade has no streams"));
-    let received = target::run(&vm, stream, none, &params(machine, incoming), control)?;
+    // Each connection comes with the memory.
+    let accept = || listener.accept(control).map(|(stream, _)| stream);
+    let engine = (&**machine, incoming.migration.as_str(), control);
+    let received = moving_disks::receive(engine, disks, accept, |disks| {
+        let (stream, memory) = listener.accept(control)?;
+        let vm = Target {
+            machine,
+            memory: Mutex::new(Some(memory.into())),
+            uffd: Err(post_copy::unavailable()),
+            disks,
+        };
+        let none = |_: &StreamAuth| Err(ApiError::new(Code::Internal, "an upgrade has no streams"));
+        let received = target::run(&vm, stream, none, &params(machine, incoming), control)?;
+        Ok(disks.add_to(received))
+    })?;
     machine.received(received)
 }
 

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use drover_migration::Control;
 use drover_migration::target::Received;
 use drover_proto::v1::{GrantRequest, MigrationPhase, Progress, Receipt, StartOutgoingRequest, VmmInfo};
-use drover_proto::{ApiError, Code, LOCAL_PREFIX};
+use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::{Core, Machine, incoming, outgoing, spawn, watch_loop};
 use crate::devices::device_manager::DeviceSpec;
-use crate::opened::IncomingListener;
+use crate::opened::IncomingResources;
 use crate::time::boottime_ns;
 use crate::vm::{Shape, Vm};
 
@@ -23,8 +23,8 @@ use crate::vm::{Shape, Vm};
 pub(super) struct Migration {
     pub(super) id: String,
     pub(super) outgoing: bool,
-    /// The other VMM is on this host.
-    pub(super) local: bool,
+    /// For a source: the target does not share this host's page cache of all disks, so the pause flushes them.
+    pub(super) flushes: bool,
     pub(super) control: Arc<Control>,
     pub(super) progress: Option<Progress>,
     pub(super) failure: Option<ApiError>,
@@ -40,7 +40,7 @@ impl Migration {
         Self {
             id: id.to_owned(),
             outgoing,
-            local: false,
+            flushes: false,
             control,
             progress: None,
             failure: None,
@@ -117,7 +117,7 @@ impl Machine {
             self.dirty_log.claim_for_migration(self.built());
             core.engine_busy = true;
             core.migration = Some(Migration {
-                local: request.target_addr.starts_with(LOCAL_PREFIX),
+                flushes: outgoing::must_flush(&request),
                 ..Migration::new(&request.migration, true, control.clone())
             });
             let machine = self.clone();
@@ -138,7 +138,7 @@ impl Machine {
 
     pub(super) fn start_incoming(
         self: &Arc<Self>,
-        listener: Result<IncomingListener, ApiError>,
+        resources: Result<IncomingResources, ApiError>,
     ) -> Result<(), ApiError> {
         let Some(incoming) = self.config.incoming.clone() else {
             return Ok(());
@@ -153,7 +153,7 @@ impl Machine {
         let machine = self.clone();
         std::thread::Builder::new()
             .name("incoming".to_owned())
-            .spawn(move || incoming::run(&machine, &incoming, listener, &control))
+            .spawn(move || incoming::run(&machine, &incoming, resources, &control))
             .map(drop)
             .map_err(|error| ApiError::new(Code::VmmStartFailed, format!("incoming thread: {error}")))
     }
@@ -169,7 +169,12 @@ impl Machine {
                     machine.change_migration(&mut core, &id, |migration| migration.progress = Some(progress));
                 }
             } else {
-                machine.with_migration(&id, |migration| migration.progress = Some(progress));
+                machine.with_migration(&id, |migration| {
+                    // Only the first pass reports the disks.
+                    let before = migration.progress.as_ref().and_then(|before| before.disks);
+                    let disks = progress.disks.or(before);
+                    migration.progress = Some(Progress { disks, ..progress });
+                });
             }
         }))
     }
@@ -190,15 +195,15 @@ impl Machine {
     /// and all flushed writes of the guest are visible to the next host that opens its disks. Returns how long the
     /// disks took.
     pub(crate) fn hand_over(&self, id: &str) -> Result<Duration, ApiError> {
-        let local = self.stop_to_hand_over(id)?;
+        let flushes = self.stop_to_hand_over(id)?;
         let stopped = Instant::now();
         // Without the core's lock: an abort must not wait for a disk. After an abort the VM runs again, and this
         // fails.
-        self.built().drain_io(!local)?;
+        self.built().drain_io(flushes)?;
         Ok(stopped.elapsed())
     }
 
-    /// Pauses the VM; returns whether migration `id` goes to another VMM of this host.
+    /// Pauses the VM; returns whether migration `id` must flush the disks.
     fn stop_to_hand_over(&self, id: &str) -> Result<bool, ApiError> {
         let mut core = self.core();
         Self::check_current(&core, id)?;
@@ -212,7 +217,7 @@ impl Machine {
                 "the VM ended as it was paused for the switchover",
             ));
         }
-        Ok(core.migration.as_ref().is_some_and(|migration| migration.local))
+        Ok(core.migration.as_ref().is_some_and(|migration| migration.flushes))
     }
 
     /// Throttles the vCPUs for the pre-copy of migration `id`, or releases them. For a migration that is over, only

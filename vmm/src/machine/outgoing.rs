@@ -9,11 +9,13 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_migration::convergence::Costs;
+use drover_migration::disks::Mirror;
+use drover_migration::handshake::STREAMS_MAX;
 use drover_migration::source::{self, ConnectionKind, Outcome, Params};
-use drover_migration::transport::{self, IDLE_TIMEOUT, connect_local, pass_memory};
+use drover_migration::transport::{self, IDLE_TIMEOUT, Stream, connect_local, pass_memory};
 use drover_migration::vm::{Layout, PageSet, SourceVm};
 use drover_migration::{Control, vm};
 use drover_pki::{Credentials, host_dns};
@@ -21,7 +23,7 @@ use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::{info, warn};
 
-use super::Machine;
+use super::{Machine, moving_disks};
 use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
 use crate::sandbox::{self, Thread};
@@ -39,8 +41,10 @@ struct Source<'a> {
     machine: &'a Machine,
     migration: &'a str,
     paused: AtomicBool,
-    /// For a VM that leaves its host.
+    /// See [`must_flush`].
     flusher: Option<Flusher>,
+    /// For a VM whose disks move with it.
+    mirror: Option<&'a Mirror>,
     flush_time: Mutex<Duration>,
 }
 
@@ -92,6 +96,7 @@ impl SourceVm for Source<'_> {
     }
 
     fn flush_disks(&self) -> Option<Duration> {
+        self.mirror.inspect(|mirror| mirror.uncap());
         self.flusher
             .as_ref()
             .map_or(Some(Duration::ZERO), Flusher::flush_until_short)
@@ -106,7 +111,13 @@ impl SourceVm for Source<'_> {
         if let Some(flusher) = &self.flusher {
             flusher.end();
         }
-        let flush_time = self.machine.hand_over(self.migration)?;
+        self.mirror.inspect(|mirror| mirror.uncap());
+        let mut flush_time = self.machine.hand_over(self.migration)?;
+        if let Some(mirror) = self.mirror {
+            let began = Instant::now();
+            mirror.finish()?;
+            flush_time += began.elapsed();
+        }
         *self.flush_time.lock().expect("no holder of this lock panics") = flush_time;
         self.paused.store(true, Ordering::Relaxed);
         Ok(())
@@ -126,15 +137,25 @@ fn is_local(request: &StartOutgoingRequest) -> bool {
     request.target_addr.starts_with(LOCAL_PREFIX)
 }
 
+/// Whether the target needs the guest's writes on the storage: it is on another host, or gets other files.
+pub(super) fn must_flush(request: &StartOutgoingRequest) -> bool {
+    !is_local(request) || !request.disk_slots.is_empty()
+}
+
 fn params(machine: &Machine, request: &StartOutgoingRequest) -> Params {
     let config = machine.config();
+    let mut options = request.options.unwrap_or_default();
+    if !request.disk_slots.is_empty() {
+        // The disks take one of the sockets that the agent passes.
+        options.streams = options.streams.min(STREAMS_MAX - 1);
+    }
     Params {
         migration: request.migration.clone(),
         vm: config.vm.clone(),
         from_host: config.host.clone(),
         source_epoch: config.epoch,
         target_epoch: request.target_epoch,
-        options: request.options.unwrap_or_default(),
+        options,
         device_model: machine.built().device_model(),
         cpu_profile: config.cpu_profile.name().to_owned(),
         cpu_vendor: machine.built().cpu_vendor(),
@@ -159,18 +180,9 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
         addr = request.target_addr,
         "sending the VM"
     );
-    let source = Source {
-        machine,
-        migration: id,
-        paused: AtomicBool::new(false),
-        flusher: (!is_local(request))
-            .then(|| Flusher::begin(machine.built().io_gate(), LimitHolder::Migration)),
-        flush_time: Mutex::default(),
-    };
-    let params = params(machine, request);
     if let Some(path) = request.target_addr.strip_prefix(LOCAL_PREFIX) {
         let hand_over = |_| pass_memory_to(Path::new(path), machine.built().memory().file().as_fd());
-        return ended(machine, id, source::run(&source, hand_over, &params, control));
+        return ended(machine, id, send(machine, request, hand_over, control));
     }
     let dial = |way| {
         let addr: SocketAddr = request.target_addr.parse().map_err(|_| {
@@ -190,7 +202,40 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
             (Some(socket), false) => transport::connect_on(socket, addr, Some((&dns, client()?)), control),
         }
     };
-    ended(machine, id, source::run(&source, dial, &params, control));
+    ended(machine, id, send(machine, request, dial, control));
+}
+
+/// Sends the disks that move, and then the VM, over the connections that `dial` makes.
+fn send<S: Stream>(
+    machine: &Machine,
+    request: &StartOutgoingRequest,
+    dial: impl Fn(ConnectionKind) -> Result<S, ApiError>,
+    control: &Control,
+) -> Outcome {
+    let params = params(machine, request);
+    let migrate = |mirror: Option<&Mirror>| {
+        let source = Source {
+            machine,
+            migration: &request.migration,
+            paused: AtomicBool::new(false),
+            flusher: must_flush(request)
+                .then(|| Flusher::begin(machine.built().io_gate(), LimitHolder::Migration)),
+            mirror,
+            flush_time: Mutex::default(),
+        };
+        if params.local {
+            // Without rounds of memory the engine pauses the VM at once.
+            source.flush_disks();
+        }
+        source::run(&source, &dial, &params, control)
+    };
+    if request.disk_slots.is_empty() {
+        return migrate(None);
+    }
+    let dial = || dial(ConnectionKind::Control);
+    let migrate = |mirror: &Mirror| migrate(Some(mirror));
+    moving_disks::send(machine, &request.disk_slots, dial, (&params, control), migrate)
+        .unwrap_or_else(Outcome::FailedRunning)
 }
 
 /// This host's current identity: certificates may have been renewed since this VMM started.

@@ -118,6 +118,7 @@ impl Caged {
 
     pub async fn send(&mut self, migration: &str, target_addr: String, options: Option<MigrationOptions>) {
         let request = StartOutgoingRequest {
+            disk_slots: Vec::new(),
             migration: migration.into(),
             target_addr,
             target_host: "host2".into(),

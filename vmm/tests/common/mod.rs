@@ -282,6 +282,7 @@ pub fn send_with(
     options: Option<MigrationOptions>,
 ) -> Result<(), ApiError> {
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: migration.into(),
         target_addr: addr,
         target_host: target_host.into(),

@@ -258,6 +258,7 @@ fn upgrade(source: &Arc<Machine>, target: &Machine) {
     listen_addr(target);
     let socket = target.config().handover_socket();
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: "m1".into(),
         target_addr: format!("{LOCAL_PREFIX}{}", socket.display()),
         target_host: "host1".into(),

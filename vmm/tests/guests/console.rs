@@ -195,6 +195,7 @@ fn nothing_said_or_typed_is_lost_or_doubled_over_an_abort_a_move_a_freeze_and_an
     });
     listen_addr(&third);
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: "m3".into(),
         target_addr: format!("{LOCAL_PREFIX}{}", third.config().handover_socket().display()),
         target_host: "host2".into(),

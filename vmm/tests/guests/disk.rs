@@ -87,6 +87,7 @@ fn send(source: &Arc<Machine>, migration: &str, target: &Machine, target_host: &
         listened
     };
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: migration.into(),
         target_addr,
         target_host: target_host.into(),

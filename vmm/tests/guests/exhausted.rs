@@ -33,6 +33,7 @@ fn target(
 
 fn send(source: &Arc<Machine>, migration: &str, target_addr: String) {
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: migration.into(),
         target_addr,
         target_host: "host2".into(),

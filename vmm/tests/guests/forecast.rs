@@ -56,6 +56,7 @@ fn target(world: &World, shape: fn(&mut serde_json::Value)) -> Arc<Machine> {
 fn send(source: &Arc<Machine>, target: &Machine) {
     let listening = await_info(target, "listen_addr", |info| !info.listen_addr.is_empty());
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: "m1".into(),
         target_addr: listening.listen_addr,
         target_host: "host2".into(),

@@ -93,6 +93,7 @@ fn await_growth(machine: &Machine, from: u64) -> u64 {
 fn start_outgoing(source: &Arc<Machine>, migration: &str, target: &Machine, host: &str) {
     let info = await_info(target, "listen_addr", |info| !info.listen_addr.is_empty());
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: migration.into(),
         target_addr: info.listen_addr,
         target_host: host.into(),

@@ -324,6 +324,7 @@ fn hand_over(next_tap: &str) {
     });
     listen_addr(&next);
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: "m1".into(),
         target_addr: format!("{LOCAL_PREFIX}{}", next.config().handover_socket().display()),
         target_host: "host1".into(),

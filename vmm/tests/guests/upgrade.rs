@@ -42,6 +42,7 @@ fn hand_over(source: &Arc<Machine>, migration: &str, target: &Machine) {
     start_outgoing(
         source,
         &StartOutgoingRequest {
+            disk_slots: Vec::new(),
             migration: migration.into(),
             target_addr: format!("{LOCAL_PREFIX}{}", socket.display()),
             target_host: "host1".into(),
@@ -301,6 +302,7 @@ fn many_upgrades_one_after_another_and_a_move_between_them() {
     });
     let addr = await_info(&moved, "listen_addr", |info| !info.listen_addr.is_empty()).listen_addr;
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: "m22".into(),
         target_addr: addr,
         target_host: "host2".into(),

@@ -24,6 +24,7 @@ mod links;
 mod losses;
 mod maintenance;
 mod migration_port;
+mod moving_disks;
 mod networks;
 mod post_copy;
 mod quickstart;

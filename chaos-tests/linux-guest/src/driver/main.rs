@@ -463,6 +463,7 @@ async fn migrate(source: &mut Vmm, target: &mut Vmm) -> Result<Report> {
         .await?
         .listen_addr;
     let request = StartOutgoingRequest {
+        disk_slots: Vec::new(),
         migration: MIGRATION.to_owned(),
         target_addr,
         target_host: target.host.name.to_owned(),

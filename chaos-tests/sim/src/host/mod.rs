@@ -94,6 +94,7 @@ impl Host {
             huge_pages: false,
             post_copy: true,
             pools,
+            local_pool: None,
             exports: true,
             networks: NetworksConfig::default(),
             sandbox: SandboxMode::Off,

@@ -124,6 +124,22 @@ impl Storage for Folders {
         Ok(())
     }
 
+    async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        delay().await;
+        check_space(Code::DiskUnusable)?;
+        self.real.begin_mirror(volume, writes).await
+    }
+
+    async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        delay().await;
+        self.real.complete_mirror(volume).await
+    }
+
+    async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        delay().await;
+        self.real.discard_mirror(volume).await
+    }
+
     async fn restore_content(
         &self,
         volume: &Volume,

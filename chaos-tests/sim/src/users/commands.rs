@@ -122,6 +122,7 @@ pub const COMMANDS: &[Command] = &[
     command!("MigrateVm", 10, |of| let upgrade = chance(15);
         MigrateVmRequest {
             vm: of.running_vm()?, upgrade: upgrade, to: if upgrade { String::new() } else { sometimes(60, host_name()) },
+            pool: sometimes(15, one_of(crate::storage::POOLS).to_owned()),
             options: Some(v1::MigrationOptions { allow_postcopy: !upgrade && chance(35), deadline_ms: sometimes(15, between(200, 5_000)), ..Default::default() }),
         }),
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
@@ -138,7 +139,7 @@ pub const COMMANDS: &[Command] = &[
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
     command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;
         ResizeVolumeRequest { size_bytes: volume.size_bytes + (16 << 20), name: volume.name }),
-    command!("MoveVolume", 6, |of| let volume = of.idle_volume()?;
+    command!("MoveVolume", 9, |of| let volume = if chance(35) { of.volume(|volume| !volume.vms.is_empty())? } else { of.idle_volume()? };
         MoveVolumeRequest { pool: crate::storage::POOLS.into_iter().find(|pool| *pool != volume.pool)?.to_owned(), name: volume.name }),
     command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),

@@ -220,6 +220,7 @@ impl Devices {
             device_model: config.offered_device_model(),
             supports_nic_hotplug: true,
             supports_nbd: true,
+            supports_disk_moves: true,
             nic_queues: 1,
             cd_revision: self.cd_revision,
             memory: self.balloon.map(|balloon| VmMemory {
@@ -246,6 +247,8 @@ struct Saved {
 struct SavedDevice {
     kind: String,
     size_bytes: u64,
+    /// See [`Disk::version`].
+    version: Option<(String, u64)>,
     eject_at_ns: Option<u64>,
 }
 
@@ -264,6 +267,7 @@ impl Core {
             let saved = SavedDevice {
                 kind: device.listed.kind.clone(),
                 size_bytes: device.listed.size_bytes,
+                version: device.disk.as_ref().map(Disk::version),
                 eject_at_ns: device.eject_at_ns,
             };
             (*slot, saved)
@@ -297,6 +301,9 @@ impl Core {
                 )));
             };
             (device.listed.size_bytes, device.eject_at_ns) = (was.size_bytes, was.eject_at_ns);
+            if let Some((disk, version)) = device.disk.as_ref().zip(was.version.clone()) {
+                disk.note_mirrored(version);
+            }
         }
         self.devices
             .slots
@@ -346,6 +353,7 @@ impl Core {
         let fenced = !request.fence.is_empty()
             || (Export::is_meant_by(&request.path) && request.writer_generation > 0);
         let config = DiskConfig {
+            mirror_path: None,
             path: PathBuf::from(&request.path),
             read_only: request.read_only,
             serial: request.serial.clone(),

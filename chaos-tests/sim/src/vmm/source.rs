@@ -101,6 +101,11 @@ async fn send(
     let Ok(Ok(stream)) = timeout(IDLE_TIMEOUT, Stream::connect(addr)).await else {
         return Err(lost("cannot connect to the target"));
     };
+    for _ in &request.disk_slots {
+        // Guests write no bytes, so the mirror only takes time.
+        instance.work_for(random::millis(1, 3000)).await;
+        storage::check_space(Code::DiskUnusable)?;
+    }
     let protocol = SourceProtocol::new(config(&instance.core(), request, local));
     let mut driver = Driver {
         instance,

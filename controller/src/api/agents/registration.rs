@@ -66,7 +66,10 @@ pub(crate) async fn register_host(
             spec.firmware.clear();
             spec.supports_firmware = false;
         }
-        spec.supports_volume_moves &= state.feature_level() >= drover_state::levels::VOLUME_MOVES;
+        if state.feature_level() < drover_state::levels::VOLUME_MOVES {
+            spec.supports_volume_moves = false;
+            spec.local_pool.clear();
+        }
         refuse_removed(state, &call.caller)?;
         drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
         check_registration(state.lineage(), request.lineage, request.has_runs)?;

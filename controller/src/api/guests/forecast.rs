@@ -13,7 +13,8 @@ use drover_proto::v1::{
     Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationOptions, MigrationPhase,
     PlanMigration, PreflightCheck, Reason, Receipt,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, check_free_space};
+use drover_state::levels::VOLUME_MOVES;
 use drover_state::preflight::{Preflight, preflight};
 use drover_state::{State, epoch_of, host_of};
 use tokio::time::timeout;
@@ -46,6 +47,8 @@ pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
         options: asked.options,
         forecast: None,
         upgrade: asked.upgrade,
+        pool: asked.pool.clone(),
+        move_disks: call.api.consensus.read(State::feature_level) >= VOLUME_MOVES,
     };
     if plan.upgrade && plan.to.is_empty() {
         let host = |state: &State| state.vm(&plan.vm).map(|vm| host_of(vm).to_owned());
@@ -67,12 +70,33 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
     let mut answer = to_proto(&asked.vm, &found);
     if found.refusal().is_none() && !asked.upgrade {
         match ask_vmm(call, &asked, &found, link).await {
-            Ok(forecast) => answer.forecast = Some(forecast),
+            Ok(forecast) => {
+                if let Err(full) = check_space(call, &found, forecast.disk_bytes) {
+                    let mut found = found.clone();
+                    found.checks.push(drover_state::preflight::PreflightCheck {
+                        check: "space",
+                        outcome: Err(full),
+                    });
+                    return Ok(to_proto(&asked.vm, &found));
+                }
+                answer.forecast = Some(forecast);
+            }
             Err(fault) if fault.code == Code::NoLeader => return Err(fault),
             Err(fault) => answer.unknown = Some(Reason::from(fault)),
         }
     }
     Ok(answer)
+}
+
+/// The check that the target's VMM makes before the disks are copied, with the space that its host reported last.
+fn check_space(call: &Call, found: &Preflight, needed: u64) -> Result<(), ApiError> {
+    let Some(disk) = found.disks.first() else {
+        return Ok(());
+    };
+    let pools = call.api.memory.leases.pools(&found.to);
+    let mut pool = pools.iter().filter(|pool| pool.name == disk.to_pool);
+    pool.try_for_each(|pool| check_free_space(&format!("pool {}", pool.name), pool.free_bytes, needed))
+        .map_err(|fault| fault.field("pool"))
 }
 
 fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
@@ -96,6 +120,7 @@ fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
         options: Some(found.options),
         findings: found.checks.iter().map(finding).collect(),
         network_delay_s: found.network_delay_s,
+        disks: found.disks.clone(),
         refusal_field: refusal
             .as_ref()
             .map(|fault| fault.field.clone())
@@ -121,6 +146,7 @@ async fn ask_vmm(
             ..found.options
         }),
         bandwidth_bytes_per_s: link.unwrap_or_default(),
+        disk_slots: found.disks.iter().map(|disk| disk.slot).collect(),
     };
     let mut agent = agent(call, &location)?;
     let answer = timeout(FORECAST_TIMEOUT + AGENT_TIMEOUT, agent.forecast(request)).await;
@@ -182,7 +208,12 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
 fn rate_of(receipt: &Receipt) -> Option<u64> {
     let blackout = receipt.blackout_us.unwrap_or_default();
     let idle_us = blackout.total.saturating_sub(blackout.last_pages);
-    let took_us = receipt.total_ms.saturating_mul(1_000).saturating_sub(idle_us);
+    let copy_ms = receipt.disks.map_or(0, |disks| disks.copy_ms);
+    let took_us = receipt
+        .total_ms
+        .saturating_sub(copy_ms)
+        .saturating_mul(1_000)
+        .saturating_sub(idle_us);
     let rate = (u128::from(receipt.bytes) * 1_000_000).checked_div(took_us.into())?;
     (receipt.bytes >= RECEIPT_BYTES_MIN && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
 }

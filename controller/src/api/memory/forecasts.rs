@@ -65,6 +65,7 @@ mod tests {
 
     fn asked(to: &str, max_downtime_ms: u32) -> MigrateVmRequest {
         MigrateVmRequest {
+            pool: String::new(),
             request_id: format!("any-{to}-{max_downtime_ms}"),
             vm: "vm1".into(),
             to: to.into(),

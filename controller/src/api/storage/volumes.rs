@@ -21,12 +21,26 @@ pub(crate) fn list(
         let all = state.volumes_with_users().into_iter();
         all.filter_map(|volume| visible.volume(volume)).collect()
     });
-    let volumes = volumes
-        .into_iter()
-        .map(|volume| api.memory.snapshots.merge_volume(volume));
+    let volumes = volumes.into_iter().map(|volume| with_progress(api, volume));
     Ok(ListVolumesResponse {
         volumes: volumes.collect(),
     })
+}
+
+/// The volume with the progress of its import or move. A migration reports that of all its disks together.
+fn with_progress(api: &Shared, volume: Volume) -> Volume {
+    let Some(moving) = volume
+        .moving
+        .as_ref()
+        .filter(|moving| !moving.migration.is_empty())
+    else {
+        return api.memory.snapshots.merge_volume(volume);
+    };
+    let migration = api
+        .consensus
+        .read(|state| state.migration(&moving.migration).cloned());
+    let progress = migration.and_then(|migration| api.memory.progress.merge(migration).progress?.disks);
+    Volume { progress, ..volume }
 }
 
 /// Creates a volume; one on an NBD export only after a host has found the export.

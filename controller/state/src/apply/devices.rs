@@ -38,7 +38,7 @@ fn slots_mut(spec: &mut VmSpec) -> impl Iterator<Item = &mut u32> {
 }
 
 /// Assigns the slots that were implicit so far, without moving a device, and returns the lowest free one.
-pub(super) fn assign_slots(spec: &mut VmSpec) -> Option<u32> {
+pub(crate) fn assign_slots(spec: &mut VmSpec) -> Option<u32> {
     let given = assignable_slots(spec);
     let mut taken: BTreeSet<u32> = slots_mut(spec).map(|slot| *slot).collect();
     for slot in slots_mut(spec).filter(|slot| **slot == 0) {
@@ -152,6 +152,9 @@ impl Tx<'_> {
         volumes::check_disks(self.state, &only)?;
         self.check_host_has(vm, &only, &spec, "disk.volume")?;
         let volume = only.disks[0].volume.clone();
+        if let Some(host) = occupies(vm).then(|| host_of(vm).to_owned()) {
+            self.place_volumes(&only, &host);
+        }
         self.raise_writer_generation(&only);
         // The variables stay last.
         spec.disks.sort_by_key(|disk| disk.uefi_variables);

@@ -10,7 +10,8 @@
 //!
 //! The first of commit and abort in the log wins; the other gets the outcome as its answer. The commit raises the VM's
 //! epoch and moves its placement in one step, so two epochs are never valid together. SWITCHOVER and READY are not
-//! entries: the commit is the only disk write during the blackout.
+//! entries: the commit is the only disk write during the blackout. Disks that move with the VM change their pool in the
+//! same step.
 
 use drover_proto::v1::{
     AbortMigrationRequest, AdvanceMigration, CommandResponse, CommitHandoverRequest, FinishMigration,
@@ -24,19 +25,28 @@ use crate::cpu;
 use crate::fields::quoted;
 use crate::levels::{FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES};
 use crate::limits::MIGRATIONS_ENDED_MAX;
-use crate::preflight::{Preflight, post_copy_obstacle, preflight};
+use crate::moving_disks::Selection;
+use crate::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number};
 use crate::validate;
 use crate::vm_uuid::uuid_of;
 
 impl Tx<'_> {
     pub(super) fn plan_migration(&mut self, plan: &PlanMigration) -> Applied {
-        let found = preflight(self.state, plan)?;
+        self.plan_migration_with(plan, selection_of(plan))
+    }
+
+    pub(super) fn plan_migration_with(&mut self, plan: &PlanMigration, disks: Selection<'_>) -> Applied {
+        let found = preflight_with(self.state, plan, disks)?;
         if let Some(fault) = found.refusal() {
             return Err(fault.clone());
         }
         let Preflight {
-            from, to, options, ..
+            from,
+            to,
+            options,
+            disks,
+            ..
         } = found;
         let vm = self.known_vm("vm", &plan.vm)?;
         let (epoch, vm_uuid) = (epoch_of(vm) + 1, uuid_of(vm).to_owned());
@@ -54,6 +64,7 @@ impl Tx<'_> {
             changed_ms: self.now_ms,
             requested_by: self.caller.to_owned(),
             forecast: plan.forecast.as_ref().map(bounded_forecast),
+            disks: disks.clone(),
             ..Migration::default()
         };
         migration.set_phase(MigrationPhase::Planned);
@@ -69,6 +80,9 @@ impl Tx<'_> {
             &id,
             format!("{}: {way}, requested by {caller}", plan.vm),
         );
+        for disk in &disks {
+            self.begin_move(&disk.volume, &disk.to_pool, &id);
+        }
         Ok(self.migration_response(&id, true))
     }
 
@@ -199,6 +213,16 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::InvalidArgument, message).field("post_copy"));
         }
+        if commit.stored_disks as usize != migration.disks.len() {
+            let message = format!(
+                "stored_disks is {}, but migration {} moves {} disks",
+                commit.stored_disks,
+                commit.migration,
+                migration.disks.len()
+            );
+            return Err(ApiError::new(Code::InvalidArgument, message).field("stored_disks"));
+        }
+        let disks = migration.disks.clone();
         let (from, to, name) = (migration.from.clone(), migration.to.clone(), migration.vm.clone());
         let vm = self.known_vm("vm", &name)?;
         if checks_epoch && (epoch_of(vm) + 1 != commit.epoch || host_of(vm) != from) {
@@ -251,6 +275,12 @@ impl Tx<'_> {
             }
         );
         self.migration_event("committed", &commit.migration, message);
+        for disk in &disks {
+            self.commit_move(&disk.volume, &to);
+        }
+        if !disks.is_empty() {
+            self.note_local_disks(&name, &to);
+        }
         self.on_hand_over(&from, &to, &name);
         Ok(self.migration_response(&commit.migration, true))
     }
@@ -337,9 +367,13 @@ impl Tx<'_> {
         );
         migration.set_ended_in(ended_in);
         migration.set_phase(MigrationPhase::Aborted);
-        migration.reason = Some(why);
+        migration.reason = Some(why.clone());
         migration.changed_ms = now_ms;
+        let disks = migration.disks.clone();
         self.migration_event("aborted", id, message);
+        for disk in &disks {
+            self.abort_move(&disk.volume, why.clone());
+        }
         self.ended(id);
     }
 

@@ -616,8 +616,10 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
         );
         return refused(Code::SnapshotUnavailable, message);
     }
-    let pool = writes.first().map_or(POOL_DEFAULT, |volume| volume.pool.as_str());
     let host = host_of(vm);
+    let without_default = state.host(host).filter(|host| !has_pool(host, POOL_DEFAULT));
+    let default = without_default.and_then(crate::local_pools::local_pool);
+    let pool = (writes.first()).map_or(default.unwrap_or(POOL_DEFAULT), |volume| volume.pool.as_str());
     if state.host(host).is_some_and(|host| has_pool(host, pool)) {
         return Ok(pool.to_owned());
     }

@@ -231,6 +231,8 @@ impl Tx<'_> {
             return Ok(self.vm_response(name, true));
         }
         self.abort_moves_of(spec);
+        self.place_volumes(spec, host);
+        self.note_local_disks(name, host);
         self.raise_writer_generation(spec);
         let known = self.known_vm("vm", name)?;
         let seed = cloud::build_seed(self.state, known);

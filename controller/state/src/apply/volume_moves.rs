@@ -6,38 +6,68 @@
 //!                        └─ FAILED, cancel, a VM is placed with it ──► the old file counts; the copy is removed
 //! ```
 //!
-//! The move names its copy before the file exists, so every outcome can order a removal. No VM runs with a moving volume:
-//! so any host's complete copy is as good as the original.
+//! The move names its copy before the file exists, so every outcome can order a removal. No VM runs with a volume that a host
+//! copies: so any host's complete copy is as good as the original.
+//!
+//! The volume of a running VM moves with a migration instead, whose commit or abort ends the move. If the VM stays on its host,
+//! that migration is a VMM upgrade: the new VMM takes over the memory and opens the copy.
 
 use drover_proto::v1::{
-    CancelVolumeMoveRequest, CommandResponse, MoveVolumeRequest, Reason, ReportVolumeRequest, VmSpec, Volume,
-    VolumeMove, VolumeUpdate,
+    CancelVolumeMoveRequest, CommandResponse, MoveVolumeRequest, PlanMigration, Reason, ReportVolumeRequest,
+    VmSpec, Volume, VolumeMove, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 
 use super::volumes::{answer, unknown_news};
 use super::{Applied, Tx, bounded, reason};
+use crate::moving_disks::Selection;
+use crate::state::{host_of, spec_of};
 use crate::volume_moves::check_move;
 
 impl Tx<'_> {
     pub(super) fn move_volume(&mut self, request: &MoveVolumeRequest) -> Applied {
         let MoveVolumeRequest { name, pool, .. } = request;
         let volume = self.known_volume(name)?;
-        check_move(self.state, volume, pool)?;
-        let moving = VolumeMove {
-            pool: pool.clone(),
-            content_id: self.new_content_id(),
+        let Some(vm) = check_move(self.state, volume, pool)? else {
+            return Ok(self.begin_move(name, pool, ""));
         };
-        let volume = Volume {
-            moving: Some(moving),
-            move_failure: None,
-            ..volume.clone()
+        let plan = PlanMigration {
+            vm: spec_of(vm).name.clone(),
+            to: host_of(vm).to_owned(),
+            upgrade: true,
+            ..PlanMigration::default()
+        };
+        let planned = self.plan_migration_with(&plan, Selection::Volume(name, pool));
+        planned.map_err(|fault| match fault.code {
+            Code::PoolNotFound => fault.field("pool"),
+            _ => fault.field("name"),
+        })?;
+        Ok(answer(self.known_volume(name)?.clone()))
+    }
+
+    /// Begins a move that has been checked. `migration`: the one that copies the volume, or empty.
+    pub(super) fn begin_move(&mut self, name: &str, pool: &str, migration: &str) -> CommandResponse {
+        let volume = self
+            .state
+            .volume(name)
+            .expect("the volume was looked up in this command");
+        let moving = VolumeMove {
+            pool: pool.to_owned(),
+            content_id: self.new_content_id(),
+            migration: migration.to_owned(),
+            writer_generation: self.next_writer_generation(volume),
         };
         let message = format!(
             "{} is moving {name} from pool {} to pool {pool}",
             self.caller, volume.pool
         );
-        Ok(self.record_move("volume.moving", volume, message))
+        let volume = Volume {
+            moving: Some(moving),
+            move_failure: None,
+            unplaced: false,
+            ..volume.clone()
+        };
+        self.record_move("volume.moving", volume, message)
     }
 
     pub(super) fn cancel_volume_move(&mut self, request: &CancelVolumeMoveRequest) -> Applied {
@@ -52,18 +82,19 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
         }
         let why = reason(Code::Cancelled, format!("cancelled by {}", self.caller));
-        Ok(self.abort_move(name, why))
+        self.end_move(name, why);
+        Ok(answer(self.known_volume(name)?.clone()))
     }
 
-    /// A host has made the copy `target` of the volume, or failed to.
-    pub(super) fn report_move(&mut self, report: &ReportVolumeRequest, target: Volume) -> Applied {
-        let volume = self.known_volume(&report.volume)?.clone();
+    /// A host has made the copy of the volume, or failed to.
+    pub(super) fn report_move(&mut self, report: &ReportVolumeRequest) -> Applied {
+        let volume = self.known_volume(&report.volume)?;
         match report.news() {
-            VolumeUpdate::Filled => Ok(self.commit_move(&volume, target, &report.host)),
-            VolumeUpdate::Failed if self.state.move_host(&volume) == Some(&report.host) => {
+            VolumeUpdate::Filled => Ok(self.commit_move(&report.volume, &report.host)),
+            VolumeUpdate::Failed if self.state.move_host(volume) == Some(&report.host) => {
                 let unsaid = || reason(Code::Internal, "its host gave no reason");
                 let why = report.reason.as_ref().map_or_else(unsaid, bounded);
-                Ok(self.abort_move(&volume.name, why))
+                Ok(self.abort_move(&report.volume, why))
             }
             // Another host has taken over.
             VolumeUpdate::Failed => Ok(CommandResponse::default()),
@@ -71,21 +102,35 @@ impl Tx<'_> {
         }
     }
 
-    fn commit_move(&mut self, old: &Volume, mut new: Volume, host: &str) -> CommandResponse {
-        new.writer_generation = self.next_writer_generation(old);
-        self.remove_content(old, old.content_id);
-        let message = format!(
-            "{host} moved {} from pool {} to pool {}",
-            old.name, old.pool, new.pool
-        );
+    /// The moving volume, and what it becomes.
+    fn move_of(&self, name: &str) -> Option<(Volume, Volume)> {
+        let volume = self.state.volume(name)?;
+        let target = volume.move_target()?;
+        Some((volume.clone(), target))
+    }
+
+    /// The copy counts from now on.
+    pub(super) fn commit_move(&mut self, name: &str, host: &str) -> CommandResponse {
+        let Some((old, new)) = self.move_of(name) else {
+            return CommandResponse::default();
+        };
+        self.remove_content(&old, old.content_id);
+        let message = format!("{host} moved {name} from pool {} to pool {}", old.pool, new.pool);
         self.record_move("volume.moved", new, message)
+    }
+
+    /// [`Self::abort_move`], together with the migration that copies the volume.
+    fn end_move(&mut self, name: &str, why: Reason) {
+        let moving = self.state.volume(name).and_then(|volume| volume.moving.as_ref());
+        match moving.map(|moving| moving.migration.clone()) {
+            Some(migration) if !migration.is_empty() => self.end_aborted(&migration, why, None),
+            _ => drop(self.abort_move(name, why)),
+        }
     }
 
     /// Ends the volume's move, if it has one, and orders the removal of the copy.
     pub(super) fn abort_move(&mut self, name: &str, why: Reason) -> CommandResponse {
-        let Some((volume, target)) =
-            (self.state.volume(name)).and_then(|volume| Some((volume.clone(), volume.move_target()?)))
-        else {
+        let Some((volume, target)) = self.move_of(name) else {
             return CommandResponse::default();
         };
         self.remove_content(&target, target.content_id);
@@ -108,7 +153,7 @@ impl Tx<'_> {
         }
         for disk in &spec.disks {
             let why = reason(Code::VolumeInUse, format!("VM {} was started", spec.name));
-            self.abort_move(&disk.volume, why);
+            self.end_move(&disk.volume, why);
         }
     }
 
@@ -122,6 +167,8 @@ impl Tx<'_> {
 /// Drops a move of a backup. Nothing is removed: the move may have been committed since, which the pools will show.
 pub(super) fn forget_move(volume: &mut Volume) {
     (volume.move_in_backup, volume.provisional_copy) = (0, false);
+    // It may have got its file since.
+    volume.unplaced = false;
     if let Some(moving) = volume.moving.take() {
         volume.move_in_backup = moving.content_id;
         let message = format!(

@@ -1,8 +1,8 @@
 //! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/node-agent.md).
 
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, Vm, VmSpec, Volume,
-    VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, Vm,
+    VmSpec, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 
@@ -11,6 +11,7 @@ use crate::dependents::check_volume_unused;
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
+use crate::local_pools::{has_local_disks, instead_of_default, local_pool};
 use crate::state::{spec_of, specs_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot};
 use crate::volume_moves::check_not_moving;
@@ -31,7 +32,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn create_volume(&mut self, create: &CreateVolume) -> Applied {
-        let volume = validate::volume(create.volume.as_ref())?;
+        let mut volume = validate::volume(create.volume.as_ref())?;
         let name = volume.name.clone();
         if self.state.volumes.contains_key(&name) {
             let message = format!("volume {} already exists", quoted(&name));
@@ -44,6 +45,9 @@ impl Tx<'_> {
         }
         if volume.is_on_export() {
             return self.create_nbd_volume(volume);
+        }
+        if let Some(pool) = instead_of_default(self.state, &volume) {
+            (volume.pool, volume.unplaced) = (pool.to_owned(), volume.image.is_empty());
         }
         if !self.state.hosts().any(|host| has_pool(host, &volume.pool)) {
             let message = format!("no host has a pool {}", quoted(&volume.pool));
@@ -131,9 +135,9 @@ impl Tx<'_> {
     /// A host has imported an image into a volume or copied a moving one, or failed to.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
         let name = &report.volume;
-        let target = self.state.volume(name).and_then(Volume::move_target);
-        if let Some(target) = target.filter(|target| target.content_id == report.content_id) {
-            return self.report_move(report, target);
+        let moving = self.state.volume(name).filter(|volume| volume.moving.is_some());
+        if moving.and_then(volumes::content_to_fill) == Some(report.content_id) {
+            return self.report_move(report);
         }
         let awaited = |volume: &&mut Volume| volume.importing && volume.content_id == report.content_id;
         let asked = self
@@ -227,6 +231,32 @@ impl Tx<'_> {
             self.event("volume.resized", format!("volume/{name}"), message);
         }
         Ok(answer(grown))
+    }
+
+    /// A VMM on `host` is about to get these disks, and may create their files.
+    pub(super) fn place_volumes(&mut self, spec: &VmSpec, host: &str) {
+        let pool = self.state.host(host).and_then(local_pool).map(str::to_owned);
+        for disk in &spec.disks {
+            if let Some(volume) = self.state.volumes.get_mut(&disk.volume)
+                && std::mem::take(&mut volume.unplaced)
+                && let Some(pool) = &pool
+            {
+                volume.pool.clone_from(pool);
+            }
+        }
+    }
+
+    /// Tells the owner of a highly available VM that has come to a host that it depends on that host.
+    pub(super) fn note_local_disks(&mut self, name: &str, host: &str) {
+        let spec = self.state.vm(name).map(spec_of);
+        if spec.is_some_and(|spec| {
+            spec.restart() == RestartPolicy::OnFailure && has_local_disks(self.state, spec)
+        }) {
+            let message = format!(
+                "{name} has volumes in the local pool of {host} and cannot fail over; `ctl volume move` moves them to a shared pool"
+            );
+            self.vm_event("vm.no_failover", name, message);
+        }
     }
 
     /// Raises the writer generation, so that VMs that only read these volumes notice the change.

@@ -29,6 +29,9 @@ pub struct MigrateArgs {
     pub vm: String,
     /// Target host [default: chosen by placement]
     pub host: Option<String>,
+    /// Move the volumes into this pool [default: move only those that the target cannot reach]
+    #[arg(long)]
+    pub pool: Option<String>,
     /// Maximum blackout, e.g. 100ms [default: cluster setting]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
@@ -172,6 +175,7 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
     let MigrateArgs {
         vm,
         host,
+        pool,
         max_downtime,
         deadline,
         bandwidth,
@@ -187,6 +191,7 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
     let new = NewMigration {
         vm,
         to: host,
+        pool,
         upgrade: false,
         max_downtime_ms: max_downtime_ms(max_downtime)?,
         deadline_ms: deadline.map(to_ms),
@@ -201,6 +206,9 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
         return dry_run::run(session, new).await;
     }
     let planned = start(session, new).await?;
+    if let Some(disk) = planned.disks.first() {
+        super::volume_move::warn_if_local(session, &disk.to_pool).await;
+    }
     if detach {
         let sentence = format!(
             "{}; follow it with `ctl migration show {} --follow`",

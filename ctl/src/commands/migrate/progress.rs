@@ -166,15 +166,17 @@ fn line(migration: &MigrationView) -> String {
     format!("{details}, by stream {}", each.join(" + "))
 }
 
-/// How much of the guest's memory the target has, in thousandths.
+/// How much of the guest's memory and moving disks the target has, in thousandths.
 fn permille(migration: &MigrationView) -> u64 {
     use MigrationPhase::{Committed, Done, Ready, Switchover};
     match (&migration.progress, migration.phase) {
         (_, Switchover | Ready | Committed | Done) => STEPS,
         (Some(progress), _) if progress.bytes_total > 0 => {
-            let remaining = progress.bytes_remaining.min(progress.bytes_total);
-            let there = u128::from(progress.bytes_total - remaining) * u128::from(STEPS);
-            u64::try_from(there / u128::from(progress.bytes_total)).unwrap_or(STEPS)
+            let (copied, disks) =
+                (progress.disks).map_or((0, 0), |disks| (disks.bytes_done, disks.bytes_total));
+            let memory = progress.bytes_total.saturating_sub(progress.bytes_remaining);
+            let there = (u128::from(memory) + u128::from(copied)) * u128::from(STEPS);
+            u64::try_from(there / (u128::from(progress.bytes_total) + u128::from(disks))).unwrap_or(STEPS)
         }
         _ => 0,
     }
@@ -184,6 +186,16 @@ fn details(migration: &MigrationView) -> String {
     let Some(progress) = &migration.progress else {
         return format!("{} {} -> {}", migration.vm, migration.from, migration.to);
     };
+    if let Some(disks) = progress.disks.filter(|_| progress.round == 0) {
+        let left = progress.eta_ms.map(|ms| format!(", about {} left", millis(ms)));
+        return format!(
+            "disks: {} of {} at {}/s{}",
+            bytes(disks.bytes_done),
+            bytes(disks.bytes_total),
+            bytes(progress.bandwidth_bytes_per_s),
+            left.unwrap_or_default()
+        );
+    }
     let mut parts = vec![
         format!("round {}", progress.round),
         format!("{} sent", bytes(progress.bytes_sent)),

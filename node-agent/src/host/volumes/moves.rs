@@ -7,12 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use drover_proto::v1::Volume;
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, check_free_space};
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
 use super::{content_exists, create_by_copy, data_file, open_content, path, remove_temp_files, unusable};
-use crate::host::copy::{self, RESERVE_BYTES};
+use crate::host::copy;
 
 /// Creates the content of `target` as a copy of that of `source`, unless it exists; blocks on storage. Each comes with its
 /// pool's folder. `may_continue` gets the number of processed bytes and returns false to cancel.
@@ -83,18 +83,7 @@ fn check_space(from: &File, pool: &Path, target: &Volume) -> Result<(), ApiError
     let needed = from.metadata().map_err(failed)?.blocks().saturating_mul(512);
     let space = statvfs(pool).map_err(|errno| failed(errno.into()))?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
-    if free < needed.saturating_add(RESERVE_BYTES) {
-        let message = format!(
-            "pool {} has {} MiB free, but volume {} needs {} MiB and {} MiB must remain; free some space or choose another pool",
-            target.pool,
-            free >> 20,
-            target.name,
-            needed.div_ceil(1 << 20),
-            RESERVE_BYTES >> 20
-        );
-        return Err(ApiError::new(Code::DiskUnusable, message));
-    }
-    Ok(())
+    check_free_space(&format!("pool {}", target.pool), free, needed)
 }
 
 #[cfg(test)]

@@ -486,6 +486,7 @@ pub fn advance(id: &str, phase: MigrationPhase, target_addr: &str) -> Kind {
 
 pub fn commit(id: &str, host: &str, vm: &str, epoch: u64) -> Kind {
     Kind::CommitHandover(CommitHandoverRequest {
+        stored_disks: 0,
         host: host.into(),
         migration: id.into(),
         vm: vm.into(),

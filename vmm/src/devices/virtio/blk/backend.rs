@@ -22,6 +22,14 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     fn hole_length(&self, _at: u64) -> u64 {
         0
     }
+    /// Its size without holes, if that is known.
+    fn data_bytes(&self) -> Option<u64> {
+        None
+    }
+    /// The space that is left for it, if that is known.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
     /// The file behind it, for copying directly between that and the guest's memory; `for_writing`: it is about to be
     /// written.
     fn file(&self, _for_writing: bool) -> io::Result<Option<&File>> {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
+use drover_migration::disks::{Mirror, SourceDisk, TargetDisk};
 use drover_proto::ApiError;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -56,6 +57,8 @@ pub struct Disk {
     read_only: bool,
     serial: String,
     observer: ObserverSlot,
+    /// While it moves: its mirror and its slot.
+    mirror: Mutex<Option<(Arc<Mirror>, u32)>>,
     lost_handler: LostHandlerSlot,
     unflushed_limit: UnflushedLimit,
     held_requests: HeldRequests,
@@ -87,6 +90,7 @@ impl Disk {
             read_only,
             serial: serial.to_owned(),
             observer: ObserverSlot::default(),
+            mirror: Mutex::default(),
             lost_handler: LostHandlerSlot::default(),
             unflushed_limit: UnflushedLimit::default(),
             held_requests: HeldRequests::default(),
@@ -187,6 +191,25 @@ impl Disk {
         *self.observer.0.lock().expect("no holder of this lock panics") = observer;
     }
 
+    /// Sets or removes the mirror that learns of every change that completes from now on, with the disk's slot.
+    pub fn set_mirror(&self, mirror: Option<(Arc<Mirror>, u32)>) {
+        *self.mirror.lock().expect("no holder of this lock panics") = mirror;
+    }
+
+    fn mirror(&self) -> Option<(Arc<Mirror>, u32)> {
+        self.mirror.lock().expect("no holder of this lock panics").clone()
+    }
+
+    /// Every change of `len` bytes at offset `at` goes through this.
+    fn change<T>(&self, at: u64, len: u64, change: impl FnOnce() -> T) -> T {
+        self.before_change(at, len);
+        let result = change();
+        if let Some((mirror, slot)) = self.mirror() {
+            mirror.changed(slot, at, len);
+        }
+        result
+    }
+
     fn before_change(&self, at: u64, len: u64) {
         self.unflushed_limit.before_write(len);
         let observer = self
@@ -255,8 +278,7 @@ impl Disk {
     pub fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
         self.check_writable()?;
         self.backend.before_write(at, data.len() as u64)?;
-        self.before_change(at, data.len() as u64);
-        self.backend.write_at(data, at)
+        self.change(at, data.len() as u64, || self.backend.write_at(data, at))
     }
 
     /// [`Self::write_at`] that waits while the storage is full, like a guest's request. `Interrupted`: the VM was paused.
@@ -273,15 +295,19 @@ impl Disk {
         self.backend.file(false)
     }
 
-    /// The file behind it, if there is one, to write `len` bytes at offset `at` and nothing else.
-    pub fn file_to_write(&self, at: u64, len: u64) -> io::Result<Option<&File>> {
+    /// Lets `write` change `len` bytes at offset `at`, and nothing else, in the file behind it. `None`: there is no file.
+    pub fn write_to_file<T>(
+        &self,
+        at: u64,
+        len: u64,
+        write: impl FnOnce(&File) -> T,
+    ) -> io::Result<Option<T>> {
         self.check_writable()?;
-        let file = self.backend.file(true)?;
-        if file.is_some() {
-            self.backend.before_write(at, len)?;
-            self.before_change(at, len);
-        }
-        Ok(file)
+        let Some(file) = self.backend.file(true)? else {
+            return Ok(None);
+        };
+        self.backend.before_write(at, len)?;
+        Ok(Some(self.change(at, len, || write(file))))
     }
 
     /// Flushes everything written so far to the storage.
@@ -295,15 +321,54 @@ impl Disk {
     /// Discards `len` bytes at offset `at`, if the disk can.
     pub fn discard(&self, at: u64, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.before_change(at, len);
-        self.backend.discard(at, len)
+        self.change(at, len, || self.backend.discard(at, len))
     }
 
     /// Zeroes `len` bytes at offset `at`, with a hole if that is allowed and possible.
     pub fn write_zeroes(&self, at: u64, len: u64, may_unmap: bool) -> io::Result<()> {
         self.check_writable()?;
-        self.before_change(at, len);
-        self.backend.write_zeroes(at, len, may_unmap)
+        self.change(at, len, || self.backend.write_zeroes(at, len, may_unmap))
+    }
+}
+
+impl SourceDisk for Disk {
+    fn bytes(&self) -> u64 {
+        self.sectors() * SECTOR
+    }
+
+    fn data_bytes(&self) -> u64 {
+        let data_bytes = self.backend.data_bytes().unwrap_or(u64::MAX);
+        data_bytes.min(self.sectors() * SECTOR)
+    }
+
+    fn hole_length(&self, at: u64) -> u64 {
+        self.hole_length(at)
+    }
+
+    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
+        self.read_at(out, at)
+    }
+}
+
+impl TargetDisk for Disk {
+    fn bytes(&self) -> u64 {
+        self.sectors() * SECTOR
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.backend.free_bytes()
+    }
+
+    fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
+        self.write_at(data, at)
+    }
+
+    fn zero(&self, at: u64, len: u64) -> io::Result<()> {
+        self.write_zeroes(at, len, true)
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        self.flush()
     }
 }
 
@@ -321,7 +386,11 @@ impl LeasedResource for Disk {
             return Ok(());
         }
         let (unflushed, began) = (self.unflushed_limit.unflushed(), Instant::now());
-        let synced = self.backend.sync();
+        // The time that the mirror needs limits the guest's unflushed writes too.
+        let synced = match self.mirror() {
+            Some((mirror, _)) => mirror.flush_with(|| self.backend.sync()),
+            None => self.backend.sync(),
+        };
         self.unflushed_limit.on_flushed(unflushed, began.elapsed());
         synced.map_err(|error| unusable(&self.path, &format!("cannot be flushed: {error}")))
     }

@@ -6,10 +6,10 @@
 //! one host, and of several hosts if the file system passes locks on. The fencing token, which also keeps out a host
 //! that was cut off, is stored each time that the lock is acquired ([`super::fence`]).
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use nix::unistd::{Whence, lseek};
 use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock, fstatfs};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::SECTOR;
 use super::backend::{Backend, ConnectionStatus, unusable};
 use super::dirty_limit::DirtyLimit;
 use super::fence::Fence;
@@ -126,6 +127,16 @@ impl Backend for FileDisk {
             Err(Errno::ENXIO) => u64::MAX - at,
             Err(_) => 0,
         }
+    }
+
+    fn data_bytes(&self) -> Option<u64> {
+        let metadata = self.file.metadata().ok().filter(Metadata::is_file)?;
+        Some(metadata.blocks().saturating_mul(SECTOR))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let stat = fstatfs(&self.file).ok()?;
+        Some(stat.f_bavail.saturating_mul(stat.f_frsize.try_into().ok()?))
     }
 
     fn file(&self, for_writing: bool) -> io::Result<Option<&File>> {

@@ -170,8 +170,9 @@ fn read_long(
 fn write(disk: &Disk, sector: u64, from: &mut Cursor<'_>, driver_flushes: bool) -> Result<u64, RequestError> {
     let bytes = from.left();
     let at = disk_offset(disk, sector, bytes)?;
-    if let Some(file) = disk.file_to_write(at, bytes)? {
-        direct::copy(file, at, from, bytes, Direction::Write)?;
+    let copy = |file: &_| direct::copy(file, at, from, bytes, Direction::Write);
+    if let Some(copied) = disk.write_to_file(at, bytes, copy)? {
+        copied?;
     } else {
         copy_in_chunks(at, bytes, |chunk, at| {
             from.read(chunk)?;

@@ -1,0 +1,94 @@
+//! Mirrors a running VM's disks to the target of its migration, over a connection of their own.
+//!
+//! ```text
+//!  source                                             target
+//!  Offer ────────────────────────────────────────────▶ checks slots, sizes and free space
+//!  Extents*: one pass, and the guest's writes behind it ▶ writes them into empty disks
+//!  Flush ────────────────────────────────────────────▶ the first one ends the pass
+//!  (the memory is sent, on other connections)
+//!  Extents*, Flush: the guest's writes ──────────────▶
+//!  (the VM is paused)
+//!  Extents*, Flush{last} ────────────────────────────▶ only now may it become ready
+//! ```
+//!
+//! A write is noted in the [`Mirror`] *after* it has completed, as a range. One thread reads such ranges from the disk again and
+//! sends them. A read that overlaps a later write may be torn, but that write is noted too; so no range is locked, and both
+//! sides get the same bytes whatever the guest does with its buffers. A guest whose writes are too far ahead waits, so the
+//! copy always converges.
+//!
+//! The connection is encrypted or stays on the host, so data has no checksum of its own. Nothing here decides which copy
+//! counts: the log's hand-over does.
+
+mod mirror;
+mod receiver;
+mod sender;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+
+use drover_proto::{ApiError, Code};
+
+pub use mirror::Mirror;
+pub use receiver::DiskReceiver;
+pub use sender::DiskSender;
+
+use crate::codec::{DiskBody, DiskMessage, Frame, Message, bad_frame};
+use crate::transport::StreamError;
+
+/// The unit in which zeros are found and writes are noted, bytes: a block of common file systems.
+const BLOCK: u64 = 4 << 10;
+/// Most data after one message, bytes.
+const BATCH_BYTES: usize = 1 << 20;
+/// Most extents in one message.
+const EXTENTS_MAX: usize = 256;
+
+/// A disk that is sent. It may be written at any time.
+pub trait SourceDisk: Sync {
+    /// Its size.
+    fn bytes(&self) -> u64;
+    /// Its size without holes, about.
+    fn data_bytes(&self) -> u64;
+    /// How many bytes from `at` on are known to be zero.
+    fn hole_length(&self, at: u64) -> u64;
+    /// Reads exactly `out.len()` bytes.
+    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
+}
+
+/// A disk that is received. At first it is zero.
+pub trait TargetDisk: Sync {
+    /// Its size.
+    fn bytes(&self) -> u64;
+    /// The free space of its storage, if that is known.
+    fn free_bytes(&self) -> Option<u64>;
+    /// Writes all of `data`.
+    fn write_at(&self, data: &[u8], at: u64) -> io::Result<()>;
+    /// Zeroes a range, with a hole if possible.
+    fn zero(&self, at: u64, len: u64) -> io::Result<()>;
+    /// Flushes everything written so far to the storage.
+    fn flush(&self) -> io::Result<()>;
+}
+
+fn message(body: DiskBody) -> Message {
+    Message::Disk(DiskMessage { body: Some(body) })
+}
+
+/// What the peer says, or why it ends.
+fn body_of(frame: Frame<'_>) -> Result<DiskBody, ApiError> {
+    match frame {
+        Frame::Message(Message::Disk(DiskMessage { body: Some(body) })) => Ok(body),
+        Frame::Message(Message::Refusal(refusal)) => Err(refusal.fault()),
+        Frame::Message(Message::Cancel(cancel)) => Err(cancel.fault()),
+        other => Err(bad_frame(format!(
+            "a {:?} frame is not expected on the disk connection",
+            other.kind()
+        ))),
+    }
+}
+
+fn fault_of(error: StreamError) -> ApiError {
+    match error {
+        StreamError::Cancelled => ApiError::new(Code::Cancelled, "the migration was aborted"),
+        StreamError::Failed(fault) => fault,
+    }
+}

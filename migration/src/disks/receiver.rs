@@ -1,0 +1,151 @@
+//! The target's end of the disk connection.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use drover_failpoints::pause_point;
+use drover_proto::{ApiError, Code, check_free_space};
+
+use super::{BATCH_BYTES, TargetDisk, body_of, fault_of, message};
+use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
+use crate::control::Control;
+use crate::transport::{FramedStream, Stream, StreamError};
+
+/// Receives disks and their changes.
+pub struct DiskReceiver<'a, S> {
+    stream: FramedStream<'a, S>,
+    disks: &'a [(u32, &'a dyn TargetDisk)],
+    /// The slots of the disks that have changed since their last flush.
+    unflushed: BTreeSet<u32>,
+    frame: Vec<u8>,
+    data: Vec<u8>,
+    received_bytes: u64,
+}
+
+fn unusable(slot: u32, error: &io::Error) -> ApiError {
+    let message = format!("the copy of the disk in slot {slot} cannot be written: {error}; check its pool");
+    ApiError::new(Code::DiskUnusable, message)
+}
+
+impl<'a, S: Stream> DiskReceiver<'a, S> {
+    /// Receives the first pass of `migration` into `disks`, which come with their slots.
+    pub fn copy(
+        stream: S,
+        disks: &'a [(u32, &'a dyn TargetDisk)],
+        migration: &str,
+        idle_timeout: Duration,
+        control: &'a Control,
+    ) -> Result<Self, ApiError> {
+        let mut receiver = Self {
+            stream: FramedStream::new(stream, idle_timeout, control)?,
+            disks,
+            unflushed: BTreeSet::new(),
+            frame: Vec::new(),
+            data: vec![0; BATCH_BYTES],
+            received_bytes: 0,
+        };
+        match receiver.first_pass(migration) {
+            Ok(()) => Ok(receiver),
+            Err(error) => Err(receiver.refuse(error)),
+        }
+    }
+
+    /// Receives changes until the last flush. `on_complete` gets the amount of data received, before the source learns that the
+    /// disks are complete.
+    pub fn follow(mut self, on_complete: impl FnOnce(u64)) -> Result<(), ApiError> {
+        let receive = || {
+            while !self.receive_until_flush()? {
+                self.answer()?;
+            }
+            pause_point("target.disks_flushed");
+            on_complete(self.received_bytes);
+            self.answer()
+        };
+        receive().map_err(|error| self.refuse(error))
+    }
+
+    fn first_pass(&mut self, migration: &str) -> Result<(), StreamError> {
+        match body_of(self.stream.receive(&mut self.frame)?.0)? {
+            DiskBody::Offer(offer) => self.check(&offer, migration)?,
+            _ => return Err(bad_frame("the disk connection does not begin with an offer").into()),
+        }
+        self.answer()?;
+        if self.receive_until_flush()? {
+            return Err(bad_frame("the first flush of the disks is the last").into());
+        }
+        self.answer()
+    }
+
+    fn check(&self, offer: &DiskOffer, migration: &str) -> Result<(), ApiError> {
+        let offered: Vec<u32> = offer.disks.iter().map(|disk| disk.slot).collect();
+        let expected: Vec<u32> = self.disks.iter().map(|(slot, _)| *slot).collect();
+        let sorted = |slots: &[u32]| (slots.len(), slots.iter().copied().collect::<BTreeSet<_>>());
+        if offer.migration != migration || sorted(&offered) != sorted(&expected) {
+            return Err(bad_frame(truncated(&format!(
+                "the disks in slots {expected:?} are expected for {migration}, but {offered:?} come for {:?}",
+                offer.migration
+            ))));
+        }
+        // All of them go into one pool.
+        let needed = (offer.disks.iter()).fold(0, |sum, disk| disk.data_bytes.saturating_add(sum));
+        for offered in &offer.disks {
+            let disk = self.disk(offered.slot, offered.bytes)?;
+            if let Some(free) = disk.free_bytes() {
+                check_free_space("the new pool", free, needed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The disk in `slot`, if it reaches up to byte `end`.
+    fn disk(&self, slot: u32, end: u64) -> Result<&'a dyn TargetDisk, ApiError> {
+        let mut disks = self.disks.iter();
+        let disk = disks.find(|(has, disk)| *has == slot && end <= disk.bytes());
+        let missing = || bad_frame(format!("slot {slot} has no moving disk of at least {end} bytes"));
+        disk.map(|(_, disk)| *disk).ok_or_else(missing)
+    }
+
+    /// Writes extents, and flushes them when the source asks for it. Returns whether that was the last flush.
+    fn receive_until_flush(&mut self) -> Result<bool, StreamError> {
+        loop {
+            // The source is silent while it reads zeros; the controllers end a migration without progress.
+            match body_of(self.stream.receive_without_idle_timeout(&mut self.frame)?.0)? {
+                DiskBody::Extents(batch) => batch.extents.iter().try_for_each(|extent| self.write(extent))?,
+                DiskBody::Flush(flush) => {
+                    for slot in std::mem::take(&mut self.unflushed) {
+                        let flushed = self.disk(slot, 0)?.flush();
+                        flushed.map_err(|error| unusable(slot, &error))?;
+                    }
+                    return Ok(flush.last);
+                }
+                _ => return Err(bad_frame("a message of the disk connection is out of order").into()),
+            }
+        }
+    }
+
+    fn write(&mut self, &Extent { slot, at, len, zero }: &Extent) -> Result<(), StreamError> {
+        let disk = self.disk(slot, at.saturating_add(len))?;
+        self.unflushed.insert(slot);
+        let written = if zero {
+            disk.zero(at, len)
+        } else {
+            let data = usize::try_from(len).ok().and_then(|len| self.data.get_mut(..len));
+            let data = data.ok_or_else(|| bad_frame(format!("an extent has {len} bytes of data")))?;
+            self.stream.receive_content(data)?;
+            self.received_bytes += len;
+            disk.write_at(data, at)
+        };
+        Ok(written.map_err(|error| unusable(slot, &error))?)
+    }
+
+    fn answer(&mut self) -> Result<(), StreamError> {
+        self.stream.send(&message(DiskBody::Done(())))
+    }
+
+    fn refuse(&mut self, error: StreamError) -> ApiError {
+        let fault = fault_of(error);
+        self.stream.send_final(&Message::Refusal((&fault).into()));
+        fault
+    }
+}
