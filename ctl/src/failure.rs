@@ -185,6 +185,8 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::VolumeInUse
         | Code::NetworkExists
         | Code::NetworkInUse
+        | Code::PoolExists
+        | Code::PoolInUse
         | Code::AddressInUse
         | Code::ImageInvalid
         | Code::NoHostFits

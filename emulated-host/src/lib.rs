@@ -36,7 +36,7 @@ pub use connection::{Address, Connection};
 pub use host::{Host, HostSpec, Lifetime, tail, wait_ready};
 pub use image::{Copied, add_modules, add_programs};
 pub use kernel::{Kernel, Module};
-pub use packages::unpacked;
+pub use packages::{missing_for, unpacked};
 pub use qemu::{Tools, busybox};
 pub use wire::Token;
 

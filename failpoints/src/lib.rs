@@ -17,6 +17,7 @@ pub const SEEDED_BUGS: [&str; 17] = [
     "no-epoch-check",
     "mirror-misses-writes",
     "vote-not-synced",
+    "no-blocklist",
     "no-grace-after-mass-loss",
     "delays-by-wall-clock",
     "restore-revives-vms",

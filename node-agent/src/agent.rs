@@ -204,6 +204,7 @@ impl Agent {
         // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
         let before = lineage::load_desired(&config.data_dir);
         machine.networks.set_gateways(&before.gateways);
+        machine.storage.set_ceph_pools(&before.ceph_pools);
         let context = Arc::new(Context::new(
             config,
             credentials,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
+use drover_node_agent::host::ceph;
 use drover_node_agent::{Agent, AgentError, Config, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,18 +24,27 @@ struct Args {
 
 fn main() -> ExitCode {
     drover_pki::install_provider();
-    let args = Args::parse();
+    // Only the agent starts itself like this, so it is no option for users.
+    let is_disk = std::env::args_os()
+        .nth(1)
+        .is_some_and(|first| first == "--serve-disk");
+    let args = (!is_disk).then(Args::parse);
     if let Err(error) = drover_telemetry::init("info") {
         eprintln!("drover-agent: {error}");
         return ExitCode::FAILURE;
     }
-    match run(args) {
+    match args.map_or_else(serve_disk, run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn serve_disk() -> anyhow::Result<()> {
+    let order = std::env::args_os().nth(2).unwrap_or_default();
+    ceph::disks::serve(&order.to_string_lossy()).context("serving a disk")
 }
 
 /// With the feature `chaos`, tests that run no guest can set `DROVER_WITHOUT_KVM` to start an agent on any machine.

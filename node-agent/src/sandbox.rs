@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use drover_pki::TlsFiles;
 use drover_proto::fd_passing::{ACCEPTED, COUNT_MAX, Kind, SOCKET, encode};
-use drover_proto::nbd::Export;
 use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use drover_vmm_config::SandboxConfig;
+use drover_vmm_config::served::Endpoint;
 use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socket};
 use nix::unistd::{User, geteuid};
 use serde::Deserialize;
@@ -288,10 +288,10 @@ pub async fn pass_file(folder: &Path, path: &str, read_only: bool) -> Result<(),
 /// # Errors
 /// `internal`: the connection fails, or the VMM does not accept it.
 pub async fn pass_nbd_connection(folder: &Path, uri: &str) -> Result<(), ApiError> {
-    let export = uri.parse::<Export>();
+    let export = uri.parse::<Endpoint>();
     let open = move || {
         let export = export.map_err(io::Error::other)?;
-        Ok(vec![export.connect()?.into()])
+        Ok(vec![export.connect()?])
     };
     pass(folder, Kind::Export, uri, open).await
 }

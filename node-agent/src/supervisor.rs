@@ -190,6 +190,7 @@ impl Supervisor {
                 );
                 self.context.networks.set_peers(&desired.peers);
                 self.context.networks.set_gateways(&desired.gateways);
+                self.context.storage.set_ceph_pools(&desired.ceph_pools);
                 if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }

@@ -50,6 +50,10 @@ codes! {
     VolumeNotFound = "volume_not_found", NotFound;
     /// The host does not have the pool, or no host has it.
     PoolNotFound = "pool_not_found", NotFound;
+    /// A pool with this name exists.
+    PoolExists = "pool_exists", AlreadyExists;
+    /// The pool contains volumes.
+    PoolInUse = "pool_in_use", FailedPrecondition;
     /// No such network.
     NetworkNotFound = "network_not_found", NotFound;
     /// The VM has no such NIC.

@@ -5,6 +5,7 @@
 
 mod access;
 mod boot;
+mod ceph_pool;
 mod cluster;
 mod drain;
 mod enums;
@@ -33,6 +34,7 @@ pub use access::{
     WhoAmIView, role_word,
 };
 pub use boot::{BootDevice, BootMode};
+pub use ceph_pool::CephPoolView;
 pub use cluster::{ClusterView, MemberRole, MemberView, PolicyView, SettingsView};
 pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
 pub use event::EventView;

@@ -11,6 +11,8 @@ use utoipa::ToSchema;
 pub struct ClusterPoolView {
     /// Name of the pool.
     pub name: String,
+    /// Kind of storage: `folder` or `ceph`; null if no host that is up has reported it.
+    pub kind: Option<String>,
     /// Whether several hosts have the pool. Otherwise its VMs cannot fail over, and a migration copies their disks.
     pub shared: bool,
     /// Names of the hosts that offer the pool, up or not.
@@ -37,6 +39,12 @@ impl ClusterPoolView {
             }
             for status in host.pools.iter().filter(|_| host.state() == v1::HostState::Up) {
                 let pool = pools.entry(&status.name).or_default();
+                let kind = if status.kind.is_empty() {
+                    "folder"
+                } else {
+                    &status.kind
+                };
+                pool.kind = Some(kind.to_owned());
                 if !status.problem.is_empty() {
                     pool.hosts.retain(|name| *name != spec.name);
                     pool.unusable_hosts.push(spec.name.clone());
@@ -74,6 +82,7 @@ mod tests {
             size_bytes: 100,
             free_bytes,
             problem: problem.to_owned(),
+            ..v1::PoolStatus::default()
         };
         v1::Host {
             spec: Some(spec),

@@ -286,6 +286,7 @@ mod tests {
             size_bytes: 40 * GIB,
             free_bytes: free_gib * GIB,
             problem: problem.to_owned(),
+            ..v1::PoolStatus::default()
         };
         v1::Host {
             pools: vec![pool],

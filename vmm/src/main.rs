@@ -139,7 +139,7 @@ fn probe_nbd(uri: &str) -> Result<String, ApiError> {
         return Ok("ok".to_owned());
     }
     let invalid = |why| ApiError::new(Code::InvalidArgument, format!("the URI {why}"));
-    let export = uri.parse().map_err(invalid)?;
+    let export = uri.parse::<drover_proto::nbd::Export>().map_err(invalid)?.into();
     let socket = nbd::connect(&export)?;
     sandbox::enter(&SandboxConfig::default(), Path::new("/tmp"), 0)?;
     let found = nbd::probe(&export, socket)?;

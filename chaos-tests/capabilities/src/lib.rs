@@ -123,6 +123,8 @@ capabilities! {
     Python = "python",
     /// Prometheus is installed or available through apt.
     Prometheus = "prometheus",
+    /// Ceph's packages are available through apt.
+    Ceph = "ceph",
     /// QEMU is installed or available through apt.
     Qemu = "qemu",
     /// QEMU, a static busybox and a kernel are installed or available through apt.
@@ -182,6 +184,7 @@ impl Capability {
             Self::Chromium => programs::chromium(),
             Self::Python => programs::python(),
             Self::Prometheus => packages::prometheus(),
+            Self::Ceph => packages::ceph(),
             Self::Qemu => packages::qemu(),
             Self::EmulatedHost => packages::emulated_host(),
             Self::FirmwareGuests => packages::firmware_guests(),

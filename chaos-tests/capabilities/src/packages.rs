@@ -44,6 +44,10 @@ pub fn prometheus() -> Probe {
     )
 }
 
+pub fn ceph() -> Probe {
+    present_or_in_apt(is_unpacked("ceph"), &["ceph-osd"])
+}
+
 pub fn qemu() -> Probe {
     present_or_in_apt(find(QEMU).is_some() || is_unpacked(QEMU), &["qemu-system-x86"])
 }

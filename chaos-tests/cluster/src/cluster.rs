@@ -1,5 +1,6 @@
 //! Starting a cluster, breaking its parts, and taking it down.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -154,6 +155,8 @@ pub struct Cluster {
     binaries: PathBuf,
     /// Whether the agents query KVM. Otherwise no VM can start.
     uses_kvm: bool,
+    /// The agents' `LD_LIBRARY_PATH`.
+    library_path: Option<OsString>,
     ca: ClusterCa,
     root: TempDir,
 }
@@ -301,6 +304,7 @@ impl Cluster {
             spawner,
             binaries: binaries.clone(),
             uses_kvm,
+            library_path: None,
             ca,
             root,
         };
@@ -350,10 +354,25 @@ impl Cluster {
         if !self.uses_kvm {
             command.env("DROVER_WITHOUT_KVM", "1");
         }
+        command.envs(self.library_path.iter().map(|path| ("LD_LIBRARY_PATH", path)));
         self.hosts[index].daemon = Some(
             self.launch(command, CONTROLLERS + index)
                 .expect("an agent starts"),
         );
+    }
+
+    /// Starts all agents anew, with this `LD_LIBRARY_PATH`.
+    pub fn use_libraries(&mut self, library_path: OsString) {
+        self.library_path = Some(library_path);
+        for index in 0..self.hosts.len() {
+            self.kill_agent(index);
+            self.start_agent(index);
+        }
+    }
+
+    /// A host's data folder, which the processes of its served disks name.
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        self.hosts[index].dir.join("data")
     }
 
     fn launch(&self, mut command: Command, endpoint: usize) -> Result<Daemon> {
@@ -451,6 +470,7 @@ impl Cluster {
     /// `kill -9` of a host's agent and all its VMMs, as if the machine had lost its power.
     pub fn kill_host(&mut self, index: usize) {
         self.kill_agent(index);
+        kill_all(&find("drover-agent", &self.data_dir(index)));
         kill_all(&find("drover-vmm", &self.hosts[index].dir.join("data/vms")));
     }
 

@@ -20,6 +20,7 @@
 
 pub mod allowed_outcomes;
 pub mod at_most_one_runner;
+pub mod ceph;
 pub mod client;
 pub mod cluster;
 pub mod connection;

@@ -138,7 +138,7 @@ pub fn status(pool: &str) -> PoolStatus {
         name: pool.to_owned(),
         size_bytes: POOL_BYTES,
         free_bytes: if storage().full { 0 } else { POOL_BYTES / 2 },
-        problem: String::new(),
+        ..PoolStatus::default()
     }
 }
 
@@ -271,7 +271,7 @@ impl Disk {
         if self.mirror.as_ref().is_some_and(|temporary| temporary.exists()) {
             drop(storage);
             let message = format!("{} is used, but has only its temporary name", self.key);
-            return Ok(());
+            violation("no-write-lost", message);
         }
         if let Some((original, copied)) = storage.copies.remove(&self.key)
             && storage.versions.get(&original).is_some_and(|now| *now != copied)

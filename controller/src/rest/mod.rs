@@ -44,6 +44,7 @@ mod networks;
 mod observe;
 mod open_requests;
 mod openapi;
+mod pools;
 mod port;
 mod redfish;
 mod request;
@@ -110,6 +111,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("hosts", bmc::routes()),
         ("volumes", volumes::routes()),
         ("volumes", volume_export::routes()),
+        ("volumes", pools::routes()),
         ("networks", networks::routes()),
         ("images", images::routes()),
         ("snapshots", snapshots::routes()),

@@ -25,11 +25,12 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// What the names in paths are.
-const NAMES: [(&str, &str); 11] = [
+const NAMES: [(&str, &str); 12] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),
     ("volume", "Name of the volume"),
+    ("pool", "Name of the pool"),
     ("network", "Name of the network"),
     ("image", "Name of the image"),
     (

@@ -92,6 +92,7 @@ pub fn desired(state: &State, host: &str) -> HostDesired {
         peers: state.network_peers(&networks, host),
         vms,
         stopping,
+        ceph_pools: state.ceph_pools.values().cloned().collect(),
         removals: state.removals_for(host),
         image_imports: state.imports_for(host),
         volume_moves: state.moves_for(host),

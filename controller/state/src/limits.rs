@@ -108,6 +108,8 @@ pub const HOST_FIRMWARE_MAX: usize = 16;
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Volume sizes are multiples of this, bytes.
 pub const VOLUME_BYTES_UNIT: u64 = 1 << 20;
+/// Most pools on Ceph; every host checks each of them.
+pub const CEPH_POOLS_MAX: usize = 16;
 /// Volumes on NBD exports have whole sectors, bytes.
 pub const SECTOR_BYTES: u64 = 512;
 /// The largest volume, bytes.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use drover_proto::v1::{
-    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, ClusterClock, CommandResponse, Event,
-    Host, HostState, JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy, Recovery,
-    RequestRecord, RestoredBackup, Settings, Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
+    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CephPool, ClusterClock, CommandResponse,
+    Event, Host, HostState, JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
+    Recovery, RequestRecord, RestoredBackup, Settings, Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
 };
 
 /// Old contents to remove: volume and content id, with the pool.
@@ -20,6 +20,7 @@ pub struct State {
     pub(crate) hosts: BTreeMap<String, Host>,
     pub(crate) vms: BTreeMap<String, Vm>,
     pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) ceph_pools: BTreeMap<String, CephPool>,
     pub(crate) networks: BTreeMap<String, Network>,
     pub(crate) snapshots: BTreeMap<u64, Snapshot>,
     pub(crate) removals: Removals,
@@ -82,6 +83,7 @@ impl Default for State {
             hosts: BTreeMap::new(),
             vms: BTreeMap::new(),
             volumes: BTreeMap::new(),
+            ceph_pools: BTreeMap::new(),
             networks: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             removals: Removals::new(),

@@ -8,9 +8,9 @@ use prost::Message;
 
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
-    AUDIT_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX, REMOVALS_MAX,
-    REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX,
-    VMS_MAX, VOLUMES_MAX,
+    AUDIT_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX,
+    REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX,
+    TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
 use crate::snapshots::snapshot_number;
 use crate::state::{Removals, Requests, State, migration_number};
@@ -66,6 +66,7 @@ impl State {
             retired: self.retired_refs(),
             epoch_floor: self.epoch_floor,
             volumes: self.volumes.values().cloned().collect(),
+            ceph_pools: self.ceph_pools.values().cloned().collect(),
             networks: self.networks.values().cloned().collect(),
             snapshots: self.snapshots.values().cloned().collect(),
             next_snapshot: self.next_snapshot,
@@ -182,6 +183,9 @@ impl State {
             vms: keyed(snapshot.vms, VMS_MAX, "vms", name_of_vm)?,
             volumes: keyed(snapshot.volumes, VOLUMES_MAX, "volumes", |volume| {
                 Some(volume.name.clone())
+            })?,
+            ceph_pools: keyed(snapshot.ceph_pools, CEPH_POOLS_MAX, "Ceph pools", |pool| {
+                Some(pool.name.clone())
             })?,
             networks: keyed(snapshot.networks, NETWORKS_MAX, "networks", |network| {
                 Some(network.name.clone())

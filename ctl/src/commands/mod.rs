@@ -13,6 +13,7 @@ pub mod network;
 pub mod password;
 pub mod placement;
 pub mod pool;
+mod pool_ceph;
 pub mod token;
 pub mod user;
 pub mod vm;

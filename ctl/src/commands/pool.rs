@@ -1,4 +1,4 @@
-//! `ctl pool`: lists pools, and marks folders as pools. `init` works on files only, since the agent does not offer the pool to
+//! `ctl pool`: lists pools, adds and removes those on Ceph, and marks folders as pools. `init` works on files only, since the agent does not offer the pool to
 //! the cluster yet.
 
 use std::fs;
@@ -10,7 +10,7 @@ use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_views::ClusterPoolView;
 
-use super::{Global, Session, parse_name};
+use super::{Global, Session, parse_name, pool_ceph};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 
@@ -20,6 +20,14 @@ pub enum PoolCommand {
     /// List pools, their hosts and their free space
     #[command(alias = "ls")]
     List,
+    /// Add a pool on an existing Ceph cluster
+    Add(pool_ceph::AddArgs),
+    /// Remove a pool on Ceph that has no volumes
+    #[command(alias = "rm")]
+    Remove {
+        /// Name of the pool
+        name: String,
+    },
     /// Initialize a folder on this host as a pool; needed only if `ctl host show` says so
     Init {
         /// Folder of the pool, as in the agent's configuration
@@ -40,6 +48,8 @@ pub async fn run(global: &Global, command: &PoolCommand) -> Result<()> {
             let session = Session::open(global).await?;
             session.out.list(&list(&session).await?)
         }
+        PoolCommand::Add(args) => pool_ceph::add(&Session::open(global).await?, args).await,
+        PoolCommand::Remove { name } => pool_ceph::remove(&Session::open(global).await?, name).await,
         PoolCommand::Init {
             folder,
             name,

@@ -30,7 +30,7 @@ impl Tabular for VolumeView {
 }
 
 impl Tabular for ClusterPoolView {
-    const HEAD: &'static [&'static str] = &["NAME", "SCOPE", "HOSTS", "SIZE", "FREE", "VOLUMES"];
+    const HEAD: &'static [&'static str] = &["NAME", "KIND", "SCOPE", "HOSTS", "SIZE", "FREE", "VOLUMES"];
 
     fn id(&self) -> &str {
         &self.name
@@ -46,6 +46,7 @@ impl Tabular for ClusterPoolView {
         let space = |space: Option<u64>| space.map_or_else(|| "-".to_owned(), bytes);
         vec![
             self.name.clone(),
+            self.kind.clone().unwrap_or_else(|| "-".to_owned()),
             if self.shared { "shared" } else { "local" }.to_owned(),
             match self.unusable_hosts.len() {
                 0 => hosts,

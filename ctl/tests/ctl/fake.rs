@@ -942,6 +942,14 @@ impl Controller for Service {
         Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
     }
 
+    async fn add_pool(&self, _: Request<v1::AddPoolRequest>) -> Answer<v1::CephPool> {
+        Err(tonic::Status::unimplemented("pools are tested in a real cluster"))
+    }
+
+    async fn remove_pool(&self, _: Request<v1::RemovePoolRequest>) -> Answer<v1::CephPool> {
+        Err(tonic::Status::unimplemented("pools are tested in a real cluster"))
+    }
+
     async fn delete_volume(&self, request: Request<v1::DeleteVolumeRequest>) -> Answer<v1::Volume> {
         let request = request.into_inner();
         let mut state = self.enter("delete_volume", &request.request_id)?;

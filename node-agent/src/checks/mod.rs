@@ -172,12 +172,12 @@ impl LinuxInspector {
 
     async fn pool(&self, status: PoolStatus) -> Vec<HostCheck> {
         let failed = |why: &str| vec![HostCheck::failed("pool", format!("{}: {why}", status.name), "")];
-        let Some(folder) = self.config.pools.get(&status.name).cloned() else {
-            return Vec::new();
-        };
         if !status.problem.is_empty() {
             return failed(&status.problem);
         }
+        let Some(folder) = self.config.pools.get(&status.name).cloned() else {
+            return Vec::new();
+        };
         let Ok(permit) = self.pool_threads.clone().try_acquire_owned() else {
             return failed("its storage has not answered earlier checks");
         };

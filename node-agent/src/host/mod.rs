@@ -1,7 +1,9 @@
 //! Files and processes on this host: VMM folders with their durable markers ([`store`]), VMM processes ([`process`]) and
 //! their limits ([`cgroup`]), cloud-init seed disks ([`seed`]), pools ([`pools`]) and the volumes on them ([`volumes`]).
 
+pub mod backend;
 pub mod capabilities;
+pub mod ceph;
 pub mod cgroup;
 pub mod convert;
 pub mod copy;

@@ -16,6 +16,7 @@
 
 pub mod mirrors;
 pub mod moves;
+pub mod stream;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
@@ -61,12 +62,19 @@ const MISSING: &str =
 /// The files of a volume that a VMM opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// The volume's data.
+    /// The volume's data: a file, or a [served disk](drover_vmm_config::served).
     pub content: PathBuf,
-    /// The fencing token, for writable disks.
+    /// The fencing token, for writable disks in files.
     pub fence: Option<PathBuf>,
     /// The file that becomes `content`, while a migration copies the volume.
     pub mirror: Option<PathBuf>,
+}
+
+impl Files {
+    /// Whether the VMM needs a connection and the disk's size instead of files.
+    pub fn is_served(&self) -> bool {
+        drover_vmm_config::served::ServedDisk::is_meant_by(&self.content.to_string_lossy())
+    }
 }
 
 /// Like [`ensure`], and with the fencing token's file if the VM `writes`.
@@ -210,7 +218,7 @@ fn create_by_copy(
     })
 }
 
-fn not_desired() -> ApiError {
+pub(super) fn not_desired() -> ApiError {
     ApiError::new(Code::VmStopped, "no longer desired on this host")
 }
 

@@ -100,7 +100,7 @@ impl Machine {
         Ok(Self {
             hardware,
             processes: Arc::new(LinuxProcesses::start(config, user)),
-            storage: Arc::new(LinuxStorage::start(config, pools, confinement)),
+            storage: Arc::new(LinuxStorage::start(config, pools, confinement).serving_disks()),
             networks: Networks::new(config).await,
             inspector: Arc::new(LinuxInspector::new(config, kvm_caps)),
         })
@@ -208,6 +208,9 @@ pub trait Storage: Send + Sync {
 
     /// Waits until [`Storage::describe`] would change `spec`.
     async fn wait_for_change(&self, spec: &HostSpec);
+
+    /// Sets the cluster's pools on Ceph. Storage that cannot use Ceph ignores them.
+    fn set_ceph_pools(&self, _pools: &[drover_proto::v1::CephPool]) {}
 
     /// The last known state of each pool.
     fn pool_statuses(&self) -> Vec<PoolStatus>;

@@ -7,16 +7,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_proto::v1::{
-    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
+    self, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+    VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{OnceCell, mpsc};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MayContinue, Storage};
 use crate::config::Config;
 use crate::error_logger::ErrorLogger;
+use crate::host::backend::{self, Backend};
+use crate::host::ceph::{self, CephPool, CephPools};
 use crate::host::convert::confined::Confinement;
 use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::volumes::{self, Files, mirrors};
@@ -34,6 +37,9 @@ pub struct LinuxStorage {
     config: Arc<Config>,
     confinement: Confinement,
     pools: PoolMonitor,
+    ceph: CephPools,
+    /// Accepts the connections of served disks.
+    listener: JoinSet<()>,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
@@ -72,6 +78,8 @@ impl LinuxStorage {
         Self {
             confinement,
             pools,
+            ceph: CephPools::default(),
+            listener: JoinSet::new(),
             images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
             digests,
             images_cleaned,
@@ -79,8 +87,48 @@ impl LinuxStorage {
         }
     }
 
-    /// The pool of this name, to which `owner` belongs.
+    /// Also serves disks to VMMs. The caller must hold the data folder.
+    pub fn serving_disks(mut self) -> Self {
+        match ceph::disks::listen(&self.config.data_dir, self.ceph.clone()) {
+            Ok(accept) => drop(self.listener.spawn(accept)),
+            Err(error) => tracing::error!("cannot serve disks on Ceph: {error}"),
+        }
+        self
+    }
+
+    /// The storage of the pool of this name, to which `owner` belongs.
+    fn backend(&self, name: &str, owner: &str) -> Result<Box<dyn Backend>, ApiError> {
+        Ok(match self.ceph.get(name) {
+            Some(pool) => Box::new(pool),
+            None => Box::new(self.pool(name, owner)?),
+        })
+    }
+
+    fn backend_of(&self, volume: &Volume) -> Result<Box<dyn Backend>, ApiError> {
+        self.backend(&volume.pool, &format!("volume {}", volume.name))
+    }
+
+    /// The names of the pools that can be used, sorted.
+    fn offered(&self) -> Vec<String> {
+        let statuses = self.ceph.statuses().into_iter();
+        let mut names = self.pools.offered();
+        names.extend(
+            statuses
+                .filter(|pool| pool.problem.is_empty())
+                .map(|pool| pool.name),
+        );
+        names.sort_unstable();
+        names
+    }
+
+    /// The folder pool of this name, to which `owner` belongs.
     fn pool(&self, name: &str, owner: &str) -> Result<Pool, ApiError> {
+        if self.ceph.get(name).is_some() {
+            let message = format!(
+                "pool {name} of {owner} is on Ceph, but this operation needs a folder pool; stop the VM and use `ctl volume move`"
+            );
+            return Err(ApiError::new(Code::InvalidArgument, message).field("pool"));
+        }
         let folder = self.config.pools.get(name).ok_or_else(|| {
             let message = format!("{} does not have pool {name:?} of {owner}", self.config.name);
             ApiError::new(Code::PoolNotFound, message)
@@ -123,14 +171,15 @@ impl Storage for LinuxStorage {
         spec.firmware = firmware::names(&self.config.firmware_dirs);
         // A pool that has not answered by then is registered later.
         let _ = timeout_at(complete_by, self.pools.checked()).await;
-        spec.pools = self.pools.offered();
+        let _ = timeout_at(complete_by, self.ceph.checked()).await;
+        spec.pools = self.offered();
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
         loop {
             sleep(IMAGES_SCAN_INTERVAL).await;
             if self.scan_images().await != spec.images
-                || self.pools.offered() != spec.pools
+                || self.offered() != spec.pools
                 || firmware::names(&self.config.firmware_dirs) != spec.firmware
             {
                 return;
@@ -138,57 +187,44 @@ impl Storage for LinuxStorage {
         }
     }
 
+    fn set_ceph_pools(&self, pools: &[v1::CephPool]) {
+        // A folder of the same name may have volumes.
+        let pools = pools
+            .iter()
+            .filter(|pool| !self.config.pools.contains_key(&pool.name));
+        self.ceph
+            .set(pools.map(|pool| CephPool::new(&self.config.cluster_id, pool)));
+    }
+
     fn pool_statuses(&self) -> Vec<PoolStatus> {
-        self.pools.statuses()
+        let mut statuses = [self.pools.statuses(), self.ceph.statuses()].concat();
+        statuses.sort_by(|one, other| one.name.cmp(&other.name));
+        statuses
     }
 
     async fn check_pool(&self, name: &str) -> Result<(), ApiError> {
-        let Ok(pool) = self.pool(name, "") else {
+        let Ok(pool) = self.backend(name, "") else {
             return Ok(());
         };
-        blocking(move || pool.claim(Code::DiskUnusable).map(drop)).await
+        blocking(move || pool.check()).await
     }
 
     async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
-        let pool = self.pool(name, "this cluster")?;
+        let pool = self.backend(name, "this cluster")?;
         let (config, name) = (self.config.clone(), name.to_owned());
-        blocking(move || {
-            let folder = pool.claim(Code::Internal)?;
-            let failed = |error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display()));
-            let last_snapshot = snapshots::last_number(folder, &config.cluster_id).map_err(failed)?;
-            Ok((volumes::list(folder, &name).map_err(failed)?, last_snapshot))
-        })
-        .await
+        blocking(move || pool.list(&config, &name)).await
     }
 
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
-        let of_disks = |fault: ApiError| fault.field("disks");
-        let pool = self.pool_of_volume(volume).map_err(of_disks)?;
+        let pool = self.backend_of(volume).map_err(|fault| fault.field("disks"))?;
         let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
-        blocking(move || {
-            let folder = pool.claim(Code::DiskUnusable).map_err(of_disks)?;
-            volumes::files(folder, &volume, &config.name, &creator, writes)
-        })
-        .await
+        blocking(move || pool.files(&config, &volume, &creator, writes)).await
     }
 
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
-        let pool = self.pool_of_volume(volume)?;
+        let pool = self.backend_of(volume)?;
         let (config, volume, confinement) = (self.config.clone(), volume.clone(), self.confinement);
-        blocking(move || {
-            let (folder, image) = (
-                pool.claim(Code::DiskUnusable)?,
-                config.images_dir.join(&volume.image),
-            );
-            volumes::import_image(
-                folder,
-                &volume,
-                &image,
-                (&config.name, confinement),
-                &*may_continue,
-            )
-        })
-        .await
+        blocking(move || pool.import_image(&config, &volume, confinement, &*may_continue)).await
     }
 
     async fn copy_content(
@@ -197,8 +233,20 @@ impl Storage for LinuxStorage {
         target: Volume,
         may_continue: MayContinue,
     ) -> Result<(), ApiError> {
-        let (from, to) = (self.pool_of_volume(volume)?, self.pool_of_volume(&target)?);
         let (config, volume) = (self.config.clone(), volume.clone());
+        // Only between two folders can the file system share blocks.
+        let (Ok(from), Ok(to)) = (self.pool_of_volume(&volume), self.pool_of_volume(&target)) else {
+            let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
+            let copy = move || {
+                backend::copy_content(
+                    &config,
+                    &|sink| from.read_content(&volume, sink),
+                    (&*to, &target),
+                    &*may_continue,
+                )
+            };
+            return blocking(copy).await;
+        };
         blocking(move || {
             let source = (from.claim(Code::DiskUnusable)?, &volume);
             let target = (to.claim(Code::DiskUnusable)?, &target);
@@ -287,17 +335,17 @@ impl Storage for LinuxStorage {
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
-        let pool = self.pool(&removal.pool, "the files to remove")?;
-        let (config, order) = (self.config.clone(), removal.clone());
+        let (config, order, owner) = (self.config.clone(), removal.clone(), "the data to remove");
+        if order.snapshot.is_empty() {
+            let pool = self.backend(&order.pool, owner)?;
+            return blocking(move || pool.remove_content(&order.volume, order.content_id)).await;
+        }
+        let pool = self.pool(&order.pool, owner)?;
         blocking(move || {
             // Without its storage everything would seem to be removed already.
             let pool = pool.claim(Code::Internal)?;
-            let removed = if order.snapshot.is_empty() {
-                volumes::remove_content(pool, &order.volume, order.content_id)
-            } else {
-                snapshots::remove(pool, &config.cluster_id, &order.snapshot)
-            };
-            removed.map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", pool.display())))
+            snapshots::remove(pool, &config.cluster_id, &order.snapshot)
+                .map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", pool.display())))
         })
         .await
     }

@@ -76,12 +76,19 @@ pub async fn attach_disk(
         ..AttachDiskRequest::default()
     };
     tracing::info!(vmm = %vmm.id, slot = disk.slot, volume = disk.volume, "attaching a disk");
-    if !volume.is_on_export() {
-        let files = context
-            .storage
-            .volume_files(&volume, &run_id(vmm), !disk.read_only)
-            .await?;
-        request.path = path_text(&files.content)?;
+    let files = match volume.is_on_export() {
+        true => None,
+        false => Some(
+            context
+                .storage
+                .volume_files(&volume, &run_id(vmm), !disk.read_only)
+                .await?,
+        ),
+    };
+    request.path = files
+        .as_ref()
+        .map_or(Ok(volume.export), |files| path_text(&files.content))?;
+    if let Some(files) = files.filter(|files| !files.is_served()) {
         request.fence = files
             .fence
             .as_deref()
@@ -101,7 +108,7 @@ pub async fn attach_disk(
                 .await?;
         }
     } else {
-        (request.path, request.size_bytes) = (volume.export, volume.size_bytes);
+        request.size_bytes = volume.size_bytes;
         let passed = context
             .processes
             .pass(&vmm.folder, Descriptors::Export(&request.path))

@@ -279,12 +279,14 @@ async fn disks(
                 true => context.storage.begin_mirror(volume, writes).await?,
                 false => context.storage.volume_files(volume, id, writes).await?,
             };
+            let size_bytes = files.is_served().then_some(volume.size_bytes);
             mirror_path = files.mirror;
-            let fence = files.fence.map(|path| FenceConfig {
-                path: Some(path),
-                writers,
-            });
-            (files.content, None, fence)
+            let path = files.fence;
+            (
+                files.content,
+                size_bytes,
+                writes.then_some(FenceConfig { path, writers }),
+            )
         };
         disks.push(DiskConfig {
             path,

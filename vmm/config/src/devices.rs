@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use drover_proto::ApiError;
-use drover_proto::nbd::Export;
 use serde::{Deserialize, Serialize};
 
+use super::served::Endpoint;
 use super::{MEMORY_MIB_MIN, invalid};
 
 /// Longest serial number of a disk, bytes (VIRTIO 1.2, 5.2.6).
@@ -168,7 +168,7 @@ impl NicConfig {
 #[serde(deny_unknown_fields)]
 pub struct DiskConfig {
     /// A raw file or a block device, with whole sectors of 512 bytes; or an export of an NBD server,
-    /// `nbd://HOST[:PORT]/NAME`.
+    /// `nbd://HOST[:PORT]/NAME`; or a [served disk](super::served).
     pub path: PathBuf,
     /// The size of the disk inside an export, from its beginning on; without it the whole export. Not for files.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,9 +207,9 @@ pub struct FenceConfig {
 
 impl DiskConfig {
     /// Its export, if it is on one.
-    pub fn export(&self) -> Result<Option<Export>, ApiError> {
+    pub fn export(&self) -> Result<Option<Endpoint>, ApiError> {
         let path = self.path.to_string_lossy();
-        let export = Export::is_meant_by(&path).then(|| path.parse());
+        let export = Endpoint::is_meant_by(&path).then(|| path.parse());
         export
             .transpose()
             .map_err(|why| invalid("disks", format!("the path of a disk {why}")))

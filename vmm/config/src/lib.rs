@@ -9,6 +9,7 @@
 
 mod devices;
 mod firmware;
+pub mod served;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

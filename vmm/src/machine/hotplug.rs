@@ -12,12 +12,12 @@
 
 use std::path::PathBuf;
 
-use drover_proto::nbd::Export;
 use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, DetachDiskRequest, DetachNicRequest, PowerButtonRequest,
     ResizeDiskRequest, VmmDevice, VmmDeviceState, VmmDevices, VmmInfo,
 };
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::served::Endpoint;
 use tracing::info;
 
 use super::{Core, Machine};
@@ -220,7 +220,7 @@ impl Machine {
         let slot = slot_of(request.slot)?;
         // The token of an export is stored inside it.
         let fenced = !request.fence.is_empty()
-            || (Export::is_meant_by(&request.path) && request.writer_generation > 0);
+            || (Endpoint::is_meant_by(&request.path) && request.writer_generation > 0);
         let disk = DiskConfig {
             path: PathBuf::from(&request.path),
             read_only: request.read_only,

@@ -40,8 +40,8 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use drover_proto::fd_passing::Kind;
-use drover_proto::nbd::Export;
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::served::Endpoint;
 use tracing::{info, warn};
 
 use self::passed_fds::PassedFds;
@@ -277,9 +277,9 @@ pub fn open_file(path: &Path, read_only: bool) -> io::Result<File> {
 ///
 /// # Errors
 /// The kernel's; inside, `PermissionDenied`: it was not passed.
-pub fn nbd_connection(export: &Export, waits: impl Fn() -> bool) -> io::Result<OwnedFd> {
+pub fn nbd_connection(export: &Endpoint, waits: impl Fn() -> bool) -> io::Result<OwnedFd> {
     let Some(passed_fds) = passed_fds() else {
-        return export.connect().map(OwnedFd::from);
+        return export.connect();
     };
     let name = export.to_string();
     loop {

@@ -37,7 +37,7 @@ fn server() -> Server {
 }
 
 fn opened(uri: &str, part: DiskOnExport) -> Result<Disk, ApiError> {
-    let export = NbdDisk::open(uri.parse().unwrap(), part)?;
+    let export = NbdDisk::open(uri.parse::<drover_proto::nbd::Export>().unwrap(), part)?;
     let disk = Disk::on_nbd(export, Path::new(uri), part.read_only, "");
     disk.probe()?;
     Ok(disk)

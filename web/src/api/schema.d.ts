@@ -723,8 +723,35 @@ export interface paths {
         /** List the pools */
         get: operations["list_pools"];
         put?: never;
-        post?: never;
+        /**
+         * Add a pool on Ceph
+         * @description Hosts offer the pool once they have reached Ceph; see the list of pools.
+         */
+        post: operations["add_pool"];
         delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/pools/{pool}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Remove a pool on Ceph
+         * @description The pool must have no volumes.
+         */
+        delete: operations["remove_pool"];
         options?: never;
         head?: never;
         patch?: never;
@@ -1545,6 +1572,19 @@ export interface components {
              */
             bytes_total: number;
         };
+        /** @description The settings of a pool on Ceph. */
+        CephPoolView: {
+            /** @description Path of Ceph's configuration file on the hosts. */
+            conf: string;
+            /** @description Path of the keyring on the hosts. */
+            keyring: string;
+            /** @description Name of the pool. */
+            name: string;
+            /** @description Name of the pool in Ceph. */
+            rbd_pool: string;
+            /** @description Name of the Ceph user, without `client.`. */
+            user: string;
+        };
         /**
          * @description Result of a host check.
          *
@@ -1594,6 +1634,8 @@ export interface components {
             free_bytes: number | null;
             /** @description Names of the hosts that offer the pool, up or not. */
             hosts: string[];
+            /** @description Kind of storage: `folder` or `ceph`; null if no host that is up has reported it. */
+            kind: string | null;
             /** @description Name of the pool. */
             name: string;
             /** @description Whether several hosts have the pool. Otherwise its VMs can neither migrate nor fail over. */
@@ -2775,6 +2817,27 @@ export interface components {
             name: string;
             /** @description Make the rule only a preference, which ranks the suitable hosts and excludes none. */
             preferred?: boolean;
+        };
+        /**
+         * @description A new pool on an existing Ceph cluster.
+         * @example {
+         *       "conf": "/etc/ceph/ceph.conf",
+         *       "keyring": "/etc/ceph/drover.keyring",
+         *       "name": "ceph1",
+         *       "rbd_pool": "vms"
+         *     }
+         */
+        NewPool: {
+            /** @description Absolute path of Ceph's configuration file on the hosts. */
+            conf: string;
+            /** @description Absolute path of the keyring on the hosts. */
+            keyring: string;
+            /** @description Name of the pool: 1 to 63 lower-case letters, digits and inner hyphens. */
+            name: string;
+            /** @description Name of the pool in Ceph. */
+            rbd_pool: string;
+            /** @description Name of the Ceph user. Default: `admin`. */
+            user?: string | null;
         };
         /** @description A role binding to grant: a role for the whole cluster, or for the VMs with a label. */
         NewRole: {
@@ -5334,6 +5397,65 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Page_ClusterPoolView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    add_pool: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewPool"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CephPoolView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    remove_pool: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CephPoolView"];
                 };
             };
             default: components["responses"]["Refusal"];

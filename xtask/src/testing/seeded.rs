@@ -17,7 +17,7 @@ struct Seeded {
     rule: &'static [&'static str],
 }
 
-const CAUGHT_BY: [Seeded; 5] = [
+const CAUGHT_BY: [Seeded; 6] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
@@ -49,6 +49,11 @@ const CAUGHT_BY: [Seeded; 5] = [
         bug: "vote-not-synced",
         test: "drover-storage::storage durability::a_saved_vote_survives_a_crash",
         rule: &["a saved vote was lost"],
+    },
+    Seeded {
+        bug: "no-blocklist",
+        test: "drover-chaos-cluster::cluster ceph_fencing::a_paused_writer_that_continues_after_a_takeover_changes_nothing",
+        rule: &["a fenced writer overwrote newer data"],
     },
 ];
 

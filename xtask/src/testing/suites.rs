@@ -158,6 +158,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-pki"),
             light("drover-probe "),
             light("drover-proto"),
+            light("drover-rbd"),
             light("drover-redfish"),
             light("drover-screen"),
             light("drover-sim"),
@@ -251,6 +252,13 @@ pub const SUITES: &[Suite] = &[
             cluster!("volume_moves::"),
             cluster!("volumes::"),
         ]),
+    },
+    Suite {
+        name: "storage",
+        tier: Tier::Rotating,
+        minutes: 5,
+        paths: &["node-agent/", "vmm/src/devices/virtio/blk/", "vmm/config/"],
+        content: Content::Tests(&[cluster!("ceph::"), cluster!("ceph_fencing::")]),
     },
     Suite {
         name: "scale",

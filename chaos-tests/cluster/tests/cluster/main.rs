@@ -7,6 +7,8 @@ mod bad_input;
 mod balloon;
 mod boot_disk;
 mod cancel;
+mod ceph;
+mod ceph_fencing;
 mod cloud;
 mod drains;
 mod dry_run;

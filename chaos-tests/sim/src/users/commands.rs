@@ -143,6 +143,9 @@ pub const COMMANDS: &[Command] = &[
         MoveVolumeRequest { pool: crate::storage::POOLS.into_iter().find(|pool| *pool != volume.pool)?.to_owned(), name: volume.name }),
     command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
+    // No simulated host reaches Ceph, so these pools stay empty.
+    command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
+    command!("RemovePool", 1, |_| RemovePoolRequest { name: name("ceph", 2) }),
     command!("CreateNetwork", 1, |_| let number = one_of([1, 2]);
         CreateNetworkRequest { network: Some(v1::Network {
             name: format!("n{number}"), kind: NetworkKind::Vxlan.into(), vni: number, subnet: format!("10.{number}.0.0/24"), nat: chance(40), ..Default::default()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Cluster, CommandResponse, Host, Migration, Network, Snapshot, Token, User, Vm, Volume,
+    CephPool, Cluster, CommandResponse, Host, Migration, Network, Snapshot, Token, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -45,7 +45,7 @@ macro_rules! changed_objects {
 }
 
 changed_objects! {
-    Host host, Network network, Snapshot snapshot, Token token, User user, Vm vm, Volume volume,
+    CephPool ceph_pool, Host host, Network network, Snapshot snapshot, Token token, User user, Vm vm, Volume volume,
 }
 
 impl Changed for Migration {

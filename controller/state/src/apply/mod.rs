@@ -4,7 +4,7 @@
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
-//! `snapshots`, `migrations`, `recovery`, `adoption`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`;
+//! `snapshots`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`;
 //! `audit` writes the audit log.
 
 mod access;
@@ -29,6 +29,7 @@ mod migrations;
 mod networks;
 mod policy;
 mod pool_reports;
+mod pools;
 mod quarantine;
 mod recovery;
 mod restarts;

@@ -5,6 +5,7 @@
 mod access;
 mod adoption;
 mod boot;
+mod ceph_pools;
 mod changes;
 mod clock;
 mod cloud;

@@ -205,6 +205,9 @@ async fn storage_and_networks(program: &mut Program) {
     assert_eq!(volume["size_bytes"], 128 * MIB);
     let listed = program.read("GET /volumes?consistent=true", &[]).await;
     assert_eq!(listed["items"][0]["name"], "data");
+    let ceph = json!({"name": "ceph1", "conf": "/ceph.conf", "rbd_pool": "vms", "keyring": "/keyring"});
+    assert_eq!(program.done("POST /pools", &[], ceph).await["user"], "admin");
+    program.read("DELETE /pools/{pool}", &["ceph1"]).await;
     let pools = program.read("GET /pools?consistent=true", &[]).await;
     assert_eq!(pools["items"][0]["volumes_bytes"], 128 * MIB);
     assert_eq!(pools["items"][1]["name"], "fast");

@@ -62,7 +62,7 @@ pub fn copy_content(
 
 /// A lost host's writes may arrive as long as the storage keeps its lock. The lock is not kept here: a VM that is started
 /// meanwhile ends the move, and must not wait for it.
-fn check_no_writer(file: &File, pool: &Path, volume: &Volume) -> Result<(), ApiError> {
+pub(super) fn check_no_writer(file: &File, pool: &Path, volume: &Volume) -> Result<(), ApiError> {
     match flock(file, FlockOperation::NonBlockingLockShared)
         .and_then(|()| flock(file, FlockOperation::Unlock))
     {

@@ -39,6 +39,8 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     fn before_write(&self, _at: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
+    /// Called when the disk is to grow to `bytes`, for storage that is not grown by the agent. Does not block.
+    fn grow(&self, _bytes: u64) {}
     /// Reads exactly `out.len()` bytes.
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
     /// Writes all of `data`.

@@ -238,6 +238,7 @@ impl Disk {
     /// # Errors
     /// `disk_unusable`: the file is smaller.
     pub fn grow(&self, bytes: u64) -> Result<bool, ApiError> {
+        self.backend.grow(bytes);
         let has = self.backend_bytes()?;
         if has < bytes || !bytes.is_multiple_of(SECTOR) {
             let what =

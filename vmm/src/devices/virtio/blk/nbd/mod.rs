@@ -1,4 +1,4 @@
-//! A disk on an export of an NBD server, which several hosts can reach.
+//! A disk on an export of an NBD server, which several hosts can reach, or a [served disk](drover_vmm_config::served).
 //!
 //! | file | what |
 //! | --- | --- |
@@ -24,11 +24,13 @@ mod write_ownership;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use drover_proto::nbd::{Export, TAIL_BYTES};
+use drover_proto::nbd::TAIL_BYTES;
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::served::Endpoint;
 use tracing::warn;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -48,6 +50,8 @@ use crate::sandbox;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the flush at a hand-over, as for requests in progress.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for the release of a served disk, whose server answers without asking its storage.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time limit for each reply while probing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most bytes of one request: longer ones are split.
@@ -55,7 +59,7 @@ const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Largest range that is trimmed or zeroed in one request: whole sectors, far below the protocol's limit.
 const RANGE_BYTES_MAX: u32 = 1 << 30;
 
-fn unusable(export: &Export, what: &str) -> ApiError {
+fn unusable(export: &Endpoint, what: &str) -> ApiError {
     ApiError::new(Code::DiskUnusable, format!("disk {export} {what}")).field("disks")
 }
 
@@ -97,12 +101,14 @@ impl DiskOnExport {
 struct Session {
     client: ReconnectingClient,
     ownership: Arc<WriteOwnership>,
-    bytes: u64,
+    bytes: AtomicU64,
+    /// The size to which a served disk's storage was grown.
+    grown_bytes: AtomicU64,
 }
 
 /// A disk on an NBD export.
 pub struct NbdDisk {
-    export: Export,
+    export: Endpoint,
     disk_on_export: DiskOnExport,
     /// The first connection.
     first: Mutex<Option<OwnedFd>>,
@@ -128,7 +134,7 @@ pub struct ProbeResult {
 ///
 /// # Errors
 /// `disk_unusable`: it cannot be reached.
-pub fn connect(export: &Export) -> Result<OwnedFd, ApiError> {
+pub fn connect(export: &Endpoint) -> Result<OwnedFd, ApiError> {
     let failed = |error: io::Error| unusable(export, &format!("cannot be reached: {error}"));
     sandbox::nbd_connection(export, || false).map_err(failed)
 }
@@ -137,11 +143,11 @@ pub fn connect(export: &Export) -> Result<OwnedFd, ApiError> {
 ///
 /// # Errors
 /// `disk_unusable`: it cannot be used as a disk.
-pub fn probe(export: &Export, socket: OwnedFd) -> Result<ProbeResult, ApiError> {
+pub fn probe(export: &Endpoint, socket: OwnedFd) -> Result<ProbeResult, ApiError> {
     let fault = |what: String| unusable(export, &what);
     let stream = Stream::new(socket).map_err(|error| fault(error.to_string()))?;
     let sync_client = SyncClient::with(&stream, PROBE_TIMEOUT);
-    let export_info = sync_client.handshake(&export.name).map_err(fault)?;
+    let export_info = sync_client.handshake(export.name()).map_err(fault)?;
     let read_only = export_info.is_read_only();
     let tail = if read_only { 0 } else { TAIL_BYTES };
     let bytes = export_info.bytes.saturating_sub(tail) / SECTOR * SECTOR;
@@ -169,7 +175,8 @@ impl NbdDisk {
     ///
     /// # Errors
     /// `disk_unusable`: it cannot be reached.
-    pub fn open(export: Export, disk_on_export: DiskOnExport) -> Result<Self, ApiError> {
+    pub fn open(export: impl Into<Endpoint>, disk_on_export: DiskOnExport) -> Result<Self, ApiError> {
+        let export = export.into();
         Ok(Self {
             first: Mutex::new(Some(connect(&export)?)),
             export,
@@ -188,7 +195,7 @@ impl NbdDisk {
         let socket = self.first.lock().expect("no holder of this lock panics").take();
         let socket = socket.ok_or_else(|| fault("is met twice"))?;
         let stream = Stream::new(socket).map_err(|error| fault(&error.to_string()))?;
-        let export_info = SyncClient::with(&stream, CONNECT_CHECK_TIMEOUT).handshake(&self.export.name);
+        let export_info = SyncClient::with(&stream, CONNECT_CHECK_TIMEOUT).handshake(self.export.name());
         let export_info = export_info.map_err(|what| fault(&what))?;
         let bytes = self
             .disk_on_export
@@ -200,16 +207,18 @@ impl NbdDisk {
                 self.export
             );
         }
-        let ownership = Arc::new(WriteOwnership::new(export_info, bytes, self.disk_on_export.token));
+        let ownership = WriteOwnership::new(export_info, bytes, self.disk_on_export.token);
+        let ownership = Arc::new(ownership.served(self.export.is_served()));
         let client = ReconnectingClient::new(self.export.clone(), stream, ownership.clone())?;
         Ok(Session {
             client,
             ownership,
-            bytes,
+            bytes: bytes.into(),
+            grown_bytes: AtomicU64::default(),
         })
     }
 
-    /// Before a change: checks that the disk belongs to this VM, and syncs the fencing token.
+    /// Before a change: checks that the disk belongs to this VM, syncs the fencing token, and grows a served disk.
     fn prepare_change(&self, session: &Session) -> io::Result<()> {
         if !session.ownership.is_owned() {
             return Err(io::Error::other("it is not this VM's now"));
@@ -217,6 +226,11 @@ impl NbdDisk {
         if session.ownership.needs_sync() {
             self.flush_until(session, None)?;
             session.ownership.mark_synced();
+        }
+        let bytes = session.bytes.load(Ordering::SeqCst);
+        if self.export.is_served() && session.grown_bytes.load(Ordering::SeqCst) < bytes {
+            session.client.call(Command::Grow { bytes }, &[], None)?;
+            session.grown_bytes.fetch_max(bytes, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -270,7 +284,15 @@ impl Backend for NbdDisk {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        self.session().map(|session| session.bytes)
+        self.session().map(|session| session.bytes.load(Ordering::SeqCst))
+    }
+
+    fn grow(&self, bytes: u64) {
+        if let Ok(session) = self.session()
+            && self.export.is_served()
+        {
+            session.bytes.fetch_max(bytes, Ordering::SeqCst);
+        }
     }
 
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
@@ -383,8 +405,14 @@ impl Backend for NbdDisk {
 
     fn release(&self) {
         if let Ok(session) = self.session() {
+            let was_owned = session.ownership.is_owned();
             session.ownership.set_owned(false);
             session.client.set_paused(false);
+            if was_owned && self.export.is_served() && session.client.generation().is_some() {
+                // If this fails, the next writer breaks the lock.
+                let until = Instant::now() + RELEASE_TIMEOUT;
+                let _ = session.client.call(Command::Release, &[], Some(until));
+            }
         }
     }
 

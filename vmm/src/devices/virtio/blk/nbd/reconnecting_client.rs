@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use drover_proto::nbd::Export;
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::served::Endpoint;
 use tracing::{info, warn};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -42,6 +42,8 @@ const SEND_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const SEND_DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// Shortest and longest interval between two attempts to connect; it doubles each time.
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+/// A served disk stays connected while its storage is away, so a request that takes this long is reported.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Numbers the requests for a connection, for all clients, so that none that is passed late is taken for a later
 /// request.
@@ -67,6 +69,8 @@ struct State {
     /// Counts the requests for a new check; see [`ReconnectingClient::require_check`].
     checks_required: u64,
     status: ConnectionStatus,
+    /// Number of requests on this connection that have waited for [`STALL_TIMEOUT`].
+    stalled: usize,
     closed: bool,
     /// The VM is paused: nothing is sent.
     paused: bool,
@@ -74,6 +78,19 @@ struct State {
 }
 
 impl State {
+    fn begin_stall(&mut self) {
+        self.stalled += 1;
+        let error = "is on storage that does not answer".to_owned();
+        self.set_status(ConnectionStatus { fd_request: 0, error });
+    }
+
+    fn end_stall(&mut self) {
+        self.stalled -= 1;
+        if self.stalled == 0 {
+            self.set_status(ConnectionStatus::default());
+        }
+    }
+
     fn set_status(&mut self, status: ConnectionStatus) {
         if self.status == status {
             return;
@@ -91,7 +108,7 @@ impl State {
 }
 
 struct Shared {
-    export: Export,
+    export: Endpoint,
     connect_check: Arc<dyn ConnectCheck>,
     state: Mutex<State>,
     changed: Condvar,
@@ -116,7 +133,7 @@ impl ReconnectingClient {
     /// # Errors
     /// `vmm_start_failed`: the thread cannot be started.
     pub fn new(
-        export: Export,
+        export: Endpoint,
         first: Stream,
         connect_check: Arc<dyn ConnectCheck>,
     ) -> Result<Self, ApiError> {
@@ -285,6 +302,7 @@ impl Shared {
         }
         state.generation += 1;
         state.pending.clear();
+        state.stalled = 0;
         state.sending = None;
         if !state.closed {
             log_guest_error(|| format!("{}: the connection is lost: {why}", self.export));
@@ -321,12 +339,27 @@ impl Shared {
             // The server may have received a part of it.
             self.on_disconnect(&mut state, generation, &error.to_string());
         }
+        let stalls_at = (self.export.is_served() && until.is_none()).then(|| Instant::now() + STALL_TIMEOUT);
+        let mut is_stalled = false;
         loop {
             if state.generation != generation {
                 return Ok(None);
             }
             if let Some(reply) = state.pending.take(cookie) {
+                if is_stalled {
+                    state.end_stall();
+                }
                 return Ok(Some(reply));
+            }
+            if let Some(stalls_at) = stalls_at.filter(|_| !is_stalled && !state.closed) {
+                let left = stalls_at.saturating_duration_since(Instant::now());
+                if !left.is_zero() {
+                    let waited = self.changed.wait_timeout(state, left);
+                    state = waited.expect("no holder of this lock panics").0;
+                    continue;
+                }
+                is_stalled = true;
+                state.begin_stall();
             }
             // The caller gives up; the reply may still arrive.
             if state.closed || until.is_some_and(|until| Instant::now() >= until) {
@@ -449,7 +482,7 @@ impl Shared {
             .and_then(Stream::new)
             .map_err(|error| format!("cannot be reached: {error}"))?;
         let sync_client = SyncClient::with(&stream, CONNECT_CHECK_TIMEOUT);
-        let export_info = sync_client.handshake(&self.export.name)?;
+        let export_info = sync_client.handshake(self.export.name())?;
         loop {
             let checks_required = self.state().checks_required;
             self.connect_check.check(&export_info, &sync_client)?;

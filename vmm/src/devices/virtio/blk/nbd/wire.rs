@@ -3,6 +3,8 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
+use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, TOKEN_BYTES};
+
 /// Begins the server's greeting.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 /// Follows it in the newstyle handshake; also begins each option.
@@ -66,6 +68,12 @@ pub enum Command {
     Zero { at: u64, len: u32, may_unmap: bool },
     /// Ends the connection. It has no reply.
     Disconnect,
+    /// Acquires a served disk with the token that follows.
+    Acquire,
+    /// Releases a served disk.
+    Release,
+    /// Grows a served disk.
+    Grow { bytes: u64 },
 }
 
 impl Command {
@@ -73,6 +81,7 @@ impl Command {
     pub fn reads(self) -> u32 {
         match self {
             Self::Read { len, .. } => len,
+            Self::Acquire => TOKEN_BYTES,
             _ => 0,
         }
     }
@@ -83,6 +92,9 @@ impl Command {
             Self::Read { at, len } => (0, 0, at, len),
             Self::Write { at, len } => (1, 0, at, len),
             Self::Disconnect => (2, 0, 0, 0),
+            Self::Acquire => (ACQUIRE, 0, 0, TOKEN_BYTES),
+            Self::Release => (RELEASE, 0, 0, 0),
+            Self::Grow { bytes } => (GROW, 0, bytes, 0),
             Self::Flush => (3, 0, 0, 0),
             Self::Trim { at, len } => (4, 0, at, len),
             Self::Zero { at, len, may_unmap } => (6, if may_unmap { 0 } else { NO_HOLE }, at, len),

@@ -14,6 +14,8 @@
 //! 3). The token keeps out late writers: a host that was cut off, whatever its agent says, and above all a write that
 //! such a host still has in flight when it reaches the storage again. So it is checked on every new connection,
 //! before anything is sent again.
+//!
+//! A [served disk](drover_vmm_config::served) has no such area: its server stores the token, atomically.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +28,7 @@ use super::ranges::{parts, request_range};
 use super::reconnecting_client::ConnectCheck;
 use super::stream::Requester;
 use super::unflushed::{Content, UnflushedWrites};
-use super::wire::{CAN_FLUSH, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, Command};
+use super::wire::{CAN_FLUSH, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, Command, take};
 use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::fence::{FenceError, FenceStore, FencingToken};
 
@@ -96,6 +98,22 @@ impl FenceStore for FenceArea<'_> {
     }
 }
 
+/// Acquires a served disk.
+fn acquire_served(requester: &dyn Requester, own: FencingToken) -> Result<(), FenceError> {
+    let token = [own.writers.to_be_bytes(), own.epoch.to_be_bytes()].concat();
+    let reply = requester.request(Command::Acquire, &token)?;
+    let mut reply = &reply[..];
+    let mut number = || take(&mut reply).map_or(u64::MAX, u64::from_be_bytes);
+    let last = FencingToken {
+        writers: number(),
+        epoch: number(),
+    };
+    if last != own {
+        return Err(FenceError::Superseded { last, own });
+    }
+    Ok(())
+}
+
 /// Zeroes `len` bytes at offset `at`, with the command that the server supports.
 pub fn write_zeroes(
     requester: &dyn Requester,
@@ -135,6 +153,8 @@ pub struct WriteOwnership {
     bytes: u64,
     /// The fencing token, if the disk is fenced.
     token: Option<FencingToken>,
+    /// The server stores the token.
+    is_served: bool,
     /// The disk belongs to this VM, which may change it.
     owned: AtomicBool,
     /// The token was written, but possibly not synced yet.
@@ -154,6 +174,7 @@ impl WriteOwnership {
             export_info,
             bytes,
             token,
+            is_served: false,
             owned: AtomicBool::default(),
             unsynced: AtomicBool::default(),
             synced: AtomicBool::default(),
@@ -161,6 +182,11 @@ impl WriteOwnership {
             needs_replay: AtomicBool::default(),
             superseded_handler: OnceLock::new(),
         }
+    }
+
+    /// Sets whether it is a served disk.
+    pub fn served(self, is_served: bool) -> Self {
+        Self { is_served, ..self }
     }
 
     /// `superseded_handler` is called when a new connection shows that the disk was acquired with a higher token,
@@ -212,6 +238,9 @@ impl WriteOwnership {
     /// See [`FenceError`].
     pub fn claim(&self, requester: &dyn Requester) -> Result<(), FenceError> {
         let Some(token) = self.token else { return Ok(()) };
+        if self.is_served {
+            return acquire_served(requester, token);
+        }
         let record = FenceArea::new(requester, self.bytes);
         if token.claim(&record, self.synced.load(Ordering::SeqCst))? {
             self.unsynced.store(true, Ordering::SeqCst);

@@ -1,0 +1,342 @@
+//! Volumes on a real Ceph, with the journaling guest.
+
+use std::path::Path;
+use std::time::Instant;
+
+use drover_chaos_cluster::await_some;
+use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
+use drover_chaos_cluster::process::{find, kill_all};
+use drover_proto::Code;
+use drover_proto::v1::VmState;
+
+use super::volumes::{acknowledged, with_volume};
+use super::*;
+
+const POOL: &str = "ceph1";
+
+/// Runs `ctl` with these words; returns its output, or its error.
+fn ctl(cluster: &Cluster, words: &str) -> Result<String, String> {
+    let output = cluster.ctl().args(words.split(' ')).output().expect("ctl starts");
+    let text = |bytes| String::from_utf8(bytes).expect("it writes UTF-8");
+    match output.status.success() {
+        true => Ok(text(output.stdout)),
+        false => Err(text(output.stderr)),
+    }
+}
+
+fn add_pool(cluster: &Cluster, ceph: &Ceph, name: &str, rbd_pool: &str, keyring: &Path) {
+    let (conf, keyring) = (ceph.conf(), keyring.display());
+    let files = format!("--ceph {} --keyring {keyring}", conf.display());
+    ctl(
+        cluster,
+        &format!("pool add {name} {files} --rbd-pool {rbd_pool} --ceph-user {USER}"),
+    )
+    .expect("the pool is added");
+}
+
+/// Waits until all hosts report a problem of the pool with these words; without words, until they offer it.
+fn await_pool(cluster: &Cluster, name: &str, problem: &str) {
+    await_some(&format!("all hosts to report {name} with {problem:?}"), || {
+        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+        let fits = |host: &Host| match problem {
+            "" => host
+                .spec
+                .iter()
+                .any(|spec| spec.pools.iter().any(|pool| pool == name)),
+            _ => host
+                .pools
+                .iter()
+                .any(|pool| pool.name == name && pool.problem.contains(problem)),
+        };
+        let statuses = || format!("{:?}", hosts.iter().map(|host| &host.pools).collect::<Vec<_>>());
+        hosts.iter().all(fits).then_some(()).ok_or_else(statuses)
+    });
+}
+
+/// Starts a Ceph, and adds [`POOL`] with the empty volume `data`.
+fn with_pool(cluster: &mut Cluster) -> Ceph {
+    let ceph = Ceph::start(cluster);
+    cluster.use_libraries(ceph.library_path());
+    add_pool(cluster, &ceph, POOL, RBD_POOL, &ceph.keyring());
+    await_pool(cluster, POOL, "");
+    ctl(cluster, &format!("volume create data --size 16M --pool {POOL}")).expect("the volume is created");
+    ceph
+}
+
+/// Starts the VM, and returns its console once the guest writes.
+fn boot_on(cluster: &Cluster, volume: &str) -> Console {
+    cluster
+        .client
+        .create_vm(&with_volume(VM, volume), true)
+        .expect("the VM is created");
+    cluster.client.await_running(VM);
+    let mut console = Console::new(VM);
+    assert!(acknowledged(cluster, &mut console, 2) > 0);
+    console
+}
+
+/// Waits until the guest has made more writes durable; returns the last.
+fn await_writes(cluster: &Cluster, console: &mut Console) -> u64 {
+    let before = acknowledged(cluster, console, 1);
+    await_some("the guest to write", || {
+        let now = acknowledged(cluster, console, 1);
+        (now > before).then_some(now).ok_or(format!("still {before}"))
+    })
+}
+
+/// Waits for a run after `epoch`, whose guest must find all writes up to `durable`.
+fn await_new_run(cluster: &Cluster, epoch: u64, durable: u64) -> Console {
+    cluster.client.await_vm(VM, "a new run", |vm| {
+        vm.state() == VmState::Running && vm.placement.as_ref().is_some_and(|now| now.epoch > epoch)
+    });
+    let mut console = Console::new(VM);
+    acknowledged(cluster, &mut console, 1);
+    console.journal_found(durable);
+    console
+}
+
+fn stop(cluster: &Cluster) {
+    cluster.client.stop_vm(VM).expect("the VM stops");
+    cluster
+        .client
+        .await_vm(VM, "stopped", |vm| vm.state() == VmState::Stopped);
+    cluster.await_no_vmm(VM);
+}
+
+#[test]
+fn a_vm_migrates_and_survives_the_loss_of_its_agent_its_disk_process_and_ceph() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut console = boot_on(&cluster, "data");
+    let (source, _) = cluster.await_runs_exactly_once(VM);
+    let migration = cluster.client.await_end(&migrate_on(&cluster, source).id);
+    assert_done(&migration);
+    println!("{:?}", migration.receipt);
+    await_writes(&cluster, &mut console);
+    assert_eq!(
+        ceph.run("ceph osd blocklist ls").trim(),
+        "",
+        "the source released its lock"
+    );
+    let fault = cluster.client.create_snapshot(VM, "s").unwrap_err();
+    assert_eq!(fault.code, Code::SnapshotUnavailable, "{fault}");
+
+    let (host, epoch) = cluster.await_runs_exactly_once(VM);
+    let disk_processes = |cluster: &Cluster| find("drover-agent", &cluster.data_dir(host));
+    let serving = disk_processes(&cluster);
+    assert_eq!(serving.len(), 1);
+    cluster.kill_agent(host);
+    cluster.start_agent(host);
+    await_writes(&cluster, &mut console);
+    assert_eq!(disk_processes(&cluster), serving);
+    kill_all(&serving);
+    await_writes(&cluster, &mut console);
+
+    ctl(&cluster, "volume resize data 32M").unwrap();
+    let image = ceph.run(&format!("rbd ls {RBD_POOL}"));
+    await_some("the image to grow", || {
+        let info = ceph.run(&format!("rbd info {RBD_POOL}/{}", image.trim()));
+        info.contains("size 32 MiB").then_some(()).ok_or(info)
+    });
+
+    let seen = cluster.client.last_event().unwrap();
+    let await_waiting = |waits: bool| {
+        await_some("`vm show` to follow Ceph", || {
+            let shown = ctl(&cluster, &format!("vm show {VM}"))?;
+            (shown.contains("its guest waits") == waits)
+                .then_some(())
+                .ok_or(shown)
+        });
+    };
+    await_waiting(false);
+    ceph.pause(true);
+    await_waiting(true);
+    ceph.pause(false);
+    await_waiting(false);
+    let events = cluster.client.events_after(seen).unwrap();
+    assert!(
+        events.iter().any(|event| event.kind == "vm.disk_trouble"),
+        "{events:?}"
+    );
+    let durable = await_writes(&cluster, &mut console);
+    assert_eq!(cluster.await_runs_exactly_once(VM), (host, epoch));
+
+    stop(&cluster);
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_vm_fails_over_from_a_dead_host() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut console = boot_on(&cluster, "data");
+    let durable = await_writes(&cluster, &mut console);
+
+    // Unplugged first, so that Ceph does not see its connections close.
+    let (dead, epoch) = cluster.await_runs_exactly_once(VM);
+    cluster.network.unplug(CONTROLLERS + dead);
+    cluster.kill_host(dead);
+    let lost = Instant::now();
+    let mut console = await_new_run(&cluster, epoch, durable);
+    let found = console.journal_found(durable).sequence;
+    while console.acknowledged() <= found {
+        assert!(
+            lost.elapsed() < drover_chaos_cluster::wait_timeout(),
+            "the guest does not write"
+        );
+        console.await_more(&cluster.client, 1);
+    }
+    println!(
+        "the guest reports new writes {:?} after the loss of its host",
+        lost.elapsed()
+    );
+    assert_eq!(ceph.run("ceph osd blocklist ls").lines().count(), 1);
+}
+
+#[test]
+fn a_paused_host_continues_after_its_vm_has_restarted_elsewhere() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut console = boot_on(&cluster, "data");
+    let durable = await_writes(&cluster, &mut console);
+    let (paused, epoch) = cluster.await_runs_exactly_once(VM);
+    cluster.pause_host(paused, true);
+    let mut console = await_new_run(&cluster, epoch, durable);
+    await_writes(&cluster, &mut console);
+    assert_eq!(ceph.run("ceph osd blocklist ls").lines().count(), 1);
+    cluster.pause_host(paused, false);
+    cluster.await_ready();
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    let durable = await_writes(&cluster, &mut console);
+
+    stop(&cluster);
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn volumes_are_imported_attached_moved_and_deleted() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut content = vec![0; 12 << 20];
+    content[(5 << 20) - 100..][..5000].fill(7);
+    std::fs::write(cluster.images().join("disk.raw"), &content).unwrap();
+    await_image(&cluster, "disk.raw", |image| !image.blake3.is_empty());
+    ctl(
+        &cluster,
+        &format!("volume create copy --image disk.raw --pool {POOL}"),
+    )
+    .unwrap();
+    cluster
+        .client
+        .await_volume("copy", "imported", |volume| !volume.importing);
+
+    let mut console = boot_on(&cluster, "data");
+    cluster.client.attach_disk(VM, "copy").unwrap();
+    await_some("the disk to be locked by its VM", || {
+        let images = ceph.run(&format!("rbd ls -l {RBD_POOL}"));
+        let is_locked = |line: &str| line.contains(".copy.") && line.contains("excl");
+        images.lines().any(is_locked).then_some(()).ok_or(images)
+    });
+    let durable = await_writes(&cluster, &mut console);
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    stop(&cluster);
+    cluster.client.detach_disk(VM, "copy").unwrap();
+    let refused = ctl(&cluster, "volume export copy copy.qcow2").unwrap_err();
+    assert!(refused.contains("needs a folder pool"), "{refused}");
+    for (volume, pool) in [("copy", "default"), ("data", "default"), ("data", POOL)] {
+        ctl(&cluster, &format!("volume move {volume} --pool {pool}")).unwrap();
+    }
+    assert!(std::fs::read(cluster.volume_file("copy")).unwrap() == content);
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+
+    let refused = ctl(&cluster, &format!("pool remove {POOL}")).unwrap_err();
+    assert!(refused.contains("contains volume data"), "{refused}");
+    stop(&cluster);
+    cluster.client.delete_vm(VM).unwrap();
+    await_some("the volume to be free", || {
+        cluster
+            .client
+            .delete_volume("data", true)
+            .map_err(|fault| fault.to_string())
+    });
+    await_some("the pool to be empty", || {
+        ctl(&cluster, &format!("pool remove {POOL}"))
+    });
+    let objects = ceph.run(&format!("rados -p {RBD_POOL} ls"));
+    assert!(
+        !objects.contains("drover.") && !objects.contains("rbd_data"),
+        "{objects}"
+    );
+}
+
+#[test]
+fn hosts_say_why_they_cannot_use_a_pool() {
+    if !fetch_or_skip() {
+        return;
+    }
+    let Some(mut cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let text = std::fs::read_to_string(ceph.keyring()).unwrap();
+    let key = text
+        .split_whitespace()
+        .skip_while(|word| *word != "key")
+        .nth(2)
+        .unwrap();
+    let damaged = cluster.scratch().join("damaged.keyring");
+    std::fs::write(&damaged, text.replace("key =", "kye =")).unwrap();
+    let cases = [
+        (
+            "wrong-key",
+            RBD_POOL,
+            ceph.wrong_keyring(),
+            "cannot log in to Ceph",
+        ),
+        ("damaged-key", RBD_POOL, damaged, "cannot log in to Ceph"),
+        (
+            "no-key",
+            RBD_POOL,
+            cluster.scratch().join("none"),
+            "must be able to read it",
+        ),
+        ("no-pool", "none", ceph.keyring(), "Ceph pool none"),
+    ];
+    for (name, rbd_pool, keyring, problem) in cases {
+        add_pool(&cluster, &ceph, name, rbd_pool, &keyring);
+        await_pool(&cluster, name, problem);
+        let refused = ctl(&cluster, &format!("volume create other --size 1M --pool {name}")).unwrap_err();
+        assert!(refused.contains("no host has a pool"), "{refused}");
+    }
+    let listed = ctl(&cluster, "pool list").unwrap();
+    assert!(
+        listed
+            .lines()
+            .any(|line| line.split_whitespace().take(2).eq([POOL, "ceph"])),
+        "{listed}"
+    );
+    let refused = ctl(
+        &cluster,
+        &format!("pool add p --ceph /c --rbd-pool p --keyring {key}"),
+    )
+    .unwrap_err();
+    assert!(
+        refused.contains("absolute path") && !refused.contains(key),
+        "{refused}"
+    );
+    assert!(!format!("{:?}", cluster.client.hosts()).contains(key));
+    assert!((0..HOSTS).all(|host| !cluster.agent_said(host, key)));
+}

@@ -1,0 +1,123 @@
+//! Adds and removes pools on Ceph. The state has only the paths of the configuration and the keyring: the files are on the
+//! hosts, so no key is in the log, a backup or an answer.
+
+use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest};
+use drover_proto::{ApiError, Code};
+
+use super::{Applied, Tx};
+use crate::fields::{self, invalid, quoted};
+use crate::hosts::has_pool;
+use crate::limits::CEPH_POOLS_MAX;
+
+/// Longest path of a file, bytes.
+const PATH_BYTES_MAX: usize = 512;
+/// Longest name of a pool or user in Ceph, bytes.
+const CEPH_NAME_BYTES_MAX: usize = 128;
+/// The Ceph user if the request names none.
+const USER_DEFAULT: &str = "admin";
+
+/// The value is not quoted: it may be a key that was given instead of its file.
+fn path(field: &str, path: &str) -> Result<String, ApiError> {
+    // Ceph splits lists of files at these characters, and expands variables.
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b",;=$".contains(&byte);
+    if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || !path.bytes().all(is_plain) {
+        let message = format!(
+            "{field} must be the absolute path of a file on the hosts: at most {PATH_BYTES_MAX} ASCII characters, without blanks and without any of ,;=$"
+        );
+        return Err(invalid(field, message));
+    }
+    Ok(path.to_owned())
+}
+
+fn ceph_name(field: &str, name: &str) -> Result<String, ApiError> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if !(1..=CEPH_NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+        let message = format!(
+            "{field} is {}, must be 1 to {CEPH_NAME_BYTES_MAX} letters, digits, dots, hyphens or underscores",
+            quoted(name)
+        );
+        return Err(invalid(field, message));
+    }
+    Ok(name.to_owned())
+}
+
+fn answer(pool: CephPool) -> CommandResponse {
+    CommandResponse {
+        ceph_pool: Some(pool),
+        current: true,
+        ..CommandResponse::default()
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn add_pool(&mut self, request: &AddPoolRequest) -> Applied {
+        let name = &request.name;
+        fields::name("name", name)?;
+        let user = match request.user.as_str() {
+            "" => USER_DEFAULT,
+            user => user.strip_prefix("client.").unwrap_or(user),
+        };
+        let pool = CephPool {
+            name: name.clone(),
+            conf: path("conf", &request.conf)?,
+            rbd_pool: ceph_name("rbd_pool", &request.rbd_pool)?,
+            keyring: path("keyring", &request.keyring)?,
+            user: ceph_name("user", user)?,
+        };
+        // Volumes alone do not take the name: a restored cluster may have adopted those of a pool that its backup lacks.
+        if self.state.ceph_pools.contains_key(name) || self.state.hosts().any(|host| has_pool(host, name)) {
+            let message = format!("pool {} already exists; choose another name", quoted(name));
+            return Err(ApiError::new(Code::PoolExists, message).field("name"));
+        }
+        if self.state.ceph_pools.len() >= CEPH_POOLS_MAX {
+            let message =
+                format!("the cluster has {CEPH_POOLS_MAX} Ceph pools, the maximum: {name} cannot be added");
+            return Err(invalid("name", message));
+        }
+        self.state.ceph_pools.insert(name.clone(), pool.clone());
+        let message = format!("{} added {name} on the Ceph pool {}", self.caller, pool.rbd_pool);
+        self.event("pool.added", format!("pool/{name}"), message);
+        Ok(answer(pool))
+    }
+
+    pub(super) fn remove_pool(&mut self, RemovePoolRequest { name, .. }: &RemovePoolRequest) -> Applied {
+        let Some(pool) = self.state.ceph_pools.get(name).cloned() else {
+            let message = format!(
+                "Ceph pool {} not found; a folder pool is removed in the agents' configuration",
+                quoted(name)
+            );
+            return Err(ApiError::new(Code::PoolNotFound, message).field("name"));
+        };
+        let in_use = |message| Err(ApiError::new(Code::PoolInUse, message).field("name"));
+        let user = self.state.volumes.values().find(|volume| {
+            volume.pool == *name || volume.moving.as_ref().is_some_and(|moving| moving.pool == *name)
+        });
+        if let Some(volume) = user {
+            return in_use(format!(
+                "pool {name} contains volume {}; delete it first",
+                volume.name
+            ));
+        }
+        // Without a host that offers the pool, the removal might never end.
+        let is_offered = self.state.hosts().any(|host| has_pool(host, name));
+        if is_offered && self.state.removals.values().any(|pool| pool == name) {
+            return in_use(format!(
+                "the data of deleted volumes is still being removed from pool {name}; try again later"
+            ));
+        }
+        self.state.removals.retain(|_, pool| pool != name);
+        self.state.ceph_pools.remove(name);
+        // Otherwise volumes could be created in it until the last host has registered again.
+        for spec in self
+            .state
+            .hosts
+            .values_mut()
+            .filter_map(|host| host.spec.as_mut())
+        {
+            spec.pools.retain(|pool| pool != name);
+        }
+        let message = format!("{} removed {name}", self.caller);
+        self.event("pool.removed", format!("pool/{name}"), message);
+        Ok(answer(pool))
+    }
+}

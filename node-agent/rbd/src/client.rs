@@ -1,0 +1,444 @@
+//! A pool of a Ceph cluster, its objects and its images.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString, c_int, c_void};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::ptr::{null, null_mut};
+use std::time::Duration;
+
+use drover_failpoints::seeded_bug;
+use serde::{Deserialize, Serialize};
+
+use crate::library::{ClusterStat, Functions, Handle, functions};
+
+/// Time limit for reaching a monitor, seconds: shorter than that of the VMM's handshake, so that it learns the reason.
+const CONNECT_TIMEOUT_S: &str = "4";
+/// Layering, exclusive lock, object map, fast diff and deep flatten. Fencing needs the lock, whatever the site's default is.
+const FEATURES: u64 = 0x3d;
+/// `RBD_LOCK_MODE_EXCLUSIVE`: the lock is not handed to another client that asks for it.
+const LOCK_EXCLUSIVE: c_int = 0;
+/// `LIBRADOS_CREATE_EXCLUSIVE`
+const CREATE_EXCLUSIVE: c_int = 1;
+/// `LIBRADOS_CMPXATTR_OP_EQ`
+const COMPARE_EQUAL: u8 = 1;
+/// The extended attribute that holds an object's value, and its greatest length.
+const VALUE: &CStr = c"value";
+const VALUE_BYTES_MAX: usize = 256;
+
+/// How to reach a pool. Contains no key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Path of Ceph's configuration file.
+    pub conf: String,
+    /// Path of the keyring.
+    pub keyring: String,
+    /// The Ceph user, without `client.`.
+    pub user: String,
+    /// The pool's name in Ceph.
+    pub rbd_pool: String,
+}
+
+/// Ceph's functions return a negative error number.
+fn check(result: impl TryInto<i64>) -> io::Result<usize> {
+    let result = result.try_into().unwrap_or(i64::MAX);
+    let errno = || i32::try_from(-result).unwrap_or(libc::EIO);
+    usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(errno()))
+}
+
+/// A connection to one pool.
+pub struct Pool {
+    ceph: &'static Functions,
+    cluster: Handle,
+    io: Handle,
+}
+
+// SAFETY: librados allows concurrent calls with one cluster and one I/O context.
+unsafe impl Sync for Pool {}
+
+impl Pool {
+    /// Connects. Without a `timeout`, later calls wait for Ceph as long as it takes.
+    ///
+    /// # Errors
+    /// Each says what is wrong and what to do.
+    pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
+        let Settings {
+            conf,
+            keyring,
+            user,
+            rbd_pool,
+        } = settings;
+        let ceph = functions()?;
+        for path in [conf, keyring] {
+            File::open(path).map_err(|error| {
+                io::Error::other(format!(
+                    "{path}: {error}; the agent's user must be able to read it"
+                ))
+            })?;
+        }
+        let mut pool = Self {
+            ceph,
+            cluster: null_mut(),
+            io: null_mut(),
+        };
+        let (name, conf_path) = (CString::new(format!("client.{user}"))?, CString::new(&**conf)?);
+        // SAFETY: the strings are terminated, and the handle is used only after it was created.
+        unsafe {
+            check((ceph.rados_create2)(
+                &mut pool.cluster,
+                c"ceph".as_ptr(),
+                name.as_ptr(),
+                0,
+            ))?;
+            check((ceph.rados_conf_read_file)(pool.cluster, conf_path.as_ptr()))
+                .map_err(|error| io::Error::other(format!("{conf} is no Ceph configuration: {error}")))?;
+        }
+        pool.configure(keyring, timeout)?;
+        // SAFETY: the handle is valid.
+        check(unsafe { (ceph.rados_connect)(pool.cluster) }).map_err(|error| {
+            io::Error::other(match error.kind() {
+                ErrorKind::TimedOut => {
+                    format!("Ceph is unreachable; check the monitors in {conf} and the network")
+                }
+                _ => format!(
+                    "cannot log in to Ceph: {error}; check {conf}, and the key of client.{user} in {keyring}"
+                ),
+            })
+        })?;
+        let name = CString::new(&**rbd_pool)?;
+        // SAFETY: the handle is connected, and the string is terminated.
+        check(unsafe { (ceph.rados_ioctx_create)(pool.cluster, name.as_ptr(), &mut pool.io) }).map_err(
+            |error| io::Error::other(format!("Ceph pool {rbd_pool}: {error}; see `ceph osd pool ls`")),
+        )?;
+        Ok(pool)
+    }
+
+    fn configure(&self, keyring: &str, timeout: Option<Duration>) -> io::Result<()> {
+        let timeout = timeout.map_or(0, |timeout| timeout.as_secs()).to_string();
+        let options = [
+            ("keyring", keyring),
+            // A write is durable when it is answered, and no host reads stale data after a migration.
+            ("rbd_cache", "false"),
+            (
+                "rbd_blocklist_on_break_lock",
+                if seeded_bug("no-blocklist") {
+                    "false"
+                } else {
+                    "true"
+                },
+            ),
+            ("client_mount_timeout", CONNECT_TIMEOUT_S),
+            ("rados_mon_op_timeout", &timeout),
+            ("rados_osd_op_timeout", &timeout),
+            // Ceph's messages about a malformed keyring quote it.
+            ("log_file", ""),
+            ("log_to_stderr", "false"),
+            ("err_to_stderr", "false"),
+            ("admin_socket", ""),
+        ];
+        for (option, value) in options {
+            let (name, value) = (CString::new(option)?, CString::new(value)?);
+            // SAFETY: the handle is valid, and the strings are terminated.
+            check(unsafe { (self.ceph.rados_conf_set)(self.cluster, name.as_ptr(), value.as_ptr()) })
+                .map_err(|error| io::Error::other(format!("Ceph's option {option}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// The size and the free space of the whole Ceph cluster, in bytes before replication.
+    pub fn space(&self) -> io::Result<(u64, u64)> {
+        let mut stat = ClusterStat::default();
+        // SAFETY: the handle is valid, and `stat` has the C layout.
+        check(unsafe { (self.ceph.rados_cluster_stat)(self.cluster, &mut stat) })?;
+        Ok((stat.kb.saturating_mul(1024), stat.kb_avail.saturating_mul(1024)))
+    }
+
+    /// Makes the OSDs refuse the client at `address` for this long, and waits for the map that says so.
+    pub(crate) fn blocklist(&self, address: &str, duration: Duration) -> io::Result<()> {
+        let command = serde_json::json!({
+            "prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": duration.as_secs_f64(),
+        });
+        let command = CString::new(command.to_string())?;
+        let (text, length) = (null_mut(), null_mut());
+        // SAFETY: one terminated command; the input is empty, and null pointers discard the output.
+        unsafe {
+            check((self.ceph.rados_mon_command)(
+                self.cluster,
+                &command.as_ptr(),
+                1,
+                c"".as_ptr(),
+                0,
+                text,
+                length,
+                text,
+                length,
+            ))?;
+            check((self.ceph.rados_wait_for_latest_osdmap)(self.cluster)).map(drop)
+        }
+    }
+
+    /// The value of an object; `None` if it does not exist.
+    pub(crate) fn value(&self, object: &str) -> io::Result<Option<String>> {
+        let (object, mut value) = (CString::new(object)?, [0_u8; VALUE_BYTES_MAX]);
+        // SAFETY: the strings are terminated, and the buffer has the given length.
+        let read = unsafe {
+            (self.ceph.rados_getxattr)(
+                self.io,
+                object.as_ptr(),
+                VALUE.as_ptr(),
+                value.as_mut_ptr().cast(),
+                value.len(),
+            )
+        };
+        match check(read) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => Ok(Some(String::from_utf8_lossy(&value[..read?]).into_owned())),
+        }
+    }
+
+    /// Atomically sets the value of an object if it is `old`; returns whether it was.
+    pub(crate) fn swap_value(&self, object: &str, old: Option<&str>, new: &str) -> io::Result<bool> {
+        let (ceph, object) = (self.ceph, CString::new(object)?);
+        // SAFETY: the operation is released once, after its use; names are terminated, and values have the given lengths.
+        let result = unsafe {
+            let operation = (ceph.rados_create_write_op)();
+            match old {
+                None => (ceph.rados_write_op_create)(operation, CREATE_EXCLUSIVE, null()),
+                Some(old) => (ceph.rados_write_op_cmpxattr)(
+                    operation,
+                    VALUE.as_ptr(),
+                    COMPARE_EQUAL,
+                    old.as_ptr().cast(),
+                    old.len(),
+                ),
+            }
+            (ceph.rados_write_op_setxattr)(operation, VALUE.as_ptr(), new.as_ptr().cast(), new.len());
+            let result = (ceph.rados_write_op_operate)(operation, self.io, object.as_ptr(), null_mut(), 0);
+            (ceph.rados_release_write_op)(operation);
+            result
+        };
+        match -result {
+            libc::EEXIST | libc::ECANCELED => Ok(false),
+            _ => check(result).map(|_| true),
+        }
+    }
+
+    pub(crate) fn remove_object(&self, object: &str) -> io::Result<()> {
+        let object = CString::new(object)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        unless_missing(check(unsafe {
+            (self.ceph.rados_remove)(self.io, object.as_ptr())
+        }))
+    }
+
+    /// The names of all images.
+    pub fn images(&self) -> io::Result<Vec<String>> {
+        let mut bytes = 1 << 16;
+        loop {
+            let mut names = vec![0_u8; bytes];
+            // SAFETY: the buffer has the given length.
+            let result = unsafe { (self.ceph.rbd_list)(self.io, names.as_mut_ptr().cast(), &mut bytes) };
+            // Otherwise `bytes` is the needed length now.
+            if result != -libc::ERANGE {
+                check(result)?;
+                let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+                return Ok(names
+                    .map(|name| String::from_utf8_lossy(name).into_owned())
+                    .collect());
+            }
+        }
+    }
+
+    /// Creates a thin image; fails with `AlreadyExists` if there is one.
+    pub fn create(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let (name, mut default_order) = (CString::new(name)?, 0);
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.ceph.rbd_create2)(self.io, name.as_ptr(), bytes, FEATURES, &mut default_order) })
+            .map(drop)
+    }
+
+    /// Renames an image; fails with `AlreadyExists` if the name is taken.
+    pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let (from, to) = (CString::new(from)?, CString::new(to)?);
+        // SAFETY: the handle is valid, and the strings are terminated.
+        check(unsafe { (self.ceph.rbd_rename)(self.io, from.as_ptr(), to.as_ptr()) }).map(drop)
+    }
+
+    /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        unless_missing(check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) }))
+    }
+
+    /// Opens an image, without its lock; `None` if it does not exist.
+    pub fn open(&self, name: &str, writable: bool) -> io::Result<Option<Image<'_>>> {
+        let open = if writable {
+            self.ceph.rbd_open
+        } else {
+            self.ceph.rbd_open_read_only
+        };
+        let (name, mut handle) = (CString::new(name)?, null_mut());
+        // SAFETY: the handle is valid, the string is terminated, and null selects no snapshot.
+        match check(unsafe { open(self.io, name.as_ptr(), &mut handle, null()) }) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            opened => opened.map(|_| Some(Image { pool: self, handle })),
+        }
+    }
+}
+
+fn unless_missing(result: io::Result<usize>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        // SAFETY: each handle is released once, and no image is open: images borrow the pool.
+        unsafe {
+            if !self.io.is_null() {
+                (self.ceph.rados_ioctx_destroy)(self.io);
+            }
+            if !self.cluster.is_null() {
+                (self.ceph.rados_shutdown)(self.cluster);
+            }
+        }
+    }
+}
+
+/// An open image. Offsets and lengths are bytes.
+pub struct Image<'a> {
+    pub(crate) pool: &'a Pool,
+    handle: Handle,
+}
+
+// SAFETY: librbd allows concurrent calls with one image.
+unsafe impl Sync for Image<'_> {}
+
+impl Image<'_> {
+    /// Its size.
+    pub fn bytes(&self) -> io::Result<u64> {
+        let mut bytes = 0;
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.pool.ceph.rbd_get_size)(self.handle, &mut bytes) }).map(|_| bytes)
+    }
+
+    /// Grows it to at least this size.
+    pub(crate) fn grow(&self, bytes: u64) -> io::Result<()> {
+        extern "C" fn ignore(_: u64, _: u64, _: *mut c_void) -> c_int {
+            0
+        }
+        if self.bytes()? >= bytes {
+            return Ok(());
+        }
+        // SAFETY: the handle is valid, and the callback uses no argument.
+        check(unsafe { (self.pool.ceph.rbd_resize2)(self.handle, bytes, false, ignore, null_mut()) })
+            .map(drop)
+    }
+
+    /// Fills `out`, with zeros beyond the image's end: an image grows only before it is written to.
+    pub fn read(&self, out: &mut [u8], at: u64) -> io::Result<()> {
+        let inside = usize::try_from(self.bytes()?.saturating_sub(at)).unwrap_or(usize::MAX);
+        let (out, beyond) = out.split_at_mut(inside.min(out.len()));
+        beyond.fill(0);
+        if out.is_empty() {
+            return Ok(());
+        }
+        // SAFETY: the buffer has the given length.
+        let read = unsafe { (self.pool.ceph.rbd_read)(self.handle, at, out.len(), out.as_mut_ptr().cast()) };
+        complete(read, out.len())
+    }
+
+    /// Writes durably.
+    pub fn write(&self, data: &[u8], at: u64) -> io::Result<()> {
+        // SAFETY: the buffer has the given length.
+        let written =
+            unsafe { (self.pool.ceph.rbd_write)(self.handle, at, data.len(), data.as_ptr().cast()) };
+        complete(written, data.len())
+    }
+
+    pub(crate) fn write_zeroes(&self, at: u64, len: u32) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.pool.ceph.rbd_write_zeroes)(self.handle, at, len as usize, 0, 0) }).map(drop)
+    }
+
+    pub(crate) fn discard(&self, at: u64, len: u32) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.pool.ceph.rbd_discard)(self.handle, at, len.into()) }).map(drop)
+    }
+
+    /// The parts of `range` that may contain data, sorted.
+    pub fn extents(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        extern "C" fn collect(at: u64, len: usize, exists: c_int, extents: *mut c_void) -> c_int {
+            if exists != 0 {
+                // SAFETY: it is the vector below, and librbd calls this on the calling thread.
+                unsafe { &mut *extents.cast::<Vec<Range<u64>>>() }.push(at..at + len as u64);
+            }
+            0
+        }
+        let mut extents: Vec<Range<u64>> = Vec::new();
+        let (len, argument) = (range.end - range.start, (&raw mut extents).cast());
+        // SAFETY: the vector outlives the call.
+        check(unsafe {
+            (self.pool.ceph.rbd_diff_iterate2)(self.handle, null(), range.start, len, 1, 0, collect, argument)
+        })?;
+        extents.sort_by_key(|extent| extent.start);
+        Ok(extents)
+    }
+
+    /// The address of the client that has the lock. The image must be open for writing.
+    pub fn lock_owner(&self) -> io::Result<Option<String>> {
+        let (mut mode, mut owner, mut count) = (0, null_mut(), 1);
+        // SAFETY: there is room for one owner, which is a terminated string until it is freed.
+        unsafe {
+            match check((self.pool.ceph.rbd_lock_get_owners)(
+                self.handle,
+                &mut mode,
+                &mut owner,
+                &mut count,
+            )) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                found => found?,
+            };
+            let address = (count > 0).then(|| CStr::from_ptr(owner).to_string_lossy().into_owned());
+            (self.pool.ceph.rbd_lock_get_owners_cleanup)(&mut owner, count);
+            Ok(address)
+        }
+    }
+
+    pub(crate) fn lock(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.pool.ceph.rbd_lock_acquire)(self.handle, LOCK_EXCLUSIVE) }).map(drop)
+    }
+
+    pub(crate) fn unlock(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.pool.ceph.rbd_lock_release)(self.handle) }).map(drop)
+    }
+
+    /// Succeeds if nobody has the lock, and fails if another client than `owner` has it.
+    pub(crate) fn break_lock(&self, owner: &str) -> io::Result<()> {
+        let owner = CString::new(owner)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        unless_missing(check(unsafe {
+            (self.pool.ceph.rbd_lock_break)(self.handle, LOCK_EXCLUSIVE, owner.as_ptr())
+        }))
+    }
+}
+
+fn complete(result: isize, len: usize) -> io::Result<()> {
+    match check(result)? == len {
+        true => Ok(()),
+        false => Err(ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+impl Drop for Image<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the handle is closed once. Without a cache, an error loses nothing.
+        unsafe { (self.pool.ceph.rbd_close)(self.handle) };
+    }
+}

@@ -1,0 +1,153 @@
+//! Decides who may write to an image.
+//!
+//! RBD's lock alone is not enough: any client may break it, and librbd then blocklists the owner for only an hour. A host that
+//! was paused for longer would overwrite newer data with its pending writes. So a writer takes over in these steps:
+//!
+//! 1. Raise the token in the object `<image>.writer`, atomically; stop if a higher one is there.
+//! 2. Read the lock's owner, and check the token again: so the owner is never a later writer.
+//! 3. Blocklist the owner for years.
+//! 4. Break that owner's lock, take the lock, and check the token once more.
+
+use std::io::{self, ErrorKind};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use drover_failpoints::seeded_bug;
+use tracing::info;
+
+use crate::client::{Image, Pool};
+
+/// Longer than any host is paused.
+const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// How long an owner gets to release the lock, as the source of a migration does; and the polling interval.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A VMM's fencing token: the volume's writer generation, then the run's epoch.
+pub type Token = (u64, u64);
+
+/// The stored token. It is text, so that `rados getxattr` shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Claim {
+    pub token: Token,
+    /// Counts the claims: a VMM that reconnects has a new process, which must fence the previous one.
+    serial: u64,
+}
+
+impl Claim {
+    fn encode(self) -> String {
+        format!("{} {} {}", self.token.0, self.token.1, self.serial)
+    }
+
+    fn decode(text: &str) -> io::Result<Self> {
+        let numbers: Result<Vec<u64>, _> = text.split(' ').map(str::parse).collect();
+        match numbers.as_deref() {
+            Ok(&[generation, epoch, serial]) => Ok(Self {
+                token: (generation, epoch),
+                serial,
+            }),
+            _ => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!("the fencing token {text:?} is malformed"),
+            )),
+        }
+    }
+}
+
+fn object(image: &str) -> String {
+    format!("{image}.writer")
+}
+
+fn stored(pool: &Pool, image: &str) -> io::Result<Option<Claim>> {
+    pool.value(&object(image))?
+        .as_deref()
+        .map(Claim::decode)
+        .transpose()
+}
+
+/// The writer generation of the image's last writer; 0 if it had none.
+pub fn last_writer_generation(pool: &Pool, image: &str) -> io::Result<u64> {
+    Ok(stored(pool, image)?.map_or(0, |claim| claim.token.0))
+}
+
+/// Removes the token of an image that was removed.
+pub fn remove_token(pool: &Pool, image: &str) -> io::Result<()> {
+    pool.remove_object(&object(image))
+}
+
+/// Step 1. Returns the stored claim, which is another's if its token is not `token`.
+pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<Claim> {
+    // Each repetition means that another process has succeeded.
+    loop {
+        let text = pool.value(&object(image))?;
+        let last = text.as_deref().map(Claim::decode).transpose()?;
+        if let Some(last) = last.filter(|last| last.token > token) {
+            return Ok(last);
+        }
+        let serial = last.map_or(0, |last| last.serial.wrapping_add(1));
+        let claim = Claim { token, serial };
+        if pool.swap_value(&object(image), text.as_deref(), &claim.encode())? {
+            return Ok(claim);
+        }
+    }
+}
+
+/// Steps 2 to 4, for a client that does not have the lock. After an error it must not write.
+pub fn take_over(image: &Image<'_>, name: &str, claim: Claim) -> io::Result<()> {
+    let check_claim = || match stored(image.pool, name)? == Some(claim) {
+        true => Ok(()),
+        false => Err(io::Error::other("a later writer has taken the disk")),
+    };
+    let owner = remaining_owner(image)?;
+    check_claim()?;
+    if let Some(owner) = owner {
+        info!(image = name, owner, "fencing the previous writer");
+        if !seeded_bug("no-blocklist") {
+            image
+                .pool
+                .blocklist(&owner, BLOCKLIST_DURATION)
+                .map_err(|error| {
+                    io::Error::other(format!(
+                        "cannot blocklist {owner}: {error}; the Ceph user needs mon 'profile rbd'"
+                    ))
+                })?;
+        }
+        image.break_lock(&owner)?;
+    }
+    image.lock()?;
+    check_claim()
+}
+
+/// The owner of the lock, if it does not release it in time.
+fn remaining_owner(image: &Image<'_>) -> io::Result<Option<String>> {
+    let until = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let owner = image.lock_owner()?;
+        if owner.is_none() || Instant::now() >= until {
+            return Ok(owner);
+        }
+        sleep(RELEASE_POLL_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_format_is_stable() {
+        let claim = Claim {
+            token: (7, 3),
+            serial: 1,
+        };
+        assert_eq!(claim.encode(), "7 3 1");
+        assert_eq!(Claim::decode("7 3 1").unwrap(), claim);
+    }
+
+    #[test]
+    fn malformed_tokens_are_rejected() {
+        for text in ["", "7 3", "7 3 1 0", "7 -3 1"] {
+            assert!(Claim::decode(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Disks on Ceph RBD, through the distribution's librbd, which is loaded at run time.
+//!
+//! | module | what |
+//! | --- | --- |
+//! | `library` | the C functions |
+//! | `client` | pools, objects and images, as safe types |
+//! | `fencing` | who may write to an image |
+//! | `disk` | an image as the disk of one VMM |
+//! | `server` | serves that disk by NBD, in a process of its own |
+//!
+//! All calls block.
+
+mod client;
+mod disk;
+mod fencing;
+mod library;
+mod server;
+
+pub use client::{Image, Pool, Settings};
+pub use fencing::{last_writer_generation, remove_token};
+pub use server::serve;

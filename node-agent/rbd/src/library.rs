@@ -1,0 +1,97 @@
+//! The functions of librbd and librados that are used, declared as in `librbd.h` and `librados.h` of Ceph 16. No maintained
+//! crate has them.
+#![allow(unsafe_code)]
+
+use std::ffi::{c_char, c_int, c_void};
+use std::io;
+use std::sync::OnceLock;
+
+use libloading::Library;
+
+/// librados is one of its dependencies, so its symbols are found too.
+const FILE: &str = "librbd.so.1";
+
+/// A cluster, a pool, an image or a compound operation.
+pub type Handle = *mut c_void;
+type Text = *const c_char;
+type Progress = extern "C" fn(u64, u64, *mut c_void) -> c_int;
+type Extent = extern "C" fn(u64, usize, c_int, *mut c_void) -> c_int;
+
+/// `rados_cluster_stat_t`
+#[repr(C)]
+#[derive(Default)]
+pub struct ClusterStat {
+    pub kb: u64,
+    pub kb_used: u64,
+    pub kb_avail: u64,
+    pub num_objects: u64,
+}
+
+macro_rules! functions {
+    ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
+        /// The loaded functions.
+        pub struct Functions {
+            $(pub $name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
+        }
+
+        fn load() -> Result<Functions, libloading::Error> {
+            // SAFETY: the library's initializers have no preconditions, the types are those of its headers, and it is never
+            // unloaded.
+            unsafe {
+                let library = std::mem::ManuallyDrop::new(Library::new(FILE)?);
+                Ok(Functions { $($name: *library.get(stringify!($name).as_bytes())?,)* })
+            }
+        }
+    };
+}
+
+functions! {
+    rados_create2(*mut Handle, Text, Text, u64) -> c_int;
+    rados_conf_read_file(Handle, Text) -> c_int;
+    rados_conf_set(Handle, Text, Text) -> c_int;
+    rados_connect(Handle) -> c_int;
+    rados_shutdown(Handle);
+    rados_cluster_stat(Handle, *mut ClusterStat) -> c_int;
+    rados_mon_command(Handle, *const Text, usize, Text, usize, *mut *mut c_char, *mut usize, *mut *mut c_char, *mut usize) -> c_int;
+    rados_wait_for_latest_osdmap(Handle) -> c_int;
+    rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
+    rados_ioctx_destroy(Handle);
+    rados_getxattr(Handle, Text, Text, *mut c_char, usize) -> c_int;
+    rados_remove(Handle, Text) -> c_int;
+    rados_create_write_op() -> Handle;
+    rados_release_write_op(Handle);
+    rados_write_op_create(Handle, c_int, Text);
+    rados_write_op_cmpxattr(Handle, Text, u8, Text, usize);
+    rados_write_op_setxattr(Handle, Text, Text, usize);
+    rados_write_op_operate(Handle, Handle, Text, *mut libc::time_t, c_int) -> c_int;
+    rbd_list(Handle, *mut c_char, *mut usize) -> c_int;
+    rbd_create2(Handle, Text, u64, u64, *mut c_int) -> c_int;
+    rbd_rename(Handle, Text, Text) -> c_int;
+    rbd_remove(Handle, Text) -> c_int;
+    rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_open_read_only(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_close(Handle) -> c_int;
+    rbd_get_size(Handle, *mut u64) -> c_int;
+    rbd_resize2(Handle, u64, bool, Progress, *mut c_void) -> c_int;
+    rbd_read(Handle, u64, usize, *mut c_char) -> isize;
+    rbd_write(Handle, u64, usize, Text) -> isize;
+    rbd_write_zeroes(Handle, u64, usize, c_int, c_int) -> isize;
+    rbd_discard(Handle, u64, u64) -> c_int;
+    rbd_diff_iterate2(Handle, Text, u64, u64, u8, u8, Extent, *mut c_void) -> c_int;
+    rbd_lock_acquire(Handle, c_int) -> c_int;
+    rbd_lock_release(Handle) -> c_int;
+    rbd_lock_get_owners(Handle, *mut c_int, *mut *mut c_char, *mut usize) -> c_int;
+    rbd_lock_get_owners_cleanup(*mut *mut c_char, usize);
+    rbd_lock_break(Handle, c_int, Text) -> c_int;
+}
+
+/// Loads the library once. A failure is not remembered: the package may be installed meanwhile.
+pub fn functions() -> io::Result<&'static Functions> {
+    static LOADED: OnceLock<Functions> = OnceLock::new();
+    if let Some(functions) = LOADED.get() {
+        return Ok(functions);
+    }
+    let functions = load()
+        .map_err(|error| io::Error::other(format!("{error}; install librbd1 16 or newer on this host")))?;
+    Ok(LOADED.get_or_init(|| functions))
+}

@@ -1,0 +1,307 @@
+//! Serves one image to one VMM, as a [served disk](drover_vmm_config::served). Source: `doc/proto.md` of the
+//! NetworkBlockDevice project. The VMM is not trusted.
+//!
+//! ```text
+//!   VMM ──► reader ──┬─► workers: reads and changes, in any order ──► replies
+//!                    └─► control: acquire and release, in order
+//! ```
+//!
+//! The process ends with its connection, and at any doubt about its lock, without a reply. Then the VMM connects again, and its
+//! token decides whether the next process fences this one or the run ends.
+
+use std::io::{self, BufReader, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Mutex;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
+use std::time::Duration;
+
+use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, TOKEN_BYTES};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tracing::warn;
+
+use crate::client::{Pool, Settings};
+use crate::disk::Disk;
+
+/// Requests in progress at once; a VMM has one for each queue of the disk.
+const WORKERS: usize = 8;
+/// Most bytes of a request's data; the VMM splits longer ones.
+const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
+/// Most bytes of an option's data.
+const OPTION_BYTES_MAX: u32 = 4096;
+/// The announced size, which is that of the largest volume plus the reserve that the VMM expects of an export.
+const EXPORT_BYTES: u64 = (64 << 40) + (64 << 10);
+/// How long the process may try to release its lock after the VMM has gone.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+const OPT_GO: u32 = 7;
+const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
+const REP_ACK: u32 = 1;
+const REP_INFO: u32 = 3;
+/// An error whose reason is in its message.
+const REP_ERR_PLATFORM: u32 = (1 << 31) | 4;
+/// Has flags, trim, write zeroes, several connections. No flush: every write is durable.
+const EXPORT_FLAGS: u16 = 1 | (1 << 5) | (1 << 6) | (1 << 8);
+const FLAG_READ_ONLY: u16 = 1 << 1;
+const REQUEST: u32 = 0x2560_9513;
+const REPLY: u32 = 0x6744_6698;
+const READ: u16 = 0;
+const WRITE: u16 = 1;
+const DISCONNECT: u16 = 2;
+const TRIM: u16 = 4;
+const WRITE_ZEROES: u16 = 6;
+
+#[derive(Debug)]
+struct Request {
+    kind: u16,
+    cookie: [u8; 8],
+    at: u64,
+    len: u32,
+    data: Vec<u8>,
+}
+
+fn take<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    from.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn protocol_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the VMM breaks the NBD protocol")
+}
+
+impl Request {
+    fn read(from: &mut impl Read) -> io::Result<Self> {
+        let (magic, _flags) = (u32::from_be_bytes(take(from)?), take::<2>(from)?);
+        let (kind, cookie) = (u16::from_be_bytes(take(from)?), take(from)?);
+        let (at, len) = (u64::from_be_bytes(take(from)?), u32::from_be_bytes(take(from)?));
+        let is_valid = match kind {
+            READ | WRITE => len <= PAYLOAD_BYTES_MAX,
+            ACQUIRE => len == TOKEN_BYTES,
+            _ => matches!(kind, DISCONNECT | TRIM | WRITE_ZEROES | RELEASE | GROW),
+        };
+        if magic != REQUEST || !is_valid || at.saturating_add(len.into()) > EXPORT_BYTES {
+            return Err(protocol_error());
+        }
+        let mut data = vec![
+            0;
+            if matches!(kind, WRITE | ACQUIRE) {
+                len as usize
+            } else {
+                0
+            }
+        ];
+        from.read_exact(&mut data)?;
+        Ok(Self {
+            kind,
+            cookie,
+            at,
+            len,
+            data,
+        })
+    }
+}
+
+/// Sends the greeting, and reads the only supported option.
+fn begin_handshake(mut stream: &UnixStream) -> io::Result<()> {
+    // Fixed newstyle, no zeroes.
+    stream.write_all(b"NBDMAGICIHAVEOPT\0\x03")?;
+    let (_flags, magic) = (take::<4>(&mut stream)?, take(&mut stream)?);
+    let (option, len) = (
+        u32::from_be_bytes(take(&mut stream)?),
+        u32::from_be_bytes(take(&mut stream)?),
+    );
+    if magic != *b"IHAVEOPT" || option != OPT_GO || len > OPTION_BYTES_MAX {
+        return Err(protocol_error());
+    }
+    stream.read_exact(&mut vec![0; len as usize])
+}
+
+fn reply_to_option(mut stream: &UnixStream, kind: u32, data: &[u8]) -> io::Result<()> {
+    let data = &data[..data.len().min(OPTION_BYTES_MAX as usize)];
+    let numbers = [OPT_GO, kind, data.len() as u32].map(u32::to_be_bytes).concat();
+    stream.write_all(&[&OPTION_REPLY.to_be_bytes(), &numbers[..], data].concat())
+}
+
+struct Server<'a> {
+    disk: Disk<'a>,
+    writable: bool,
+    stream: &'a UnixStream,
+    /// Held while a reply is sent.
+    sending: Mutex<()>,
+}
+
+impl Server<'_> {
+    fn reply(&self, cookie: [u8; 8], errno: i32, data: &[u8]) -> io::Result<()> {
+        let message = [&REPLY.to_be_bytes(), &errno.to_be_bytes(), &cookie[..], data].concat();
+        let _sending = self.sending.lock().expect("no holder of this lock panics");
+        { self.stream }.write_all(&message)
+    }
+
+    fn read_requests(&self, work: &SyncSender<Request>, control: &SyncSender<Request>) -> io::Result<()> {
+        let mut from = BufReader::new(self.stream);
+        loop {
+            let request = match Request::read(&mut from) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+                request => request?,
+            };
+            let queue = match request.kind {
+                DISCONNECT => return Ok(()),
+                READ => work,
+                _ if !self.writable => return Err(protocol_error()),
+                RELEASE => self.reply(request.cookie, 0, &[]).map(|()| control)?,
+                ACQUIRE => control,
+                _ => work,
+            };
+            queue.send(request).map_err(io::Error::other)?;
+        }
+    }
+
+    fn execute(&self, request: &Request) -> io::Result<()> {
+        let Request {
+            kind,
+            cookie,
+            at,
+            len,
+            ref data,
+        } = *request;
+        let mut out = vec![0; if kind == READ { len as usize } else { 0 }];
+        let done = match kind {
+            RELEASE => return self.disk.release(),
+            ACQUIRE => {
+                let mut data = &data[..];
+                let token = (
+                    u64::from_be_bytes(take(&mut data)?),
+                    u64::from_be_bytes(take(&mut data)?),
+                );
+                return self.disk.acquire(token, |(generation, epoch)| {
+                    self.reply(
+                        cookie,
+                        0,
+                        &[generation.to_be_bytes(), epoch.to_be_bytes()].concat(),
+                    )
+                });
+            }
+            READ => self.disk.read(&mut out, at),
+            WRITE => self.disk.change(|image| image.write(data, at)),
+            TRIM => self.disk.change(|image| image.discard(at, len)),
+            WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
+            GROW => self.disk.change(|image| image.grow(at)),
+            _ => return Err(protocol_error()),
+        };
+        match done {
+            Ok(()) => self.reply(cookie, 0, &out),
+            // This client is blocklisted, or does not have the lock.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ESHUTDOWN | libc::EROFS)) => Err(error),
+            Err(error) => {
+                warn!(kind, at, len, "a request to Ceph failed: {error}");
+                self.reply(cookie, libc::EIO, &[])
+            }
+        }
+    }
+
+    /// Executes requests until the queue is closed.
+    fn work(&self, queue: &Mutex<Receiver<Request>>) {
+        let next = || queue.lock().expect("no holder of this lock panics").recv();
+        while let Ok(request) = next() {
+            if let Err(error) = self.execute(&request) {
+                warn!("closing the connection of a disk: {error}");
+                // It fails only if the connection is closed already.
+                let _ = self.stream.shutdown(Shutdown::Both);
+            }
+        }
+    }
+
+    fn run(&self) -> io::Result<()> {
+        let ((work, work_queue), (control, control_queue)) = (sync_channel(WORKERS), sync_channel(WORKERS));
+        let (work_queue, control_queue) = (Mutex::new(work_queue), Mutex::new(control_queue));
+        let served = thread::scope(|scope| {
+            // Dropped before the threads are joined, which ends them.
+            let (work, control) = (work, control);
+            for queue in [&work_queue; WORKERS].into_iter().chain([&control_queue]) {
+                thread::Builder::new().spawn_scoped(scope, || self.work(queue))?;
+            }
+            self.read_requests(&work, &control)
+        });
+        served.and(self.disk.release())
+    }
+}
+
+/// Ends the process soon after the connection is closed, even if it waits for Ceph.
+#[allow(unsafe_code)]
+fn exit_after_hangup(stream: &UnixStream) {
+    let mut socket = [PollFd::new(stream.as_fd(), PollFlags::empty())];
+    while poll(&mut socket, PollTimeout::NONE) == Err(Errno::EINTR) {}
+    thread::sleep(EXIT_TIMEOUT);
+    // SAFETY: it has no preconditions. Unlike `exit`, it runs no destructors under librbd's threads.
+    unsafe { libc::_exit(1) }
+}
+
+/// Serves the image `name` on `stream` until that is closed. Call it in a process of its own: it may end the process.
+///
+/// # Errors
+/// The image cannot be opened, which the VMM is told; or the VMM breaks the protocol.
+pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: bool) -> io::Result<()> {
+    let watched = stream.try_clone()?;
+    thread::Builder::new().spawn(move || exit_after_hangup(&watched))?;
+    begin_handshake(stream)?;
+    let refuse = |error: io::Error| {
+        // The VMM may have given up by now.
+        let _ = reply_to_option(stream, REP_ERR_PLATFORM, error.to_string().as_bytes());
+        error
+    };
+    let pool = Pool::connect(settings, None).map_err(refuse)?;
+    let missing = || io::Error::other(format!("the RBD image {name} does not exist"));
+    let image = pool
+        .open(name, writable)
+        .and_then(|image| image.ok_or_else(missing));
+    let disk = Disk::new(image.map_err(refuse)?, name);
+    let flags = EXPORT_FLAGS | if writable { 0 } else { FLAG_READ_ONLY };
+    let info = [&[0, 0], &EXPORT_BYTES.to_be_bytes()[..], &flags.to_be_bytes()].concat();
+    reply_to_option(stream, REP_INFO, &info)?;
+    reply_to_option(stream, REP_ACK, &[])?;
+    Server {
+        disk,
+        writable,
+        stream,
+        sending: Mutex::default(),
+    }
+    .run()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(kind: u16, at: u64, len: u32) -> io::Result<Request> {
+        let head = [&REQUEST.to_be_bytes()[..], &[0; 2], &kind.to_be_bytes(), &[7; 8]].concat();
+        let bytes = [&head[..], &at.to_be_bytes(), &len.to_be_bytes(), &[1; 512]].concat();
+        Request::read(&mut &bytes[..])
+    }
+
+    #[test]
+    fn only_writes_and_tokens_have_data() {
+        assert_eq!(request(WRITE, 0, 512).unwrap().data, [1; 512]);
+        assert_eq!(request(ACQUIRE, 0, TOKEN_BYTES).unwrap().data, [1; 16]);
+        assert!(request(TRIM, 0, 1 << 30).unwrap().data.is_empty());
+    }
+
+    #[test]
+    fn requests_beyond_the_limits_are_rejected() {
+        let too_long = PAYLOAD_BYTES_MAX + 1;
+        for (kind, at, len) in [
+            (READ, 0, too_long),
+            (WRITE, 0, too_long),
+            (ACQUIRE, 0, 8),
+            (GROW, u64::MAX, 0),
+            (99, 0, 0),
+        ] {
+            assert_eq!(
+                request(kind, at, len).unwrap_err().kind(),
+                io::ErrorKind::InvalidData
+            );
+        }
+    }
+}

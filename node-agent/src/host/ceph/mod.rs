@@ -1,0 +1,108 @@
+//! Pools on Ceph. The controllers say which exist; this host offers those that it reaches.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `mod.rs` | the current pools and their status |
+//! | `volumes.rs` | volumes as RBD images |
+//! | `disks.rs` | the processes that serve them to VMMs |
+
+pub mod disks;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use drover_proto::v1::{self, PoolStatus};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+pub use self::volumes::CephPool;
+
+/// How often a pool is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// `PoolStatus.kind`
+const KIND: &str = "ceph";
+
+struct Watched {
+    pool: CephPool,
+    status: watch::Receiver<Option<PoolStatus>>,
+    _task: JoinSet<()>,
+}
+
+/// The Ceph pools of the cluster. Each is checked in a task of its own.
+#[derive(Clone, Default)]
+pub struct CephPools(Arc<Mutex<BTreeMap<String, Watched>>>);
+
+impl CephPools {
+    fn pools(&self) -> MutexGuard<'_, BTreeMap<String, Watched>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the pools. Needs a Tokio runtime.
+    pub fn set(&self, desired: impl Iterator<Item = CephPool>) {
+        let mut pools = self.pools();
+        let mut before = std::mem::take(&mut *pools);
+        for pool in desired {
+            let known = before.remove(&pool.name).filter(|known| known.pool == pool);
+            pools.insert(pool.name.clone(), known.unwrap_or_else(|| watch(pool)));
+        }
+    }
+
+    /// The pool of this name.
+    pub fn get(&self, name: &str) -> Option<CephPool> {
+        self.pools().get(name).map(|watched| watched.pool.clone())
+    }
+
+    /// The pools that were checked, by name.
+    pub fn statuses(&self) -> Vec<PoolStatus> {
+        let pools = self.pools();
+        pools
+            .values()
+            .filter_map(|pool| pool.status.borrow().clone())
+            .collect()
+    }
+
+    /// Waits until each pool was checked.
+    pub async fn checked(&self) {
+        let statuses: Vec<_> = self.pools().values().map(|pool| pool.status.clone()).collect();
+        for mut status in statuses {
+            // An error means that the pool was removed.
+            let _ = status.wait_for(Option::is_some).await;
+        }
+    }
+}
+
+fn watch(pool: CephPool) -> Watched {
+    let ((sender, status), mut task) = (watch::channel(None), JoinSet::new());
+    let checked = pool.clone();
+    task.spawn(async move {
+        loop {
+            let pool = checked.clone();
+            if let Ok(status) = spawn_blocking(move || measure(&pool)).await {
+                sender.send_replace(Some(status));
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    });
+    Watched {
+        pool,
+        status,
+        _task: task,
+    }
+}
+
+fn measure(pool: &CephPool) -> PoolStatus {
+    let (problem, (size_bytes, free_bytes)) = match pool.space() {
+        Ok(space) => (String::new(), space),
+        Err(error) => (error.to_string(), (0, 0)),
+    };
+    v1::PoolStatus {
+        name: pool.name.clone(),
+        size_bytes,
+        free_bytes,
+        problem,
+        kind: KIND.to_owned(),
+    }
+}

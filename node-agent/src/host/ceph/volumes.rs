@@ -1,0 +1,309 @@
+//! Volumes as RBD images, named `drover.<cluster>.<volume>.<content>`.
+//!
+//! The rules are those of [files](crate::host::volumes): an image is created only for a volume that was never used, and a copy
+//! gets its name only when it is complete. The agent never changes an image after that, because that would take its lock
+//! without fencing: the disk's process grows it before a write.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use drover_proto::v1::{self, PoolFile, PoolVolume, Volume};
+use drover_proto::{ApiError, Code};
+use drover_rbd::{Pool, Settings};
+use drover_vmm_config::served::{DiskName, ServedDisk};
+
+use crate::config::Config;
+use crate::host::backend::{Backend, Fill, Sink, copy_content};
+use crate::host::convert::confined::Confinement;
+use crate::host::volumes::{self, Files, stream};
+use crate::vmm_id::VmmId;
+
+/// Time limit for each request of the agent to Ceph.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The range whose extents are listed at once, bytes; it bounds their memory.
+const EXTENTS_RANGE_BYTES: u64 = 1 << 30;
+/// Pieces of this size are not written if they are zero, bytes.
+const SPARSE_BYTES: usize = 1 << 20;
+
+/// A pool on Ceph.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CephPool {
+    pub(super) name: String,
+    pub(super) settings: Settings,
+    /// Begins the names of this cluster's images.
+    prefix: String,
+}
+
+impl CephPool {
+    /// The pool of the cluster with this id.
+    pub fn new(cluster_id: &str, pool: &v1::CephPool) -> Self {
+        let v1::CephPool {
+            name,
+            conf,
+            rbd_pool,
+            keyring,
+            user,
+        } = pool.clone();
+        Self {
+            name,
+            settings: Settings {
+                conf,
+                keyring,
+                user,
+                rbd_pool,
+            },
+            prefix: format!("drover.{cluster_id}."),
+        }
+    }
+
+    /// The name of a content's image.
+    pub fn image(&self, volume: &str, content_id: u64) -> String {
+        format!("{}{volume}.{content_id}", self.prefix)
+    }
+
+    fn connect(&self) -> io::Result<Pool> {
+        Pool::connect(&self.settings, Some(REQUEST_TIMEOUT))
+    }
+
+    /// Size and free space, once an OSD has answered.
+    pub(super) fn space(&self) -> io::Result<(u64, u64)> {
+        let pool = self.connect()?;
+        drover_rbd::last_writer_generation(&pool, &self.prefix).map_err(|error| {
+            io::Error::other(format!(
+                "cannot read from the Ceph pool {}: {error}; check `ceph health`, and that the user has osd 'profile rbd'",
+                self.settings.rbd_pool
+            ))
+        })?;
+        pool.space()
+    }
+
+    fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
+        let subject = format!("volume {volume} in pool {}", self.name);
+        move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
+    }
+
+    /// Removes the incomplete copies of an image, of all hosts. Those that are being written cannot be removed.
+    fn remove_parts(pool: &Pool, image: &str) -> io::Result<()> {
+        let prefix = format!("{image}.part-");
+        let parts = pool
+            .images()?
+            .into_iter()
+            .filter(|name| name.starts_with(&prefix));
+        parts.map(|part| pool.remove(&part)).fold(Ok(()), Result::and)
+    }
+
+    fn list_volumes(&self) -> io::Result<Vec<PoolVolume>> {
+        let pool = self.connect()?;
+        let mut volumes: BTreeMap<String, PoolVolume> = BTreeMap::new();
+        for image in pool.images()? {
+            let content = image
+                .strip_prefix(&self.prefix)
+                .and_then(|rest| rest.split_once('.'));
+            let Some((name, Ok(content_id))) = content.map(|(name, id)| (name, id.parse())) else {
+                continue;
+            };
+            let Some(opened) = pool.open(&image, false)? else {
+                continue;
+            };
+            let volume = volumes.entry(name.to_owned()).or_default();
+            (volume.pool, volume.name) = (self.name.clone(), name.to_owned());
+            volume.files.push(PoolFile {
+                content_id,
+                size_bytes: opened.bytes()?,
+            });
+            volume.files.sort_by_key(|file| file.content_id);
+            let generation = drover_rbd::last_writer_generation(&pool, &image)?;
+            volume.writer_generation = volume.writer_generation.max(generation);
+        }
+        Ok(volumes.into_values().collect())
+    }
+}
+
+/// Whether the volume's image must exist.
+fn was_used(volume: &Volume) -> bool {
+    volume.initialized || !volume.image.is_empty()
+}
+
+fn missing(image: &str) -> io::Error {
+    io::Error::other(format!(
+        "the RBD image {image} is missing, but the volume was used before: does this host use the right Ceph cluster?"
+    ))
+}
+
+impl Backend for CephPool {
+    fn check(&self) -> Result<(), ApiError> {
+        let failed = |error| ApiError::new(Code::DiskUnusable, format!("pool {}: {error}", self.name));
+        self.space().map(drop).map_err(failed)
+    }
+
+    fn list(&self, _: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        let failed = |error| ApiError::new(Code::Internal, format!("pool {name}: {error}"));
+        Ok((self.list_volumes().map_err(failed)?, 0))
+    }
+
+    fn files(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        creator: &VmmId,
+        writes: bool,
+    ) -> Result<Files, ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let ensure = || {
+            let pool = self.connect()?;
+            if pool.open(&image, false)?.is_some() {
+                return Ok(());
+            }
+            if was_used(volume) || creator.migration().is_some() {
+                return Err(missing(&image));
+            }
+            match pool.create(&image, volume.size_bytes) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+                created => created,
+            }
+        };
+        ensure().map_err(self.unusable(&volume.name))?;
+        let disk = ServedDisk {
+            folder: config.data_dir.clone(),
+            name: DiskName {
+                pool: self.name.clone(),
+                volume: volume.name.clone(),
+                content_id: volume.content_id,
+                writable: writes,
+            },
+        };
+        Ok(Files {
+            content: disk.to_string().into(),
+            fence: None,
+        })
+    }
+
+    /// Converters write only to files, so the image is first imported into a scratch pool in the data folder.
+    fn import_image(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        confinement: Confinement,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let failed = self.unusable(&volume.name);
+        let scratch = Scratch::create(config, volume).map_err(&failed)?;
+        let image = config.images_dir.join(&volume.image);
+        volumes::import_image(
+            &scratch.0,
+            volume,
+            &image,
+            (&config.name, confinement),
+            may_continue,
+        )?;
+        let read = |sink: Sink<'_>| stream::read_content(&scratch.0, volume, sink);
+        copy_content(config, &read, (self, volume), may_continue)
+    }
+
+    fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
+        let (name, failed) = (
+            self.image(&volume.name, volume.content_id),
+            self.unusable(&volume.name),
+        );
+        let pool = self.connect().map_err(&failed)?;
+        let Some(image) = pool.open(&name, false).map_err(&failed)? else {
+            return if was_used(volume) {
+                Err(failed(missing(&name)))
+            } else {
+                Ok(())
+            };
+        };
+        let writable = pool.open(&name, true).map_err(&failed)?;
+        let owner = writable.map_or(Ok(None), |image| image.lock_owner());
+        if let Some(owner) = owner.map_err(&failed)? {
+            let message = format!(
+                "volume {} is still locked by the Ceph client {owner}; if its host was lost, start and stop the VM once",
+                volume.name
+            );
+            return Err(ApiError::new(Code::DiskLocked, message));
+        }
+        let read = || {
+            let bytes = image.bytes()?.min(volume.size_bytes);
+            for start in (0..bytes).step_by(EXTENTS_RANGE_BYTES as usize) {
+                for extent in image.extents(start..bytes.min(start + EXTENTS_RANGE_BYTES))? {
+                    stream::read_range(extent, |out, at| image.read(out, at), sink)?;
+                }
+            }
+            Ok(())
+        };
+        read().map_err(&failed)
+    }
+
+    fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
+        let (name, failed) = (
+            self.image(&volume.name, volume.content_id),
+            self.unusable(&volume.name),
+        );
+        let pool = self.connect().map_err(&failed)?;
+        let mut copied = Ok(());
+        if pool.open(&name, false).map_err(&failed)?.is_none() {
+            // The part of a killed agent cannot be removed for 30 s, so each attempt has its own.
+            let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let part = format!("{name}.part-{}-{}", config.name, since.as_millis());
+            pool.create(&part, volume.size_bytes).map_err(&failed)?;
+            let image = pool
+                .open(&part, true)
+                .and_then(|image| image.ok_or(ErrorKind::NotFound.into()));
+            copied = image.map_err(&failed).and_then(|image| {
+                fill(&|data, at| {
+                    let pieces = data.chunks(SPARSE_BYTES).zip((at..).step_by(SPARSE_BYTES));
+                    let mut pieces = pieces.filter(|(piece, _)| piece.iter().any(|byte| *byte != 0));
+                    pieces.try_for_each(|(piece, at)| image.write(piece, at))
+                })
+            });
+            copied = copied.and_then(|()| match pool.rename(&part, &name) {
+                // Another host was faster, and its copy is just as good.
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+                renamed => renamed.map_err(&failed),
+            });
+        }
+        if let Err(error) = Self::remove_parts(&pool, &name) {
+            tracing::warn!(
+                image = name,
+                "an incomplete copy stays until the volume is deleted: {error}"
+            );
+        }
+        copied
+    }
+
+    fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
+        let image = self.image(volume, content_id);
+        let remove = || {
+            let pool = self.connect()?;
+            Self::remove_parts(&pool, &image)?;
+            pool.remove(&image)?;
+            drover_rbd::remove_token(&pool, &image)
+        };
+        remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))
+    }
+}
+
+/// A folder for one import, removed when it is dropped.
+pub(super) struct Scratch(std::path::PathBuf);
+
+impl Scratch {
+    /// The parent of all of them, in the data folder.
+    pub(super) const FOLDER: &str = "imports";
+
+    fn create(config: &Config, volume: &Volume) -> io::Result<Self> {
+        let folder = config
+            .data_dir
+            .join(Self::FOLDER)
+            .join(volume.content_id.to_string());
+        std::fs::create_dir_all(&folder).map(|()| Self(folder))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            tracing::warn!(folder = %self.0.display(), "cannot remove it: {error}");
+        }
+    }
+}
