@@ -18,9 +18,15 @@ import { MigrationsPage } from "./pages/migrations";
 import { MissingPage } from "./pages/missing";
 import { NewVmPage } from "./pages/new-vm/page";
 import { OverviewPage } from "./pages/overview";
-import { LazyScreenPage } from "./pages/screen/lazy";
 import { VmPage } from "./pages/vm/page";
 import { VmsPage } from "./pages/vms/page";
+import { lazy } from "./parts/lazy";
+
+const ScreenPage = lazy("The screen", async () => (await import("./pages/screen/page")).ScreenPage);
+const StoragePage = lazy<object>(
+  "The storage page",
+  async () => (await import("./pages/storage/page")).StoragePage,
+);
 
 // What adds something has addresses that no name can take.
 const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX.Element])[] = [
@@ -30,10 +36,11 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/vms/:vm", ({ vm = "" }) => <VmPage name={vm} />],
   ["/vms/:vm/migrate", ({ vm = "" }) => <MigratePage name={vm} />],
   ["/vms/:vm/console", ({ vm = "" }) => <ConsolePage name={vm} />],
-  ["/vms/:vm/screen", ({ vm = "" }) => <LazyScreenPage name={vm} />],
+  ["/vms/:vm/screen", ({ vm = "" }) => <ScreenPage name={vm} />],
   ["/hosts", () => <HostsPage />],
   ["/add/host", () => <JoinPage />],
   ["/hosts/:host", ({ host = "" }) => <HostPage name={host} />],
+  ["/storage", () => <StoragePage />],
   ["/maintenance", () => <ChooseHostPage />],
   ["/maintenance/:host", ({ host = "" }) => <MaintenancePage name={host} />],
   ["/activity", () => <ActivityPage />],

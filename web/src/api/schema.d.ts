@@ -1629,7 +1629,7 @@ export interface components {
         ClusterPoolView: {
             /**
              * Format: int64
-             * @description Free space, in bytes, as the host with the least reports it; null if the size is.
+             * @description Free space, in bytes, as the host with the least reports it; null if `size_bytes` is null.
              */
             free_bytes: number | null;
             /** @description Names of the hosts that offer the pool, up or not. */
@@ -1638,7 +1638,7 @@ export interface components {
             kind: string | null;
             /** @description Name of the pool. */
             name: string;
-            /** @description Whether several hosts have the pool. Otherwise its VMs can neither migrate nor fail over. */
+            /** @description Whether several hosts have the pool. Otherwise its VMs cannot fail over, and a migration copies their disks. */
             shared: boolean;
             /**
              * Format: int64
@@ -1744,6 +1744,19 @@ export interface components {
             /** @description Properties of the token. */
             token: components["schemas"]["TokenView"];
         };
+        /** @description What the copy of a migration's disks took. */
+        DiskReceiptView: {
+            /**
+             * Format: int64
+             * @description Data sent, including the guest's writes meanwhile, in bytes. Not part of the receipt's `bytes`.
+             */
+            bytes: number;
+            /**
+             * Format: int64
+             * @description The part of the receipt's `total_ms` before the memory was sent, in milliseconds.
+             */
+            copy_ms: number;
+        };
         /** @description A disk of a VM. */
         DiskView: {
             /**
@@ -1838,6 +1851,8 @@ export interface components {
         };
         /** @description The result of a migration's dry run: the preflight checks and the forecast. */
         DryRunView: {
+            /** @description The volumes that would move with the VM. */
+            disks: components["schemas"]["MovedDiskView"][];
             /** @description Whether the migration would be accepted and is predicted to converge. */
             feasible: boolean;
             /** @description Results of the preflight checks. */
@@ -1962,6 +1977,16 @@ export interface components {
              * @description Rate at which the guest wrote distinct pages in the shortest window, in bytes per second.
              */
             dirty_bytes_per_s: number;
+            /**
+             * Format: int64
+             * @description Data on the disks that would move, in bytes. Not part of `bytes`.
+             */
+            disk_bytes: number;
+            /**
+             * Format: int64
+             * @description The part of `total_ms` for copying these disks, in milliseconds.
+             */
+            disk_ms: number;
             /**
              * Format: int64
              * @description Time at which the forecast was made, in Unix milliseconds.
@@ -2412,6 +2437,8 @@ export interface components {
              * @description Time at which the migration was requested, in Unix milliseconds.
              */
             created_ms: number;
+            /** @description The volumes that move with the VM. */
+            disks: components["schemas"]["MovedDiskView"][];
             ended_in: components["schemas"]["MigrationPhase"] | null;
             /**
              * Format: int64
@@ -2438,6 +2465,20 @@ export interface components {
             vm: string;
             /** @description UUID of the VM; null if the VM had none. */
             vm_uuid: string | null;
+        };
+        /** @description A volume that changes its pool in a migration. */
+        MovedDiskView: {
+            /** @description Name of its pool before the migration. */
+            from_pool: string;
+            /**
+             * Format: int64
+             * @description Size of the volume, in bytes. Its holes are not copied.
+             */
+            size_bytes: number;
+            /** @description Name of its pool after the migration. */
+            to_pool: string;
+            /** @description Name of the volume. */
+            volume: string;
         };
         /** @description Changes that would each be enough to make a migration converge. All are null if it converges already. */
         NeededView: {
@@ -2673,6 +2714,11 @@ export interface components {
              * @default false
              */
             plaintext?: boolean;
+            /**
+             * @description Name of the pool into which the VM's volumes move. Default: only those move that the target cannot reach.
+             * @default null
+             */
+            pool?: string | null;
             /**
              * Format: int32
              * @description Number of TCP streams for pages, at most 16. Default: chosen by the source.
@@ -3207,6 +3253,11 @@ export interface components {
         PlannedMoveView: {
             /**
              * Format: int64
+             * @description Size of the volumes that move with the VM, in bytes. Their holes are not copied.
+             */
+            disk_bytes: number;
+            /**
+             * Format: int64
              * @description Estimated blackout, in microseconds; null if the VM cannot be migrated.
              */
             expected_blackout_us: number | null;
@@ -3334,6 +3385,7 @@ export interface components {
              * @description Rate at which the guest dirties memory, in bytes per second; 0 until it is measured.
              */
             dirty_bytes_per_s: number;
+            disks: components["schemas"]["BytesView"] | null;
             /**
              * Format: int64
              * @description Estimated remaining time, in milliseconds; null if unknown.
@@ -3371,6 +3423,7 @@ export interface components {
              * @description Data sent from the source to the target, including headers, in bytes.
              */
             bytes: number;
+            disks: components["schemas"]["DiskReceiptView"] | null;
             encoding: components["schemas"]["EncodingView"] | null;
             /**
              * Format: int64

@@ -11,6 +11,7 @@ import type {
   Network,
   Page,
   Placement,
+  Pool,
   Snapshot,
   Token,
   User,
@@ -70,6 +71,12 @@ export const migration = (id: string, everyMs: number): Source<Migration> =>
   one("/migrations/{id}", { path: { id } }, [`migration/${id}`], everyMs);
 
 export const volumes: Source<Volume[]> = list("/volumes", {}, ["volume/"], 30_000);
+
+/** `everyMs`: the progress of an import or a move makes no events. */
+export const volume = (name: string, everyMs: number): Source<Volume> =>
+  one("/volumes/{volume}", { path: { volume: name } }, [`volume/${name}`], everyMs);
+
+export const pools: Source<Pool[]> = list("/pools", {}, ["pool/", "host/", "volume/"], 10_000);
 
 export const networks: Source<Network[]> = list("/networks", {}, ["network/"], 30_000);
 

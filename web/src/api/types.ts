@@ -10,6 +10,7 @@ export interface Page<T> {
 }
 
 export type Reason = Schemas["ReasonView"];
+export type CopyProgress = Schemas["BytesView"];
 export type Event = Schemas["EventView"];
 
 export type Cluster = Schemas["ClusterView"];
@@ -35,12 +36,14 @@ export type Placement = Schemas["ExplanationView"];
 export type HostFit = Schemas["HostFitView"];
 export type Snapshot = Schemas["SnapshotView"];
 export type SnapshotPhase = Schemas["SnapshotPhase"];
+export type Pool = Schemas["ClusterPoolView"];
 export type Volume = Schemas["VolumeView"];
 export type Network = Schemas["NetworkView"];
 export type Image = Schemas["ImageView"];
 
 export type Migration = Schemas["MigrationView"];
 export type MigrationPhase = Schemas["MigrationPhase"];
+export type MovedDisk = Schemas["MovedDiskView"];
 export type Progress = Schemas["ProgressView"];
 export type Receipt = Schemas["ReceiptView"];
 export type Blackout = Schemas["BlackoutView"];

@@ -1,10 +1,24 @@
 // The command that makes a machine a host like the others.
 
+import type { Host, Pool } from "../api/types";
+import { localPoolName } from "./storage";
+
 /** Stands for a pool's folder, which hosts do not report. */
 export const FOLDER = "FOLDER";
 
 /** Stands for the machine's bridge to a network, which hosts do not report either. */
 export const BRIDGE = "BRIDGE";
+
+/** The pools of `hosts` that a new machine has to mount: neither a host's own pool nor those on Ceph. */
+export function mountedPools(
+  hosts: readonly Pick<Host, "name" | "pools">[],
+  pools: readonly Pick<Pool, "name" | "kind">[],
+): string[] {
+  const onCeph = pools.filter(({ kind }) => kind === "ceph").map(({ name }) => name);
+  return hosts.flatMap((host) =>
+    host.pools.filter((pool) => pool !== localPoolName(host.name) && !onCeph.includes(pool)),
+  );
+}
 
 /** `pools` and bridged `networks`: their names, in any order and repeated. */
 export function joinLine(token: string, pools: readonly string[], networks: readonly string[]): string {

@@ -10,6 +10,7 @@ test("what nobody chose is left to the cluster", () => {
 test("what was chosen is sent in the request's units", () => {
   const form = {
     ...DEFAULTS,
+    pool: "fast",
     deadlineS: "60",
     throttlePercent: " 80 ",
     compression: "off" as const,
@@ -18,6 +19,7 @@ test("what was chosen is sent in the request's units", () => {
   expect(requestOf("web", "host2", form)).toEqual({
     vm: "web",
     to: "host2",
+    pool: "fast",
     deadline_ms: 60_000,
     max_throttle_percent: 80,
     compression: "off" as const,

@@ -4,6 +4,7 @@ import type { Forecast, NewMigration } from "../api/types";
 
 /** Numbers as text, as they are typed; empty: the cluster decides. */
 export interface OptionsForm {
+  pool: string;
   maxDowntimeMs: string;
   deadlineS: string;
   bandwidthMibS: string;
@@ -15,6 +16,7 @@ export interface OptionsForm {
 }
 
 export const DEFAULTS: OptionsForm = {
+  pool: "",
   maxDowntimeMs: "",
   deadlineS: "",
   bandwidthMibS: "",
@@ -30,6 +32,7 @@ export function requestOf(vm: string, to: string, form: OptionsForm): NewMigrati
   const number = (text: string) => (text.trim() === "" ? undefined : Number(text));
   const deadlineS = number(form.deadlineS);
   const chosen = {
+    pool: form.pool || undefined,
     max_downtime_ms: number(form.maxDowntimeMs),
     deadline_ms: deadlineS === undefined ? undefined : deadlineS * 1000,
     bandwidth_mib_s: number(form.bandwidthMibS),

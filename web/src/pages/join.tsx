@@ -7,9 +7,9 @@ import { useState } from "preact/hooks";
 import { change } from "../api/client";
 import { useLive } from "../api/live";
 import { forbidden } from "../api/session";
-import { hosts } from "../api/sources";
+import { hosts, pools as poolsSource } from "../api/sources";
 import type { CreatedJoinToken, Host } from "../api/types";
-import { BRIDGE, FOLDER, joinLine } from "../lib/join-line";
+import { BRIDGE, FOLDER, joinLine, mountedPools } from "../lib/join-line";
 import { at } from "../lib/path";
 import { useAction } from "../parts/action";
 import { Button } from "../parts/button";
@@ -26,7 +26,8 @@ export function JoinPage() {
   const creating = useAction({ quiet: true });
   const known = useLive(hosts).value;
   const come = created ? (known ?? []).filter(({ name }) => !before.some((host) => host.name === name)) : [];
-  const pools = before.flatMap((host) => host.pools);
+  const allPools = useLive(poolsSource).value;
+  const pools = mountedPools(before, allPools ?? []);
   const networks = before.flatMap((host) => host.networks);
   const create = () =>
     creating.run(async () => {
@@ -54,8 +55,8 @@ export function JoinPage() {
                     </p>
                   ) : (
                     <p>
-                      For VMs with disks, add <code>--pool NAME={FOLDER}</code> with a folder that the hosts
-                      share.
+                      The machine gets a local pool. For a folder that the hosts share, add{" "}
+                      <code>--pool NAME={FOLDER}</code>.
                     </p>
                   )}
                   {networks.length > 0 ? (
@@ -78,7 +79,9 @@ export function JoinPage() {
                 <div class="row">
                   <Button
                     look="main"
-                    why={forbidden("admin") ?? (known ? null : "The host list has not loaded yet")}
+                    why={
+                      forbidden("admin") ?? (known && allPools ? null : "Hosts and pools have not loaded yet")
+                    }
                     busy={creating.busy}
                     onClick={create}
                   >

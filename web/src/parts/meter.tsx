@@ -1,6 +1,7 @@
 import "./meter.css";
 
-import { percent } from "../lib/format";
+import type { CopyProgress } from "../api/types";
+import { bytes, percent } from "../lib/format";
 
 export interface MeterProps {
   /** What is measured, for those who do not see the column's head. */
@@ -32,4 +33,14 @@ export function Meter({ label, value, max, text, fills = false }: MeterProps) {
       </div>
     </div>
   );
+}
+
+export function CopyMeter({ label, progress }: { label: string; progress: CopyProgress }) {
+  const { bytes_done: done, bytes_total: total } = progress;
+  return <Meter label={label} value={done} max={total} text={`${bytes(done)} of ${bytes(total)}`} />;
+}
+
+export function SpaceMeter({ pool, size, free }: { pool: string; size: number; free: number }) {
+  const text = `${bytes(free)} of ${bytes(size)} free`;
+  return <Meter label={`Used space in ${pool}`} value={size - free} max={size} text={text} fills />;
 }

@@ -1,5 +1,6 @@
 import type { Migration } from "../api/types";
-import { micros, millis, percent } from "../lib/format";
+import { micros, millis } from "../lib/format";
+import { copiedPercent, routeInWords } from "../lib/migration";
 import { at } from "../lib/path";
 import { migrationState } from "../lib/states";
 import { Status } from "./status";
@@ -36,9 +37,9 @@ export function MigrationTable({
 }
 
 function Line({ migration, withVm }: { migration: Migration; withVm: boolean }) {
-  const { id, vm, from, to, phase, receipt, progress, reason, created_ms } = migration;
+  const { id, vm, phase, receipt, progress, reason, created_ms } = migration;
   const { tone, word } = migrationState(phase);
-  const share = progress && percent(progress.bytes_total - progress.bytes_remaining, progress.bytes_total);
+  const share = progress && copiedPercent(progress);
   return (
     <tr>
       <th>
@@ -56,7 +57,7 @@ function Line({ migration, withVm }: { migration: Migration; withVm: boolean }) 
         </Status>
         {reason && <div class="small muted">{reason.message}</div>}
       </td>
-      <td class="wide wrap">{from === to ? `${from}, new VMM` : `${from} → ${to}`}</td>
+      <td class="wide wrap">{routeInWords(migration)}</td>
       <td class="wide nowrap">{receipt && millis(receipt.total_ms)}</td>
       <td class="nowrap">{receipt && micros(receipt.blackout_us.total)}</td>
       <td class="wide">

@@ -22,12 +22,13 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/vms", "VMs", "vm"],
   ["/migrations", "Migrations", "move"],
   ["/hosts", "Hosts", "host"],
+  ["/storage", "Storage", "disk"],
   ["/maintenance", "Maintenance", "tool"],
   ["/activity", "Activity", "activity"],
   ["/access", "Access", "people"],
 ];
 /** These have nothing for a user with roles for some VMs only. */
-const OF_CLUSTER = ["/", "/hosts", "/maintenance"];
+const OF_CLUSTER = ["/", "/hosts", "/storage", "/maintenance"];
 
 /** A connection that is lost for a moment, as while a controller restarts, is nobody's concern. */
 const WORTH_SAYING_MS = 3000;

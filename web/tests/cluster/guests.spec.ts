@@ -176,6 +176,20 @@ test("an operator of some VMs creates one, and is shown nothing else", async ({ 
   await expect(page.getByRole("link", { name: "shop" })).toHaveCount(0);
 });
 
+test("a volume is created on the Storage page, and deleted", async ({ page }) => {
+  await logIn(page, "/storage");
+  const dialog = page.getByRole("dialog");
+  const row = page.getByRole("row", { name: /^scratch/ });
+  await page.getByRole("button", { name: "New volume" }).click();
+  await dialog.getByLabel("Name").fill("scratch");
+  await dialog.getByLabel("Size").fill("16M");
+  await dialog.getByRole("button", { name: "Create" }).click();
+  await expect(row).toContainText(/16 MiB.*ready/);
+  await row.getByRole("button", { name: "Delete scratch" }).click();
+  await dialog.getByRole("button", { name: "Delete scratch" }).click();
+  await expect(row).toHaveCount(0);
+});
+
 test("a console goes on when its VM is stopped and started again", async ({ page }) => {
   await logIn(page, "/vms/shop/console");
   await ping(page, "first");

@@ -1,29 +1,13 @@
 // Buttons send the right change, and the page shows what the cluster then has.
 
-import { expect, type Locator, type Page, test } from "@playwright/test";
+import { expect, type Locator, test } from "@playwright/test";
 
 import type { DrainPhase, Host, Migration } from "../../src/api/types";
-import { answer, host, hosts, migration, serve, snapshots, UUID, vm } from "./fixtures";
-
-/** Answers one change with what `apply` gives for its body. */
-async function onChange(page: Page, request: string, apply: (body: unknown) => unknown): Promise<void> {
-  const [method, path = ""] = request.split(" ");
-  await page.route(`**/api/v1${path}`, (route) =>
-    route.request().method() === method
-      ? answer(route, apply(route.request().postDataJSON()))
-      : route.fallback(),
-  );
-}
-
-const click = (page: Page, name: string) => page.getByRole("button", { name, exact: true }).click();
-
-async function submit(page: Page, name: string): Promise<void> {
-  await page.getByRole("dialog").getByRole("button", { name, exact: true }).click();
-  await expect(page.getByRole("dialog")).toHaveCount(0);
-}
+import { host, hosts, migration, serve, snapshots, UUID, vm } from "./fixtures";
+import { click, onChange, submit } from "./steps";
 
 test("the line for a new host has the others' pools and bridges, and the host appears", async ({ page }) => {
-  const items = [...hosts, host("odd", { pools: ["a b"] })];
+  const items = [...hosts, host("odd", { pools: ["a b", "ceph1", "local-odd"] })];
   await serve(page, undefined, { "/hosts": { items, next_page: null } });
   await onChange(page, "POST /join-tokens", () => ({
     text: "id.secret",

@@ -20,6 +20,7 @@ const PAGES = [
   "/hosts",
   "/hosts/host4",
   "/add/host",
+  "/storage",
   "/maintenance",
   "/maintenance/host1",
   "/maintenance/host3",

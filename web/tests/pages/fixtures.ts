@@ -12,11 +12,13 @@ import type {
   Host,
   Migration,
   Placement,
+  Pool,
   Session,
   Snapshot,
   Token,
   User,
   Vm,
+  Volume,
 } from "../../src/api/types";
 
 const GIB = 2 ** 30;
@@ -271,6 +273,8 @@ export const forecast: Forecast = {
   reason: null,
   total_ms: 4200,
   bytes: 4.4 * GIB,
+  disk_bytes: 0,
+  disk_ms: 0,
   rounds: 5,
   blackout_us: 18_000,
   max_downtime_ms: 300,
@@ -304,6 +308,7 @@ export const migration: Migration = {
   vm_uuid: UUID,
   from: "host1",
   to: "host2",
+  disks: [],
   phase: "pre-copy",
   ended_in: null,
   reason: null,
@@ -319,6 +324,7 @@ export const migration: Migration = {
     throttle_percent: 0,
     streams: 4,
     by_stream: [],
+    disks: null,
   },
   options,
   forecast,
@@ -355,6 +361,7 @@ export const finished: Migration = {
     total_ms: 4410,
     bytes: 4.6 * GIB,
     rounds: 6,
+    disks: null,
     blackout_us: {
       pause: 900,
       last_pages: 8200,
@@ -438,6 +445,7 @@ export function dryRun(to: string): DryRun {
     vm: "web-00000",
     from: "host1",
     to,
+    disks: [],
     feasible: !fails,
     works: !fails,
     findings: [{ check: "memory", passed: true, message: `${to}: 18 GiB free, 4 GiB needed`, code: null }],
@@ -457,6 +465,63 @@ export function dryRun(to: string): DryRun {
     network_delay_s: null,
   };
 }
+
+export function pool(name: string, changes: Partial<Pool> = {}): Pool {
+  return {
+    name,
+    kind: "folder",
+    shared: true,
+    hosts: ["host1", "host2", "host3", "host4"],
+    unusable_hosts: [],
+    size_bytes: 4000 * GIB,
+    free_bytes: 1900 * GIB,
+    volumes: 2,
+    volumes_bytes: 40 * GIB,
+    ...changes,
+  };
+}
+
+export const pools: Pool[] = [
+  pool("ceph1", { kind: "ceph", hosts: ["host1", "host2"], unusable_hosts: ["host3"] }),
+  pool("default"),
+  pool("fast", { size_bytes: 800 * GIB, free_bytes: 46 * GIB }),
+  pool("local-host1", { shared: false, hosts: ["host1"] }),
+];
+
+export function volume(name: string, changes: Partial<Volume> = {}): Volume {
+  return {
+    name,
+    pool: "default",
+    export: null,
+    image: null,
+    content: null,
+    size_bytes: 20 * GIB,
+    state: "ready",
+    reason: null,
+    moving: null,
+    move_failure: null,
+    progress: null,
+    pending_reason: null,
+    waits: null,
+    pool_size_bytes: null,
+    pool_free_bytes: null,
+    read_only: false,
+    used: true,
+    vms: [],
+    created_ms: now - 86_400_000,
+    ...changes,
+  };
+}
+
+export const volumes: Volume[] = [
+  volume("archive", { move_failure: { code: "pool_full", message: "pool fast is full" } }),
+  volume("logs", { moving: { pool: "fast", content: 3 }, pending_reason: "no host has both pools" }),
+  volume("scratch", {
+    moving: { pool: "ceph1", content: 4 },
+    progress: { bytes_done: 5 * GIB, bytes_total: 20 * GIB },
+  }),
+  volume("web-00000-root", { pool: "local-host1", vms: ["web-00000"] }),
+];
 
 export const snapshots: Snapshot[] = [
   {
@@ -622,7 +687,8 @@ export async function serve(
     "/migrations/m42": () => migrationAt((step += 1)),
     "/snapshots": list(snapshots),
     "/images": list([]),
-    "/volumes": list([]),
+    "/pools": list(pools),
+    "/volumes": list(volumes),
     "/networks": list([]),
     "/users": list(users),
     "/tokens": list(tokens),
@@ -674,12 +740,15 @@ export async function serve(
       await answer(route, dryRun(url.searchParams.get("to") ?? ""));
     } else if (kind === "vms" && !more) {
       await answer(route, vms.find((each) => each.name === name) ?? vm(name));
+    } else if (kind === "volumes" && !more) {
+      await answer(route, volumes.find((each) => each.name === name) ?? volume(name));
     } else if (kind === "hosts" && more === "drain-plan") {
       await answer(route, {
         host: name,
         moves: ["web-003", "db-001", "legacy-db"].map((each, index) => ({
           vm: each,
           to: index < 2 ? "host2" : null,
+          disk_bytes: index === 1 ? 20 * GIB : 0,
           expected_ms: 4200,
           expected_blackout_us: 18_000,
           obstacle: index < 2 ? null : { code: "no_host_fits", message: "no other host reaches pool local" },

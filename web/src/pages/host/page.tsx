@@ -3,11 +3,11 @@
 import { useLive } from "../../api/live";
 import { host as hostSource, vmsOnHost } from "../../api/sources";
 import type { Host } from "../../api/types";
-import { bytes, counted, mib } from "../../lib/format";
+import { counted, mib } from "../../lib/format";
 import { at, withQuery } from "../../lib/path";
 import { hostState, vmState } from "../../lib/states";
 import { Loaded } from "../../parts/loaded";
-import { Meter } from "../../parts/meter";
+import { Meter, SpaceMeter } from "../../parts/meter";
 import { Page } from "../../parts/page";
 import { Facts, Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
@@ -85,13 +85,7 @@ function PoolsPanel({ host }: { host: Host }) {
               <th class="wrap">{name}</th>
               <td class="wrap">
                 {problem === null ? (
-                  <Meter
-                    label={`Used space in ${name}`}
-                    value={size_bytes - free_bytes}
-                    max={size_bytes}
-                    text={`${bytes(free_bytes)} of ${bytes(size_bytes)} free`}
-                    fills
-                  />
+                  <SpaceMeter pool={name} size={size_bytes} free={free_bytes} />
                 ) : (
                   <span class="text-warn">{problem}</span>
                 )}

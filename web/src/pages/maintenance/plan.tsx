@@ -7,7 +7,7 @@ import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { drainPlan } from "../../api/sources";
 import type { DrainPlan, Host, OnStuck } from "../../api/types";
-import { counted, micros, millis } from "../../lib/format";
+import { bytes, counted, micros, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
@@ -111,6 +111,7 @@ function EarlierDrain({ host }: { host: Host }) {
 function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan: DrainPlan }) {
   const stuck = moves.filter(({ obstacle }) => obstacle !== null);
   const movable = moves.length - stuck.length;
+  const diskBytes = moves.reduce((sum, move) => sum + (move.obstacle ? 0 : move.disk_bytes), 0);
   return (
     <>
       <div class="inside stack">
@@ -118,6 +119,7 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
           {moves.length === 0
             ? "The host has no VMs to migrate."
             : `${movable} of ${counted(moves.length, "VM")} can be migrated${expected_ms === null ? "" : `, in about ${millis(expected_ms)}`}.`}
+          {diskBytes > 0 && ` Disks of ${bytes(diskBytes)} move with them.`}
           {times_assumed &&
             movable > 0 &&
             " The times are rough estimates: no migration has been measured yet."}
@@ -134,6 +136,7 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
             <tr>
               <th>VM</th>
               <th>To</th>
+              {diskBytes > 0 && <th>Disks</th>}
               <th class="wide">Duration</th>
               <th class="wide">Blackout</th>
             </tr>
@@ -147,6 +150,7 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
                 <td class="wrap">
                   {move.obstacle ? <span class="text-warn">{move.obstacle.message}</span> : move.to}
                 </td>
+                {diskBytes > 0 && <td class="nowrap">{move.disk_bytes > 0 && bytes(move.disk_bytes)}</td>}
                 <td class="wide nowrap">{move.expected_ms !== null && millis(move.expected_ms)}</td>
                 <td class="wide nowrap">
                   {move.expected_blackout_us !== null && micros(move.expected_blackout_us)}

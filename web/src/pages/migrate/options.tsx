@@ -1,5 +1,6 @@
 // The options of a migration. Most people need none, so they are folded away.
 
+import type { Pool } from "../../api/types";
 import { DEFAULTS, type OptionsForm } from "../../lib/migration-options";
 import { Check, Choice, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
@@ -16,9 +17,10 @@ export interface OptionsProps {
   setForm: (form: OptionsForm) => void;
   /** The cluster's default. */
   maxDowntimeMs: number | null;
+  pools: readonly Pool[];
 }
 
-export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
+export function Options({ form, setForm, maxDowntimeMs, pools }: OptionsProps) {
   const set =
     <K extends keyof OptionsForm>(name: K) =>
     (value: OptionsForm[K]) =>
@@ -27,6 +29,14 @@ export function Options({ form, setForm, maxDowntimeMs }: OptionsProps) {
   return (
     <Folded title={<>Options{isChanged && <span class="muted"> (changed)</span>}</>}>
       <div class="options">
+        <TextField
+          label="Target pool"
+          hint="By default, only disks that the target cannot reach move"
+          placeholder="automatic"
+          options={pools.map(({ name }) => name)}
+          value={form.pool}
+          onValue={set("pool")}
+        />
         <TextField
           label="Maximum blackout, ms"
           type="number"

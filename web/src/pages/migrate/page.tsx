@@ -7,10 +7,11 @@ import { useState } from "preact/hooks";
 import { change } from "../../api/client";
 import { ApiError } from "../../api/errors";
 import { useLive } from "../../api/live";
-import { forbidden } from "../../api/session";
-import { cluster, placement, vm as vmSource } from "../../api/sources";
+import { forbidden, seesCluster } from "../../api/session";
+import { cluster, placement, pools as poolsSource, vm as vmSource } from "../../api/sources";
 import type { DryRun, HostFit, Placement, Vm } from "../../api/types";
 import { bytes, micros, millis } from "../../lib/format";
+import { diskInWords } from "../../lib/migration";
 import { DEFAULTS, isApplied, type OptionsForm, remedies, requestOf } from "../../lib/migration-options";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -23,6 +24,8 @@ import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { FORECASTS_MAX, useForecasts } from "./forecasts";
 import { Options } from "./options";
+
+const POOL_MISSING = "pool_not_found";
 
 export function MigratePage({ name }: { name: string }) {
   const vm = useLive(vmSource(name));
@@ -39,13 +42,19 @@ export function MigratePage({ name }: { name: string }) {
 /** Those that fit come first, the best of them at the top. */
 function inOrder({ hosts, host }: Placement): HostFit[] {
   const rank = (fit: HostFit) => (fit.obstacle ? 2 : fit.best ? 0 : 1);
-  return hosts.filter((fit) => fit.host !== host).toSorted((one, other) => rank(one) - rank(other));
+  // Placement rejects a host that lacks a pool, but a migration to it can move the disks. Its dry run decides.
+  return hosts
+    .filter((fit) => fit.host !== host)
+    .map((fit) => (fit.obstacle?.code === POOL_MISSING ? { ...fit, obstacle: null } : fit))
+    .toSorted((one, other) => rank(one) - rank(other));
 }
 
 function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
   const [form, setForm] = useState<OptionsForm>(DEFAULTS);
   const starting = useAction({ quiet: true });
   const settings = useLive(cluster).value?.settings;
+  const pools = useLive(seesCluster() ? poolsSource : null).value ?? [];
+  const pool = pools.find(({ name }) => name === form.pool);
   const fits = inOrder(placement);
   const forecasts = useForecasts(
     vm.name,
@@ -71,6 +80,9 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
         </Notice>
       )}
       {starting.error && <Problem error={starting.error} />}
+      {pool?.shared === false && vm.spec.restart === "on-failure" && (
+        <Notice tone="warn">Pool {pool.name} is not shared: the VM will not be able to fail over.</Notice>
+      )}
       <Panel title={placement.host ? `Target host (now on ${placement.host})` : "Target host"} flush>
         {fits.length === 0 && <p class="nothing">The cluster has no other host.</p>}
         <table class="targets">
@@ -92,7 +104,12 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
                   {!fit.obstacle && (
                     <Button
                       look={fit.best ? "main" : undefined}
-                      why={why}
+                      why={
+                        why ??
+                        (pool?.hosts.includes(fit.host) === false
+                          ? `${fit.host} does not offer pool ${pool.name}`
+                          : null)
+                      }
                       busy={starting.busy}
                       label={`Migrate to ${fit.host}`}
                       onClick={() => migrate(fit.host)}
@@ -106,7 +123,12 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
           </tbody>
         </table>
       </Panel>
-      <Options form={form} setForm={setForm} maxDowntimeMs={settings?.max_downtime_ms ?? null} />
+      <Options
+        pools={pools}
+        form={form}
+        setForm={setForm}
+        maxDowntimeMs={settings?.max_downtime_ms ?? null}
+      />
     </>
   );
 }
@@ -121,8 +143,16 @@ function Outlook({ found, form, setForm }: OutlookProps) {
   if (!found) return <Status tone="busy">estimating…</Status>;
   if (found instanceof ApiError) return <Because reason={found} />;
   const { refusal, unknown, forecast, network_delay_s } = found;
+  const disks = <Disks found={found} pool={form.pool} />;
+  if (form.pool && refusal?.code === POOL_MISSING) return disks;
   if (refusal) return <span class="text-warn">{refusal.message}</span>;
-  if (!forecast) return <span class="muted">No forecast: {unknown?.message ?? "reason unknown"}</span>;
+  if (!forecast)
+    return (
+      <>
+        <span class="muted">No forecast: {unknown?.message ?? "reason unknown"}</span>
+        {disks}
+      </>
+    );
   const ways = remedies(forecast);
   return (
     <>
@@ -132,6 +162,7 @@ function Outlook({ found, form, setForm }: OutlookProps) {
           {millis(forecast.total_ms)} in total, {bytes(forecast.bytes)} to send
         </span>
       </span>
+      {disks}
       {!forecast.converges && !ways.some((way) => isApplied(way, form)) && (
         <div class="text-warn">
           {forecast.reason?.message ?? "The migration would not converge"}.{" "}
@@ -152,6 +183,26 @@ function Outlook({ found, form, setForm }: OutlookProps) {
           spanning tree forwarding delay
         </div>
       )}
+    </>
+  );
+}
+
+/** A dry run cannot be given a target pool, so its disks apply only without one. */
+function Disks({ found: { disks, forecast }, pool }: { found: DryRun; pool: string }) {
+  if (pool) return <div>The disks move to pool {pool}. The estimate does not account for this pool.</div>;
+  if (disks.length === 0) return null;
+  return (
+    <>
+      {forecast && (
+        <div>
+          Disks: {bytes(forecast.disk_bytes)} to copy in {millis(forecast.disk_ms)}
+        </div>
+      )}
+      {disks.map((disk) => (
+        <div key={disk.volume} class="small muted">
+          {diskInWords(disk)}
+        </div>
+      ))}
     </>
   );
 }

@@ -10,6 +10,7 @@ import { forbidden } from "../../api/session";
 import { migration as migrationSource, vm as vmSource } from "../../api/sources";
 import type { Migration, MigrationPhase, Receipt } from "../../api/types";
 import { bytes, counted, millis } from "../../lib/format";
+import { diskInWords, isCopyingDisks, isVolumeMove } from "../../lib/migration";
 import { at } from "../../lib/path";
 import { hasEnded, migrationState } from "../../lib/states";
 import { callerName } from "../../lib/words";
@@ -31,8 +32,10 @@ const ENDED_MS = 60_000;
 /** From here on the VM belongs to the target, and nothing can be cancelled. */
 const COMMITTED: MigrationPhase[] = ["committed", "post-copy"];
 
-const PHASES: [phases: MigrationPhase[], name: string][] = [
+/** The cluster reports the copy of the disks as the beginning of pre-copy. */
+const PHASES: [phases: (MigrationPhase | "disk-copy")[], name: string][] = [
   [["planned", "preparing"], "Prepare"],
+  [["disk-copy"], "Copy disks"],
   [["pre-copy"], "Copy memory"],
   [["switchover", "ready"], "Switch over"],
   [COMMITTED, "Run on the target"],
@@ -46,7 +49,7 @@ export function MigrationPage({ id }: { id: string }) {
   const state = migration && migrationState(migration.phase);
   return (
     <Page
-      title={migration ? `${migration.vm} to ${migration.to}` : id}
+      title={migration ? titleOf(migration) : id}
       parent={["/migrations", "Migrations"]}
       state={state && <Status tone={state.tone}>{state.word}</Status>}
       actions={migration && <Actions migration={migration} />}
@@ -54,7 +57,7 @@ export function MigrationPage({ id }: { id: string }) {
       <Loaded live={live}>
         {(found) => (
           <>
-            {!hasEnded(found.phase) && <Phases phase={found.phase} />}
+            {!hasEnded(found.phase) && <Phases migration={found} />}
             <Outcome migration={found} />
             {!hasEnded(found.phase) && <Charts migration={found} readMs={live.readMs} />}
             {found.receipt && (
@@ -70,6 +73,11 @@ export function MigrationPage({ id }: { id: string }) {
       </Loaded>
     </Page>
   );
+}
+
+function titleOf(migration: Migration): string {
+  const { vm, to } = migration;
+  return isVolumeMove(migration) ? `Volume move of ${vm}` : `${vm} to ${to}`;
 }
 
 function Actions({ migration }: { migration: Migration }) {
@@ -102,11 +110,13 @@ function Actions({ migration }: { migration: Migration }) {
   );
 }
 
-function Phases({ phase }: { phase: MigrationPhase }) {
-  const current = PHASES.findIndex(([phases]) => phases.includes(phase));
+function Phases({ migration: { phase, progress, disks } }: { migration: Migration }) {
+  const shown = PHASES.filter(([phases]) => disks.length > 0 || !phases.includes("disk-copy"));
+  const step = phase === "pre-copy" && progress && isCopyingDisks(progress) ? "disk-copy" : phase;
+  const current = shown.findIndex(([phases]) => phases.includes(step));
   return (
     <ol class="phases" aria-label="Phases">
-      {PHASES.map(([, name], index) => (
+      {shown.map(([, name], index) => (
         <li
           key={name}
           class={index < current ? "past" : ""}
@@ -119,16 +129,14 @@ function Phases({ phase }: { phase: MigrationPhase }) {
   );
 }
 
-function Outcome({
-  migration: { vm, from, to, phase, reason, ended_in, receipt },
-}: {
-  migration: Migration;
-}) {
+function Outcome({ migration }: { migration: Migration }) {
+  const { vm, from, to, phase, reason, ended_in, receipt } = migration;
+  const what = isVolumeMove(migration) ? "volume move" : `migration from ${from}`;
   if (phase === "done") {
     return (
       <Notice tone="good">
         <a href={at`/vms/${vm}`}>{vm}</a> runs on <a href={at`/hosts/${to}`}>{to}</a>
-        {receipt && `. The migration from ${from} took ${millis(receipt.total_ms)}`}.
+        {receipt && `. The ${what} took ${millis(receipt.total_ms)}`}.
       </Notice>
     );
   }
@@ -145,7 +153,7 @@ function Outcome({
 }
 
 function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migration; receipt: Receipt }) {
-  const { encoding, post_copy } = receipt;
+  const { disks, encoding, post_copy } = receipt;
   const expected = (text: string | null) => text !== null && <span class="muted">, {text} expected</span>;
   return (
     <Panel title="Result">
@@ -164,6 +172,15 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
               {bytes(receipt.bytes)} in {counted(receipt.rounds, "round")}
               {expected(forecast && bytes(forecast.bytes))}
             </>,
+          ],
+          [
+            "Disks sent",
+            disks && (
+              <>
+                {bytes(disks.bytes)} in {millis(disks.copy_ms)}
+                {expected(forecast && bytes(forecast.disk_bytes))}
+              </>
+            ),
           ],
           [
             "Compression",
@@ -185,7 +202,7 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
 }
 
 function RequestPanel({ migration }: { migration: Migration }) {
-  const { id, from, to, requested_by, created_ms, options } = migration;
+  const { id, from, to, requested_by, created_ms, options, disks } = migration;
   return (
     <Panel title="Request">
       <Facts
@@ -193,6 +210,10 @@ function RequestPanel({ migration }: { migration: Migration }) {
           ["Migration", id],
           ["From", <a href={at`/hosts/${from}`}>{from}</a>],
           ["To", <a href={at`/hosts/${to}`}>{to}</a>],
+          [
+            "Disks",
+            disks.length > 0 && disks.map((disk) => <div key={disk.volume}>{diskInWords(disk)}</div>),
+          ],
           ["Requested by", requested_by && callerName(requested_by)],
           ["Started", <Ago ms={created_ms} />],
           ["Maximum blackout", options.max_downtime_ms !== null && `${options.max_downtime_ms} ms`],

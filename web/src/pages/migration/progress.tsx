@@ -5,7 +5,9 @@ import { useEffect, useState } from "preact/hooks";
 import type { Migration, Progress } from "../../api/types";
 import { bytes, millis, percent, rate } from "../../lib/format";
 import { EMPTY, withPoint } from "../../lib/history";
+import { isCopyingDisks } from "../../lib/migration";
 import { Chart, type Line } from "../../parts/chart";
+import { CopyMeter } from "../../parts/meter";
 import { Facts, Panel } from "../../parts/panel";
 
 const REMAINING: Line[] = [{ name: "Left to send", colour: "--series-1", text: bytes }];
@@ -49,8 +51,9 @@ export function ProgressPanel({ progress }: { progress: Progress }) {
     <Panel title="Progress">
       <Facts
         facts={[
+          ["Disks copied", progress.disks && <CopyMeter label="Disks copied" progress={progress.disks} />],
           ["Memory copied", `${sent} % of ${bytes(progress.bytes_total)}`],
-          ["Sent", `${bytes(progress.bytes_sent)}, round ${progress.round}`],
+          ["Sent", !isCopyingDisks(progress) && `${bytes(progress.bytes_sent)}, round ${progress.round}`],
           ["Time left", progress.eta_ms === null ? "not known yet" : `about ${millis(progress.eta_ms)}`],
           ["vCPUs", progress.throttle_percent > 0 && `throttled by ${progress.throttle_percent} %`],
           ["Streams", progress.streams],

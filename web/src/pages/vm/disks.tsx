@@ -2,9 +2,10 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
-import { forbidden } from "../../api/session";
-import { volumes } from "../../api/sources";
+import { forbidden, seesCluster } from "../../api/session";
+import { pools, volume as volumeSource, volumes } from "../../api/sources";
 import type { Disk, Vm } from "../../api/types";
+import { isLocal } from "../../lib/storage";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -39,6 +40,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
             <tr key={disk.volume}>
               <th class="wrap">
                 {disk.volume}
+                <DiskPool vm={vm} disk={disk} />
                 {disk.error && <div class="text-warn small">{disk.error}</div>}
               </th>
               <td class="muted">{disk.read_only ? "read-only" : ""}</td>
@@ -68,6 +70,18 @@ export function DisksPanel({ vm }: { vm: Vm }) {
         />
       )}
     </Panel>
+  );
+}
+
+function DiskPool({ vm, disk }: { vm: Vm; disk: Disk }) {
+  const isHighlyAvailable = vm.spec.restart === "on-failure";
+  const pool = useLive(volumeSource(disk.volume, 30_000)).value?.pool;
+  const known = useLive(isHighlyAvailable && seesCluster() ? pools : null).value;
+  if (!pool) return null;
+  return isHighlyAvailable && isLocal(pool, known, vm.placement.host) ? (
+    <div class="text-warn small">The VM cannot fail over: pool {pool} is not shared</div>
+  ) : (
+    <div class="muted small">pool {pool}</div>
   );
 }
 

@@ -1,0 +1,152 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { forbidden } from "../../api/session";
+import { pools } from "../../api/sources";
+import type { Pool } from "../../api/types";
+import { counted } from "../../lib/format";
+import { at } from "../../lib/path";
+import { Button } from "../../parts/button";
+import { Confirm } from "../../parts/confirm";
+import { FormDialog } from "../../parts/dialog";
+import { TextField } from "../../parts/field";
+import { Loaded } from "../../parts/loaded";
+import { SpaceMeter } from "../../parts/meter";
+import { Panel } from "../../parts/panel";
+import { say } from "../../parts/toasts";
+
+/** More hosts are shown as a number. */
+const HOSTS_NAMED_MAX = 5;
+
+export function PoolsPanel() {
+  const live = useLive(pools);
+  const [isOpen, setOpen] = useState(false);
+  const [leaving, setLeaving] = useState<string | null>(null);
+  const remove = async (pool: string) => {
+    await change("DELETE", "/pools/{pool}", { path: { pool } });
+    touch("pool/");
+  };
+  return (
+    <Panel
+      title="Pools"
+      flush
+      actions={
+        <Button little icon="plus" why={forbidden("admin")} onClick={() => setOpen(true)}>
+          Add a Ceph pool
+        </Button>
+      }
+    >
+      <Loaded live={live}>
+        {(all) =>
+          all.length === 0 ? (
+            <p class="nothing">No pools.</p>
+          ) : (
+            <table>
+              <thead>
+                <tr>
+                  <th>Pool</th>
+                  <th class="wide">Hosts</th>
+                  <th>Space</th>
+                  <th>
+                    <span class="for-readers">Actions</span>
+                  </th>
+                </tr>
+              </thead>
+              <tbody>
+                {all.map((pool) => (
+                  <Line key={pool.name} pool={pool} onRemove={() => setLeaving(pool.name)} />
+                ))}
+              </tbody>
+            </table>
+          )
+        }
+      </Loaded>
+      {isOpen && <AddDialog onClose={() => setOpen(false)} />}
+      {leaving && (
+        <Confirm
+          title={`Remove pool ${leaving}?`}
+          submit={`Remove ${leaving}`}
+          loses="Hosts no longer offer this pool. The pool in Ceph is kept."
+          onSubmit={() => remove(leaving)}
+          onClose={() => setLeaving(null)}
+        />
+      )}
+    </Panel>
+  );
+}
+
+function Line({ pool, onRemove }: { pool: Pool; onRemove: () => void }) {
+  const { name, kind, shared, hosts, unusable_hosts, size_bytes, free_bytes, volumes } = pool;
+  return (
+    <tr>
+      <th class="wrap">
+        {name}
+        <div class="small muted">
+          {kind ?? "unknown kind"}, {shared ? "shared" : "local"}
+        </div>
+        {unusable_hosts.slice(0, HOSTS_NAMED_MAX).map((host) => (
+          <div key={host} class="small text-warn">
+            unusable on <a href={at`/hosts/${host}`}>{host}</a>
+          </div>
+        ))}
+      </th>
+      <td class="wide wrap">
+        {hosts.length > HOSTS_NAMED_MAX ? counted(hosts.length, "host") : hosts.join(", ")}
+      </td>
+      <td>
+        {size_bytes === null || free_bytes === null ? (
+          <span class="muted">unknown</span>
+        ) : (
+          <SpaceMeter pool={name} size={size_bytes} free={free_bytes} />
+        )}
+      </td>
+      <td class="number">
+        {kind === "ceph" && (
+          <Button
+            little
+            look="quiet"
+            label={`Remove ${name}`}
+            why={forbidden("admin") ?? (volumes > 0 ? `The pool has ${counted(volumes, "volume")}` : null)}
+            onClick={onRemove}
+          >
+            Remove
+          </Button>
+        )}
+      </td>
+    </tr>
+  );
+}
+
+function AddDialog({ onClose }: { onClose: () => void }) {
+  const [form, setForm] = useState({
+    name: "",
+    rbd_pool: "",
+    conf: "/etc/ceph/ceph.conf",
+    keyring: "",
+    user: "",
+  });
+  const field = (key: keyof typeof form) => ({
+    value: form[key],
+    onValue: (value: string) => setForm({ ...form, [key]: value }),
+  });
+  const submit = async () => {
+    await change("POST", "/pools", { body: { ...form, user: form.user || null } });
+    touch("pool/");
+    say(`Pool ${form.name} is added; it appears when a host has checked it`);
+  };
+  return (
+    <FormDialog title="Add a Ceph pool" submit="Add" onSubmit={submit} onClose={onClose}>
+      <TextField label="Name" {...field("name")} required />
+      <TextField label="Pool in Ceph" {...field("rbd_pool")} required />
+      <TextField label="Configuration file" hint="Absolute path on every host" {...field("conf")} required />
+      <TextField
+        label="Keyring file"
+        hint="Absolute path on every host; the agent's user must be able to read it"
+        {...field("keyring")}
+        required
+      />
+      <TextField label="Ceph user" placeholder="admin" {...field("user")} />
+    </FormDialog>
+  );
+}

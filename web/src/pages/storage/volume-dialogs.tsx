@@ -1,0 +1,125 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { pools } from "../../api/sources";
+import type { Pool, Volume } from "../../api/types";
+import { bytes } from "../../lib/format";
+import { isLocal } from "../../lib/storage";
+import { Confirm } from "../../parts/confirm";
+import { FormDialog } from "../../parts/dialog";
+import { Choice, TextField } from "../../parts/field";
+import { Notice } from "../../parts/notice";
+import { SizeField } from "../../parts/size-field";
+
+export const MIB = 2 ** 20;
+
+interface Props {
+  volume: Volume;
+  onClose: () => void;
+}
+
+function optionOf({ name, shared, free_bytes }: Pool): [string, string] {
+  const free = free_bytes === null ? "" : `, ${bytes(free_bytes)} free`;
+  return [name, `${name} (${shared ? "shared" : "local"}${free})`];
+}
+
+export function CreateDialog({ onClose }: { onClose: () => void }) {
+  const [name, setName] = useState("");
+  const [sizeMib, setSizeMib] = useState("10240");
+  const [pool, setPool] = useState("");
+  const all = useLive(pools).value ?? [];
+  const submit = async () => {
+    await change("POST", "/volumes", {
+      body: { name, pool: pool || null, size_bytes: Number(sizeMib) * MIB },
+    });
+    touch("volume/");
+  };
+  return (
+    <FormDialog title="New volume" submit="Create" onSubmit={submit} onClose={onClose}>
+      <TextField label="Name" value={name} onValue={setName} required />
+      <SizeField label="Size" unit="GiB" value={sizeMib} onValue={setSizeMib} />
+      <Choice
+        label="Pool"
+        value={pool}
+        onValue={setPool}
+        options={[["", "automatic"], ...all.map(optionOf)]}
+      />
+    </FormDialog>
+  );
+}
+
+export function MoveDialog({ volume, onClose }: Props) {
+  const { name } = volume;
+  const [pool, setPool] = useState("");
+  const others = (useLive(pools).value ?? []).filter((each) => each.name !== volume.pool);
+  const submit = async () => {
+    await change("POST", "/volumes/{volume}/move", { path: { volume: name }, body: { pool } });
+    touch(`volume/${name}`);
+  };
+  return (
+    <FormDialog
+      title={`Move ${name} from pool ${volume.pool}`}
+      submit="Move"
+      why={pool ? null : "Choose a target pool"}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      <Choice
+        label="Target pool"
+        hint="A running VM keeps running on its host, which must have both pools"
+        value={pool}
+        onValue={setPool}
+        options={[["", "choose…"], ...others.map(optionOf)]}
+      />
+      {isLocal(pool, others, null) && (
+        <Notice tone="warn">Pool {pool} is not shared: a VM with a volume there cannot fail over.</Notice>
+      )}
+    </FormDialog>
+  );
+}
+
+export function ResizeDialog({ volume: { name, size_bytes }, onClose }: Props) {
+  const minMib = Math.ceil(size_bytes / MIB);
+  const [sizeMib, setSizeMib] = useState(String(minMib));
+  const submit = async () => {
+    await change("PATCH", "/volumes/{volume}", {
+      path: { volume: name },
+      body: { size_bytes: Number(sizeMib) * MIB },
+    });
+    touch(`volume/${name}`);
+  };
+  return (
+    <FormDialog title={`Resize ${name}`} submit="Resize" onSubmit={submit} onClose={onClose}>
+      <SizeField
+        label="Size"
+        unit="GiB"
+        hint="A volume cannot shrink."
+        minMib={minMib}
+        value={sizeMib}
+        onValue={setSizeMib}
+      />
+    </FormDialog>
+  );
+}
+
+export function DeleteDialog({ volume, onClose }: Props) {
+  const { name } = volume;
+  const submit = async () => {
+    await change("DELETE", "/volumes/{volume}", { path: { volume: name } });
+    touch(`volume/${name}`);
+  };
+  return (
+    <Confirm
+      title={`Delete ${name}?`}
+      submit={`Delete ${name}`}
+      loses={
+        volume.export === null
+          ? "All data on the volume is deleted. This cannot be undone."
+          : "The cluster forgets the volume. Its data stays on the NBD server."
+      }
+      onSubmit={submit}
+      onClose={onClose}
+    />
+  );
+}
