@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 17] = [
+pub const SEEDED_BUGS: [&str; 18] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",

@@ -202,11 +202,13 @@ fn runs(context: &Context) -> HostRuns {
 fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
     let is_it =
         |desired_vm: &&VmDesired| desired_vm.vm == id.vm && desired_vm.role() != VmRole::PostCopySource;
+    let mut known = desired.vms.iter().filter(is_it);
+    let of_epoch = known.clone().find(|desired_vm| desired_vm.epoch == id.epoch);
     VmRun {
         vm: id.vm.clone(),
         epoch: id.epoch,
         started_by_migration: id.migration().unwrap_or_default().to_owned(),
-        desired: desired.vms.iter().find(is_it).cloned(),
+        desired: of_epoch.or_else(|| known.next()).cloned(),
     }
 }
 

@@ -23,7 +23,7 @@ pub struct MigrationView {
     pub vm_uuid: Option<String>,
     /// Name of the source host.
     pub from: String,
-    /// Name of the target host. It equals `from` for a VMM upgrade.
+    /// Name of the target host. It equals `from` for a VMM upgrade, and for the move of a volume.
     pub to: String,
     /// The volumes that move with the VM.
     pub disks: Vec<MovedDiskView>,

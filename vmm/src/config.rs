@@ -80,8 +80,19 @@ pub fn open_disk(disk: &DiskConfig, epoch: u64) -> Result<Disk, ApiError> {
 /// Opens the disks into which the source of a migration mirrors, with their slots. They are writable even if the guest's are not.
 pub fn open_mirror_targets(config: &Config) -> Result<Vec<(u32, Arc<Disk>)>, ApiError> {
     let open = |disk: &DiskConfig| {
-        let (slot, path) = disk.slot.zip(disk.mirror_path.as_ref())?;
-        Some(Disk::open(path, false, "").map(|disk| (slot, Arc::new(disk))))
+        let (slot, path) = disk.slot.zip(disk.mirror_path.clone())?;
+        let target = DiskConfig {
+            path,
+            mirror_path: None,
+            read_only: false,
+            // Below the token of every guest.
+            fence: Some(FenceConfig {
+                path: None,
+                writers: 0,
+            }),
+            ..disk.clone()
+        };
+        Some(open_disk(&target, config.epoch).map(|disk| (slot, Arc::new(disk))))
     };
     config.disks.iter().filter_map(open).collect()
 }

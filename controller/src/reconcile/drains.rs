@@ -14,6 +14,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::drain::{leave_order, migrations_at_once};
 use drover_state::limits::SHUTDOWN_MS;
+use drover_state::placement::{Purpose, select_host_among};
 use drover_state::preflight::preflight;
 use drover_state::{State, drain_phase, epoch_of, host_of, id_changed};
 
@@ -276,7 +277,10 @@ impl HostDrain<'_> {
         }
         let plan = PlanMigration {
             vm: name.to_owned(),
-            to: to.to_owned(),
+            to: self
+                .other_target(vm)
+                .filter(|_| to.is_empty())
+                .unwrap_or_else(|| to.to_owned()),
             ..PlanMigration::default()
         };
         let passing = [
@@ -294,6 +298,25 @@ impl HostDrain<'_> {
             Some(fault) if !passing.contains(&fault.code) => Next::Stuck(fault.clone().into()),
             Some(_) => Next::Later,
         }
+    }
+
+    /// The best host for a VM whose disks some hosts could not take during this drain; placement knows nothing of free space.
+    fn other_target(&self, vm: &Vm) -> Option<String> {
+        let recent = self.state.migrations().rev();
+        let recent = recent.take_while(|migration| migration.created_ms >= self.drain.started_ms);
+        let is_refused = |migration: &&Migration| {
+            let code = migration.reason.as_ref().map(|why| why.code.as_str());
+            migration.vm == name_of(vm)
+                && !migration.disks.is_empty()
+                && code == Some(Code::DiskUnusable.as_str())
+        };
+        let refused: Vec<&str> = recent
+            .filter(is_refused)
+            .map(|migration| &*migration.to)
+            .collect();
+        let spec = vm.spec.as_ref().filter(|_| !refused.is_empty())?;
+        let purpose = Purpose::Migrate { from: host_of(vm) };
+        select_host_among(self.state, spec, purpose, |host| !refused.contains(&host)).ok()?
     }
 
     /// Aborted migrations of each VM since the drain began: their number and the last one.

@@ -140,6 +140,8 @@ async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>)
 list_query! { ForecastQuery of "forecasts" {
     /// Name of the target host. If given, the answer is a single dry run instead of a page.
     to: Option<String>,
+    /// Name of the pool into which the volumes would move.
+    pool: Option<String>,
 } }
 
 /// A single dry run if the request names a target host; otherwise a page with one for each other host.
@@ -160,8 +162,11 @@ async fn forecast_migration(
     At(vm): At<String>,
     Params(query): Params<ForecastQuery>,
 ) -> Answer<Forecasts> {
+    let pool = query.pool.clone().unwrap_or_default();
     if let Some(to) = query.to {
-        return Ok(Json(Forecasts::One(Box::new(forecast(&call, &vm, to).await?))));
+        return Ok(Json(Forecasts::One(Box::new(
+            forecast(&call, &vm, to, &pool).await?,
+        ))));
     }
     let request = ExplainPlacementRequest { vm: vm.clone() };
     let placement = message(call.api.explain_placement(call.with(request))).await?;
@@ -175,7 +180,7 @@ async fn forecast_migration(
     let hosts = part.of(others.collect(), name, |fit| fit.host)?;
     let mut items = Vec::new();
     for host in hosts.items {
-        items.push(forecast(&call, &vm, host).await?);
+        items.push(forecast(&call, &vm, host, &pool).await?);
     }
     Ok(Json(Forecasts::Each(Page {
         items,
@@ -183,10 +188,11 @@ async fn forecast_migration(
     })))
 }
 
-async fn forecast(call: &Call, vm: &str, to: String) -> Result<DryRunView, RestError> {
+async fn forecast(call: &Call, vm: &str, to: String, pool: &str) -> Result<DryRunView, RestError> {
     let request = MigrateVmRequest {
         vm: vm.to_owned(),
         to,
+        pool: pool.to_owned(),
         ..MigrateVmRequest::default()
     };
     Ok(message(call.api.forecast_migration(call.with(request)))

@@ -149,7 +149,7 @@ struct NewVolumeMove {
 
 /// Move a volume to another pool
 ///
-/// No VM may run with the volume; starting one ends the move. The move has ended when `moving` is null; if it has
+/// A running VM stays on its host; starting a stopped one ends the move. The move has ended when `moving` is null; if it has
 /// failed, `move_failure` says why.
 #[utoipa::path(post, path = "/volumes/{volume}/move", request_body = NewVolumeMove, responses((status = 200, body = VolumeView)))]
 async fn move_volume(

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use drover_proto::pool_mark::local_pool_name;
 use drover_proto::v1::{LeftBehind, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::listed;
 use crate::levels::IDENTITIES;
+use crate::local_pools::is_local;
 use crate::snapshots::{is_unchanged, is_usable, snapshot_spec};
 use crate::state::{State, host_of, occupies, spec_of, specs_of};
 use crate::volumes::is_importing;
@@ -88,7 +90,7 @@ pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
     refuse_if_used(code, &format!("image {name}"), &found, remedy)
 }
 
-/// Refuses a host that has VMs, pinned VMs or active migrations.
+/// Refuses a host that has VMs, pinned VMs, active migrations, or data in its own pool.
 pub(crate) fn check_host_unused(state: &State, name: &str) -> Result<(), ApiError> {
     let vms = |fits: &dyn Fn(&Vm) -> bool| -> Vec<String> {
         let found = state.vms().filter(|vm| fits(vm));
@@ -104,7 +106,15 @@ pub(crate) fn check_host_unused(state: &State, name: &str) -> Result<(), ApiErro
         true => format!("migrate them with `ctl host drain {name}`"),
         false => format!("after it is off, run `ctl host confirm-off {name}`"),
     };
+    let is_own = |pool: &str| pool == local_pool_name(name) && is_local(state, pool);
+    let volumes = state.volumes.values().filter(|volume| is_own(&volume.pool));
+    let snapshots = state
+        .snapshots()
+        .filter(|snapshot| is_usable(snapshot) && is_own(&snapshot.pool));
+    let data = (volumes.map(|volume| format!("volume {}", volume.name)))
+        .chain(snapshots.map(|snapshot| format!("snapshot {} of {}", snapshot.name, snapshot.vm)));
     let obstacles: Vec<String> = [
+        ("has data in its local pool", data.collect(), "move or delete it"),
         ("still has VMs", placed, move_vms.as_str()),
         ("is part of migrations", migrations, "wait until they have ended"),
         (

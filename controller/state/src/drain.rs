@@ -12,6 +12,8 @@ use crate::admission::{assign_to, enforce, missing_capacity};
 use crate::affinity::are_together;
 use crate::fields::quoted;
 use crate::hosts::{drain_phase, host_name};
+use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
+use crate::local_pools::is_local;
 use crate::placement;
 use crate::preflight::preflight;
 use crate::purpose::Purpose;
@@ -126,6 +128,19 @@ impl MigrationSpeed {
     }
 }
 
+/// The assumed time to copy disks, ms.
+fn copy_ms(bytes: u64) -> u64 {
+    (bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S
+}
+
+/// The default time limit for moving these VMs, ms.
+pub(crate) fn default_limit_ms<'a>(state: &State, vms: impl Iterator<Item = &'a Vm>) -> u64 {
+    let disks = vms.flat_map(|vm| &spec_of(vm).disks);
+    let volumes = disks.filter_map(|disk| state.volume(&disk.volume));
+    let local = volumes.filter(|volume| is_local(state, &volume.pool));
+    (DRAIN_MS + local.map(|volume| copy_ms(volume.size_bytes)).sum::<u64>()).min(DRAIN_MS_MAX)
+}
+
 /// Duration of a migration without its disks in ms, and the blackout in µs.
 fn took(migration: &Migration) -> Option<(u64, u64)> {
     let receipt = migration.receipt.as_ref()?;
@@ -189,7 +204,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             planned.disk_bytes = found.disks.iter().map(|disk| disk.size_bytes).sum();
             // The state does not know how much of a thin volume is used, nor how fast the pools are.
             plan.times_assumed |= planned.disk_bytes > 0;
-            planned.expected_ms += (planned.disk_bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S;
+            planned.expected_ms += copy_ms(planned.disk_bytes);
             assign_to(&mut later, &spec.name, &found.to);
             planned.to = found.to;
         }

@@ -9,7 +9,9 @@ use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
 use crate::local_pools::{is_local, local_pool};
 use crate::state::State;
-use crate::volume_moves::{check_no_snapshots, check_not_moving, check_unused_by_others, supports_moves};
+use crate::volume_moves::{
+    check_no_snapshots, check_no_vm_stranded, check_not_moving, check_unused_by_others, supports_moves, users,
+};
 use crate::volumes::{check_pool_of, check_pools};
 
 /// The disks that a migration may move.
@@ -19,7 +21,7 @@ pub(crate) enum Selection<'a> {
     Local,
     /// Those that the target cannot reach.
     Unreachable,
-    /// All, into this pool. Read-only volumes stay if the target reaches them, since other VMs may share them.
+    /// All, into this pool. Volumes that other VMs read too stay if the target reaches them.
     Into(&'a str),
     /// One volume, into this pool.
     Volume(&'a str, &'a str),
@@ -49,6 +51,15 @@ pub(crate) fn moving_disks(
         }
         _ => {}
     }
+    if let Selection::Into(pool) | Selection::Volume(_, pool) = selection {
+        check_pool(to, pool).map_err(|fault| {
+            let message = format!(
+                "{}; choose one that it has, or migrate to a host of that pool",
+                fault.message
+            );
+            ApiError::new(fault.code, message)
+        })?;
+    }
     let mut spec = spec.clone();
     assign_slots(&mut spec);
     let mut moved = Vec::new();
@@ -60,8 +71,11 @@ pub(crate) fn moving_disks(
         let pool = match selection {
             _ if volume.is_on_export() => None,
             Selection::Volume(name, pool) => (name == volume.name).then_some(pool),
-            Selection::Into(pool) => (!disk.read_only || reached.is_err()).then_some(pool),
-            _ if reached.is_ok() => None,
+            Selection::Into(pool) => {
+                (users(state, &volume.name).nth(1).is_none() || reached.is_err()).then_some(pool)
+            }
+            // Every host has a pool on Ceph, except for a while.
+            _ if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
             Selection::Local if !is_local(state, &volume.pool) => None,
             Selection::Local | Selection::Unreachable => default_pool(to),
         };
@@ -69,11 +83,11 @@ pub(crate) fn moving_disks(
             reached?;
             continue;
         };
-        check_pool(to, pool)?;
         if !is_requested {
             check_stays_available(state, &spec, volume, pool)?;
         }
         check_movable(state, &spec.name, disk, volume)?;
+        check_no_vm_stranded(state, &volume.name, pool, &spec.name)?;
         moved.push(MovedDisk {
             volume: volume.name.clone(),
             slot: disk.slot,

@@ -313,8 +313,9 @@ fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found:
     };
     found.add("target", Ok(format!("{to} is registered")));
     if to == from {
-        let message =
-            format!("{name} is already on {to}; to replace its VMM there, use `ctl vm upgrade {name}`");
+        let message = format!(
+            "{name} is already on {to}; to replace its VMM there, use `ctl vm upgrade {name}`; for another pool, `ctl volume move`"
+        );
         return found.add("other_host", refused(Code::SameHost, message));
     }
     found.add("other_host", Ok(format!("{to} is not {from}")));

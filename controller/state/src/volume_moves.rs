@@ -10,6 +10,7 @@ use crate::limits::HOST_TASKS_MAX;
 use crate::snapshots::is_usable;
 use crate::state::{State, occupies, spec_of, specs_of};
 use crate::vm_checks::check_no_restore;
+use crate::volumes::check_pool_of;
 use crate::volumes::check_ready;
 
 impl State {
@@ -104,7 +105,7 @@ pub(crate) fn check_move<'a>(
     let hosts: Vec<&Host> = state.hosts_with_pools(&volume.pool, to).collect();
     if hosts.is_empty() {
         let message = format!(
-            "{}; add one of the pools to a host of the other, or start the volume's VM and migrate that",
+            "{}; move it through a shared pool, or migrate a running VM that has it",
             no_host(volume, to)
         );
         return Err(ApiError::new(Code::NoHostFits, message).field("pool"));
@@ -116,10 +117,37 @@ pub(crate) fn check_move<'a>(
         );
         return Err(ApiError::new(Code::ProtocolVersion, message).field("pool"));
     }
+    check_no_vm_stranded(state, name, to, "")?;
     Ok(None)
 }
 
-fn users<'a>(state: &'a State, name: &str) -> impl Iterator<Item = &'a Vm> {
+/// Refuses a move into the pool `to` after which no host has all volumes of a VM other than `except`.
+pub(crate) fn check_no_vm_stranded(
+    state: &State,
+    name: &str,
+    to: &str,
+    except: &str,
+) -> Result<(), ApiError> {
+    for spec in users(state, name).map(spec_of).filter(|spec| spec.name != except) {
+        let others = spec.disks.iter().filter(|disk| disk.volume != name);
+        let others = others.filter_map(|disk| state.volume(&disk.volume));
+        let fits = |host: &Host| {
+            (spec.host.is_empty() || spec.host == host_name(host))
+                && has_pool(host, to)
+                && others.clone().all(|volume| check_pool_of(volume, host).is_ok())
+        };
+        if !state.hosts().any(fits) {
+            let message = format!(
+                "with volume {name} in pool {to}, no host could run VM {}; detach it from that VM, or choose a shared pool",
+                spec.name
+            );
+            return Err(ApiError::new(Code::VolumeInUse, message).field("pool"));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn users<'a>(state: &'a State, name: &str) -> impl Iterator<Item = &'a Vm> {
     state.vms().filter(move |vm| {
         let mut disks = specs_of(vm).flat_map(|spec| &spec.disks);
         disks.any(|disk| disk.volume == name)
@@ -149,7 +177,7 @@ pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), A
     let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
     let snapshots: Vec<String> = snapshots
         .filter(|snapshot| snapshot.volumes.iter().any(is_this))
-        .map(|snapshot| format!("snapshot {} of {}", snapshot.id, snapshot.vm))
+        .map(|snapshot| format!("snapshot {} of {}", snapshot.name, snapshot.vm))
         .collect();
     if snapshots.is_empty() {
         return Ok(());

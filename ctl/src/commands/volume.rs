@@ -24,7 +24,7 @@ pub enum VolumeCommand {
         #[arg(value_parser = parse_mib, value_name = "SIZE")]
         size: u64,
     },
-    /// Move a volume to another pool, while no VM runs with it
+    /// Move a volume to another pool; a running VM stays on its host
     Move(volume_move::MoveArgs),
     /// List volumes and the VMs that use them
     #[command(alias = "ls")]

@@ -1,5 +1,7 @@
 //! `ctl volume move`
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use drover_proto::{Code, rpc, v1};
 use drover_views::VolumeView;
@@ -103,6 +105,20 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
             )))
         }
         ended => ended,
+    }
+}
+
+/// Warns if the VM is highly available, but has volumes that only one host reaches.
+pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
+    let is_concerned =
+        |spec: &&v1::VmSpec| spec.restart() == v1::RestartPolicy::OnFailure && !spec.disks.is_empty();
+    let Some(spec) = vm.spec.as_ref().filter(is_concerned) else {
+        return;
+    };
+    let volumes = session.client.volumes().await.unwrap_or_default().into_iter();
+    let volumes = volumes.filter(|volume| spec.disks.iter().any(|disk| disk.volume == volume.name));
+    for pool in volumes.map(|volume| volume.pool).collect::<BTreeSet<_>>() {
+        warn_if_local(session, &pool).await;
     }
 }
 

@@ -36,8 +36,18 @@ impl HostOptions {
 
     /// The command that gives a machine these, and the other pools and bridges of `hosts`.
     pub fn join_command(mut self, token: &str, hosts: &[Host]) -> String {
+        let statuses = hosts.iter().flat_map(|host| &host.pools);
+        let is_folder = |pool: &str| {
+            !statuses
+                .clone()
+                .any(|has| has.name == pool && !has.kind.is_empty())
+        };
         for spec in hosts.iter().filter_map(|host| host.spec.as_ref()) {
-            for pool in spec.pools.iter().filter(|pool| **pool != spec.local_pool) {
+            for pool in spec
+                .pools
+                .iter()
+                .filter(|pool| **pool != spec.local_pool && is_folder(pool))
+            {
                 self.pools
                     .entry(pool.clone())
                     .or_insert_with(|| FOLDER.to_owned());

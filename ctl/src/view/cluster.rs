@@ -55,7 +55,10 @@ impl Detailed for ClusterView {
             fields.push(("recovery", recovery));
         }
         if self.spare_known {
-            let all = || "all VMs could restart after the loss of the largest host".to_owned();
+            let all = || {
+                "all VMs could restart after the loss of the largest host, unless they are bound to it"
+                    .to_owned()
+            };
             let spare = self.no_spare.as_ref().map_or_else(all, |why| why.message.clone());
             fields.push(("spare", spare));
         }

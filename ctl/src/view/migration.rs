@@ -114,6 +114,12 @@ impl Detailed for MigrationView {
             fields.push(("reason", reason.line()));
         }
         if let Some(progress) = &self.progress {
+            let copied = |done, total| ("disks copied", format!("{} of {}", bytes(done), bytes(total)));
+            fields.extend(
+                progress
+                    .disks
+                    .map(|disks| copied(disks.bytes_done, disks.bytes_total)),
+            );
             fields.extend([
                 ("round", progress.round.to_string()),
                 ("sent", bytes(progress.bytes_sent)),

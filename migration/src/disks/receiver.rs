@@ -12,6 +12,9 @@ use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
 use crate::control::Control;
 use crate::transport::{FramedStream, Stream, StreamError};
 
+/// Data between two checks of the free space, bytes.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
+
 /// Receives disks and their changes.
 pub struct DiskReceiver<'a, S> {
     stream: FramedStream<'a, S>,
@@ -133,7 +136,14 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             let data = usize::try_from(len).ok().and_then(|len| self.data.get_mut(..len));
             let data = data.ok_or_else(|| bad_frame(format!("an extent has {len} bytes of data")))?;
             self.stream.receive_content(data)?;
+            let before = self.received_bytes / SPACE_CHECK_BYTES;
             self.received_bytes += len;
+            // Other copies and guests use the pool too.
+            if self.received_bytes / SPACE_CHECK_BYTES > before
+                && let Some(free) = disk.free_bytes()
+            {
+                check_free_space("the new pool", free, len)?;
+            }
             disk.write_at(data, at)
         };
         Ok(written.map_err(|error| unusable(slot, &error))?)

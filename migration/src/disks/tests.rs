@@ -239,7 +239,10 @@ fn a_flush_covers_the_writes_before_it() {
     let after_pass = || {
         from.fill(&mirror, 512, 512, 1);
         mirror.flush_with(|| ());
-        assert!(*to.flushed.lock().unwrap() == from.content());
+        assert!(
+            *to.flushed.lock().unwrap() == from.content(),
+            "the copy lacks a write"
+        );
     };
     assert_eq!(
         mirror_with((&from, &to, &mirror), || (), after_pass),

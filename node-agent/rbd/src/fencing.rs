@@ -70,6 +70,17 @@ pub fn last_writer_generation(pool: &Pool, image: &str) -> io::Result<u64> {
     Ok(stored(pool, image)?.map_or(0, |claim| claim.token.0))
 }
 
+/// Marks an image as a copy that is incomplete, or as complete. An incomplete one has a token of writer generation 0, which no
+/// guest has. Once complete, it stays so.
+pub fn mark_copy(pool: &Pool, image: &str, is_complete: bool) -> io::Result<()> {
+    raise(pool, image, (is_complete.into(), 0)).map(drop)
+}
+
+/// Whether the image is [marked](mark_copy) as incomplete.
+pub fn is_incomplete_copy(pool: &Pool, image: &str) -> io::Result<bool> {
+    Ok(stored(pool, image)?.is_some_and(|claim| claim.token.0 == 0))
+}
+
 /// Removes the token of an image that was removed.
 pub fn remove_token(pool: &Pool, image: &str) -> io::Result<()> {
     pool.remove_object(&object(image))

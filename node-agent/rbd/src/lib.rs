@@ -17,5 +17,5 @@ mod library;
 mod server;
 
 pub use client::{Image, Pool, Settings};
-pub use fencing::{last_writer_generation, remove_token};
+pub use fencing::{is_incomplete_copy, last_writer_generation, mark_copy, remove_token};
 pub use server::serve;

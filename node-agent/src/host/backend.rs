@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code};
 use super::convert::confined::Confinement;
 use super::pools::Pool;
 use super::snapshots;
-use super::volumes::{self, Files, stream};
+use super::volumes::{self, Files, mirrors, stream};
 use crate::config::Config;
 use crate::vmm_id::VmmId;
 
@@ -35,6 +35,15 @@ pub trait Backend: Send + Sync {
         creator: &VmmId,
         writes: bool,
     ) -> Result<Files, ApiError>;
+
+    /// Creates the empty content into which a migration mirrors the volume. It is not listed until it is complete.
+    fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
+
+    /// Marks that content as complete, durably; may be repeated. Fails if it was removed.
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Removes that content unless it is complete.
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
 
     /// Creates the volume's content from its image, unless it exists.
     fn import_image(
@@ -110,6 +119,18 @@ impl Backend for Pool {
             .claim(Code::DiskUnusable)
             .map_err(|fault| fault.field("disks"))?;
         volumes::files(folder, volume, &config.name, creator, writes)
+    }
+
+    fn begin_mirror(&self, _: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        mirrors::begin(self.claim(Code::DiskUnusable)?, volume, writes)
+    }
+
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        mirrors::complete(self.claim(Code::DiskUnusable)?, volume)
+    }
+
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        mirrors::discard(self.claim(Code::DiskUnusable)?, volume)
     }
 
     fn import_image(

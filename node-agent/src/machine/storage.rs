@@ -22,7 +22,7 @@ use crate::host::backend::{self, Backend};
 use crate::host::ceph::{self, CephPool, CephPools};
 use crate::host::convert::confined::Confinement;
 use crate::host::pools::{Pool, PoolMonitor};
-use crate::host::volumes::{self, Files, mirrors};
+use crate::host::volumes::{self, Files};
 use crate::host::{image_store, snapshots};
 use crate::inventory::digests::Digests;
 use crate::inventory::firmware;
@@ -256,18 +256,19 @@ impl Storage for LinuxStorage {
     }
 
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
-        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
-        blocking(move || mirrors::begin(pool.claim(Code::DiskUnusable)?, &volume, writes)).await
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        let config = self.config.clone();
+        blocking(move || pool.begin_mirror(&config, &volume, writes)).await
     }
 
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
-        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
-        blocking(move || mirrors::complete(pool.claim(Code::DiskUnusable)?, &volume)).await
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        blocking(move || pool.complete_mirror(&volume)).await
     }
 
     async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
-        let (pool, volume) = (self.pool_of_volume(volume)?, volume.clone());
-        blocking(move || mirrors::discard(pool.claim(Code::DiskUnusable)?, &volume)).await
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        blocking(move || pool.discard_mirror(&volume)).await
     }
 
     async fn restore_content(

@@ -189,7 +189,7 @@ pub struct DiskConfig {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uefi_variables: bool,
     /// For the target of a migration: the empty file into which the source mirrors the disk. It is opened instead of `path`, and
-    /// must be renamed to that before the hand-over is committed. The disk needs a `slot`.
+    /// must be renamed to that before the hand-over is committed. For a served disk, its writable name. The disk needs a `slot`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror_path: Option<PathBuf>,
 }

@@ -317,9 +317,9 @@ impl Config {
             return Err(invalid("disks", message));
         }
         for disk in self.disks.iter().filter(|disk| disk.mirror_path.is_some()) {
-            if self.incoming.is_none() || disk.slot.is_none() || disk.export()?.is_some() {
+            if self.incoming.is_none() || disk.slot.is_none() {
                 let message = format!(
-                    "disk {} has a mirror_path, which is only for a file with a slot in an incoming VM",
+                    "disk {} has a mirror_path, which is only for a disk with a slot in an incoming VM",
                     disk.path.display()
                 );
                 return Err(invalid("disks", message));

@@ -16,7 +16,7 @@ use drover_proto::v1::DiskReceipt;
 use drover_proto::{ApiError, Code};
 
 use super::Machine;
-use crate::devices::gate::{IoGate, LimitHolder};
+use crate::devices::gate::{IoGate, LeasedResource, LimitHolder};
 use crate::devices::virtio::blk::disk::Disk;
 use crate::flusher::Flusher;
 use crate::vm::Vm;
@@ -132,6 +132,11 @@ pub(super) fn receive<S: Stream, T>(
         .map(|(slot, disk)| (*slot, &**disk as &dyn TargetDisk));
     let targets: Vec<_> = targets.collect();
     let stream = accept()?;
+    for (_, disk) in disks.iter().filter(|(_, disk)| disk.is_on_nbd()) {
+        // A file is new, and the VM's own disk checks its lock.
+        disk.probe()?;
+        disk.acquire()?;
+    }
     let began = Instant::now();
     let receiver = {
         // The storage works while more data arrives.
@@ -142,6 +147,7 @@ pub(super) fn receive<S: Stream, T>(
     };
     let copy_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let on_complete = |bytes| {
+        disks.iter().for_each(|(_, disk)| disk.release());
         received.0.get_or_init(|| Some(DiskReceipt { bytes, copy_ms }));
     };
     let stop = |result: &Result<T, ApiError>| {

@@ -1424,7 +1424,7 @@ export interface paths {
         put?: never;
         /**
          * Move a volume to another pool
-         * @description No VM may run with the volume; starting one ends the move. The move has ended when `moving` is null; if it has
+         * @description A running VM stays on its host; starting a stopped one ends the move. The move has ended when `moving` is null; if it has
          *     failed, `move_failure` says why.
          */
         post: operations["move_volume"];
@@ -1783,7 +1783,7 @@ export interface components {
         Drain: {
             /**
              * Format: int64
-             * @description Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes.
+             * @description Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes, and the time to copy local disks.
              */
             deadline_ms?: number | null;
             on_stuck?: components["schemas"]["OnStuck"] | null;
@@ -2459,7 +2459,7 @@ export interface components {
             receipt: components["schemas"]["ReceiptView"] | null;
             /** @description Identity that requested the migration, such as `user/admin`; null if unknown. */
             requested_by: string | null;
-            /** @description Name of the target host. It equals `from` for a VMM upgrade. */
+            /** @description Name of the target host. It equals `from` for a VMM upgrade, and for the move of a volume. */
             to: string;
             /** @description Name of the VM. */
             vm: string;
@@ -6163,6 +6163,8 @@ export interface operations {
             query?: {
                 /** @description Name of the target host. If given, the answer is a single dry run instead of a page. */
                 to?: string;
+                /** @description Name of the pool into which the volumes would move. */
+                pool?: string;
                 /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
                 /** @description Value of `next_page` from the previous page. */

@@ -17,7 +17,7 @@ struct Seeded {
     rule: &'static [&'static str],
 }
 
-const CAUGHT_BY: [Seeded; 6] = [
+const CAUGHT_BY: [Seeded; 7] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
@@ -49,6 +49,11 @@ const CAUGHT_BY: [Seeded; 6] = [
         bug: "vote-not-synced",
         test: "drover-storage::storage durability::a_saved_vote_survives_a_crash",
         rule: &["a saved vote was lost"],
+    },
+    Seeded {
+        bug: "mirror-misses-writes",
+        test: "drover-migration disks::tests::a_flush_covers_the_writes_before_it",
+        rule: &["the copy lacks a write"],
     },
     Seeded {
         bug: "no-blocklist",

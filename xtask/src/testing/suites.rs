@@ -256,9 +256,18 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage",
         tier: Tier::Rotating,
-        minutes: 5,
-        paths: &["node-agent/", "vmm/src/devices/virtio/blk/", "vmm/config/"],
-        content: Content::Tests(&[cluster!("ceph::"), cluster!("ceph_fencing::")]),
+        minutes: 8,
+        paths: &[
+            "node-agent/",
+            "migration/src/disks/",
+            "vmm/src/devices/virtio/blk/",
+            "vmm/config/",
+        ],
+        content: Content::Tests(&[
+            cluster!("moving_disks::"),
+            cluster!("ceph::"),
+            cluster!("ceph_fencing::"),
+        ]),
     },
     Suite {
         name: "scale",

@@ -170,6 +170,48 @@ fn a_vm_migrates_and_survives_the_loss_of_its_agent_its_disk_process_and_ceph() 
 }
 
 #[test]
+fn the_volume_of_a_running_vm_moves_out_and_in() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut console = boot_on(&cluster, "data");
+    let await_no_image = || {
+        await_some("Ceph to have no image", || {
+            let objects = ceph.run(&format!("rados -p {RBD_POOL} ls"));
+            (!objects.contains("drover.") && !objects.contains("rbd_data"))
+                .then_some(())
+                .ok_or(objects)
+        });
+    };
+    ctl(&cluster, "volume move data --pool default").unwrap();
+    await_writes(&cluster, &mut console);
+    await_no_image();
+
+    cluster.hold("target.disks_flushed");
+    let moving = cluster.client.move_volume("data", POOL).unwrap().moving.unwrap();
+    cluster.await_reached("target.disks_flushed");
+    cluster.client.cancel(&moving.migration).unwrap();
+    cluster.release("target.disks_flushed");
+    await_no_image();
+
+    let (source, _) = cluster.await_runs_exactly_once(VM);
+    let target = host_name((source + 1) % HOSTS);
+    println!(
+        "{}",
+        ctl(&cluster, &format!("migrate {VM} {target} --pool {POOL}")).unwrap()
+    );
+    let durable = await_writes(&cluster, &mut console);
+    assert_eq!(ceph.run(&format!("rbd ls {RBD_POOL}")).lines().count(), 1);
+    assert_eq!(ceph.run("ceph osd blocklist ls").trim(), "");
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    stop(&cluster);
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
 fn a_vm_fails_over_from_a_dead_host() {
     let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
         return;

@@ -230,7 +230,7 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     lab.on("node4", "apt install -y ./drover-ctl_*.deb ./drover-agent_*.deb");
     let line = lab.on("node3", "ctl cluster join-token");
     let token = token_in(&line);
-    assert_has(&line, &format!("ctl join {token} --pool default=/mnt/shared\n"));
+    assert_has(&line, &format!("ctl join {token}\n"));
     let (before_hash, rest) = token.rsplit_once('_').expect("a hash");
     let (hash, address) = rest.split_once('@').expect("an address");
     let foreign = format!("{before_hash}_{}@{address}", "0".repeat(hash.len()));
@@ -253,7 +253,10 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     // No refusal has cost the token its one use.
     lab.on("node4", "ip link add br0 up type bridge");
     assert_has(
-        &lab.on("node4", &format!("ctl join {token} --bridge lan=br0")),
+        &lab.on(
+            "node4",
+            &format!("ctl join {token} --pool archive=/mnt/shared --bridge lan=br0"),
+        ),
         "is a host of",
     );
 
@@ -278,11 +281,13 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     // Only node4 knows its bridge.
     assert_has(
         &lab.on("node3", "ctl cluster join-token"),
-        " --pool default=/mnt/shared --bridge lan=BRIDGE\n",
+        " --pool archive=FOLDER --bridge lan=BRIDGE\n",
     );
+    assert_has(&lab.on("node1", "ctl host check node4"), "archive: writable");
 }
 
 /// A VM in a network with NAT answers its gateway through the tunnels of every host, also of one that was set up without tunnels.
+/// Its disk follows it through the local pools.
 fn use_nat(lab: &Lab) {
     let as_released = r#"perl -0pi -e 's/,\s*"vxlan": \{.*?\}//s' /etc/drover/agent.json
         sed -i '/^ReadWritePaths\|^\[/!d' /etc/systemd/system/drover-agent.service.d/setup.conf
@@ -292,7 +297,8 @@ fn use_nat(lab: &Lab) {
         said.contains("fix: ctl host enable-tunnels")
     });
     lab.on("node1", "ctl network create plain --nat --subnet 10.9.0.0/24");
-    lab.on("node1", "ctl vm create nat --image probe --memory 32MiB --cmdline 'own=4M rate=200 net=echo ip=10.9.0.2' --nic plain --host node1 --start --wait");
+    lab.on("node1", "ctl volume create data --size 64MiB");
+    lab.on("node1", "ctl vm create nat --image probe --memory 32MiB --cmdline 'own=4M rate=200 net=echo ip=10.9.0.2' --disk data --nic plain --host node1 --start --wait");
     assert_refused(
         lab,
         "node1",
@@ -316,6 +322,7 @@ fn use_nat(lab: &Lab) {
     let network = json("ctl network show plain -o json");
     for host in ["node3", "node2"] {
         lab.on("node1", &format!("ctl migrate nat {host}"));
+        lab.on(host, "ls /var/lib/drover/pool/data/data-*.raw");
         let gateway = network["gateway_host"].as_str().expect("a gateway host");
         lab.await_on(gateway, "busybox ping -c 1 -W 1 10.9.0.2", |_| true);
     }
@@ -333,7 +340,7 @@ fn check_hosts(lab: &Lab) {
     for words in [
         "migrations from node3 arrive",
         "tunnels from node3 arrive",
-        "default: writable",
+        "local-node1: writable",
     ] {
         assert_has(&healthy, words);
     }
@@ -440,14 +447,6 @@ fn lose_host(lab: &Lab) -> String {
     let said = type_section(lab, "Lose its host", "");
     assert_has(&said, "host.down");
     assert_has(&said, "vm.failover");
-    let disk = said
-        .lines()
-        .rfind(|line| line.starts_with("probe disk "))
-        .expect("the guest has read its disk");
-    assert!(
-        disk.contains(" lost=0") && !disk.contains("found_seq=0 "),
-        "{disk}"
-    );
     host
 }
 
@@ -475,7 +474,7 @@ fn remove(lab: &Lab, host: &str) {
     );
     lab.on(
         host,
-        "ls /var/lib/drover/controller/* /var/lib/drover/images/probe /mnt/shared/*",
+        "ls /var/lib/drover/controller/* /var/lib/drover/images/probe /var/lib/drover/pool/.drover-pool",
     );
 }
 

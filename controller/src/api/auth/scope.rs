@@ -183,6 +183,22 @@ impl Scoped for rpc::RestoreVm {
     }
 }
 
+impl Scoped for rpc::MigrateVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        // Like moving a volume, choosing a pool needs a role for the whole cluster.
+        match request.pool.is_empty() {
+            true => Scope::Vms(vec![vm(state, "vm", &request.vm)]),
+            false => Scope::Cluster,
+        }
+    }
+}
+
+impl Scoped for rpc::ForecastMigration {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        rpc::MigrateVm::scope(request, state)
+    }
+}
+
 /// A VM before and after a change of its labels.
 fn relabelled<'a>(state: &'a State, name: &str, set: &[String], remove: &[String]) -> Scope<'a> {
     let mut targets = vec![vm(state, "vm", name)];

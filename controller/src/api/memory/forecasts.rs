@@ -51,6 +51,7 @@ impl Forecasts {
         let cached = by_vm.get(&(asked.vm.clone(), asked.to.clone()))?;
         let same = !asked.upgrade
             && cached.asked.options.unwrap_or_default() == asked.options.unwrap_or_default()
+            && cached.asked.pool == asked.pool
             && cached.epoch == epoch
             && now.saturating_duration_since(cached.made) < CACHE_TTL;
         same.then(|| cached.forecast.clone())

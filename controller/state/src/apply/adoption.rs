@@ -389,6 +389,8 @@ impl Tx<'_> {
         for volume in reported.iter().filter(is_valid) {
             let mut adopted = Volume {
                 initialized: true,
+                // Its migration has ended with the controllers.
+                moving: None,
                 ..volume.clone()
             };
             match self.state.volume(&volume.name) {
@@ -441,6 +443,7 @@ impl Tx<'_> {
             }
             let adopted = Volume {
                 initialized: true,
+                moving: None,
                 writer_generation: volume.writer_generation.max(writers.unwrap_or_default()),
                 ..volume.clone()
             };

@@ -87,6 +87,7 @@ impl Tx<'_> {
             let caller = self.caller;
             let message = format!("{caller} changed the availability of {name}");
             self.vm_event("vm.availability", name, message);
+            self.note_local_disks(name);
         }
         if restart != RestartPolicy::Unspecified {
             self.leave_alone(name, restart == RestartPolicy::Never);

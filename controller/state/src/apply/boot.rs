@@ -19,10 +19,12 @@ use super::devices::{assign_slots, check_changeable};
 use super::{Tx, reason};
 use crate::affinity::has_labels;
 use crate::fields::invalid;
-use crate::hosts::{check_pool, has_pool};
+use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
+use crate::local_pools::is_local;
 use crate::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
+use crate::volumes::check_pool_of;
 use crate::{boot, placement};
 
 /// The kinds of firmware with which a failed run could boot, the preferred one first.
@@ -144,9 +146,13 @@ pub(super) fn add_variables(state: &State, spec: &mut VmSpec) -> Result<Option<V
     if spec.boot() != BootMode::Uefi || spec.variables_volume().is_some() {
         return Ok(None);
     }
+    let name = new_variables_name(state, "spec.boot", &spec.name, &[])?;
+    let pool = variables_pool(state, spec)?;
     let volume = Volume {
-        name: new_variables_name(state, "spec.boot", &spec.name, &[])?,
-        pool: variables_pool(state, spec)?,
+        name,
+        // They follow the VM's other volumes.
+        unplaced: is_local(state, &pool),
+        pool,
         size_bytes: UEFI_VARIABLES_BYTES,
         ..Volume::default()
     };
@@ -176,7 +182,7 @@ pub(super) fn check_feasible(
 ) -> Result<(), ApiError> {
     placement::check_feasible(state, spec, purpose, |host| {
         has_labels(spec, host)?;
-        variables.map_or(Ok(()), |volume| check_pool(host, &volume.pool))
+        variables.map_or(Ok(()), |volume| check_pool_of(volume, host))
     })
 }
 

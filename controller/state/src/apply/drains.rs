@@ -18,10 +18,11 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded, reason};
+use crate::drain::{default_limit_ms, leave_order};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
 use crate::levels::DRAINS_YIELD;
-use crate::limits::{DRAIN_MS, DRAIN_MS_MAX, SHUTDOWN_MS};
+use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::state::{host_of, is_committed, is_ended, occupies};
 
 /// The command does not fit the phase of the host's drain.
@@ -94,6 +95,7 @@ impl Tx<'_> {
             );
             return Err(invalid("within_ms", message));
         }
+        let default_ms = default_limit_ms(self.state, leave_order(self.state, name).into_iter());
         let host = self.known_host("name", name)?;
         if host.state() != HostState::Up {
             let what = "is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it";
@@ -111,7 +113,7 @@ impl Tx<'_> {
             (drain.started_ms, drain.changed_ms, drain.reason) = (now_ms, now_ms, None);
         }
         if !is_draining || asked.within_ms > 0 {
-            let within_ms = Some(asked.within_ms).filter(|ms| *ms > 0).unwrap_or(DRAIN_MS);
+            let within_ms = Some(asked.within_ms).filter(|ms| *ms > 0).unwrap_or(default_ms);
             drain.deadline_ms = now_ms.saturating_add(within_ms);
         }
         match asked.on_stuck() {
@@ -172,6 +174,11 @@ impl Tx<'_> {
         let (now_ms, caller, name) = (self.now_ms, self.caller, &restore.name);
         let is_here = |vm: &&String| self.state.vm(vm).is_some_and(|vm| host_of(vm) == name);
         let here: Vec<&String> = restore.only.iter().filter(is_here).collect();
+        let drains = self.state.host(name).into_iter().flat_map(|host| &host.drain);
+        let away = drains
+            .flat_map(|drain| &drain.vms)
+            .filter_map(|left| self.state.vm(&left.vm));
+        let limit_ms = default_limit_ms(self.state, away);
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
         if host.state() != HostState::Up {
@@ -205,7 +212,7 @@ impl Tx<'_> {
         if coming > 0 {
             drain.set_phase(DrainPhase::Returning);
             (drain.started_ms, drain.changed_ms) = (now_ms, now_ms);
-            drain.deadline_ms = now_ms.saturating_add(DRAIN_MS);
+            drain.deadline_ms = now_ms.saturating_add(limit_ms);
             drain.requested_by = caller.to_owned();
             host.drain = Some(drain);
         }

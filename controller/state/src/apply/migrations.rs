@@ -279,7 +279,7 @@ impl Tx<'_> {
             self.commit_move(&disk.volume, &to);
         }
         if !disks.is_empty() {
-            self.note_local_disks(&name, &to);
+            self.note_local_disks(&name);
         }
         self.on_hand_over(&from, &to, &name);
         Ok(self.migration_response(&commit.migration, true))

@@ -13,10 +13,13 @@ use super::Tx;
 use super::conflicts::is_unconfirmed;
 use crate::fields;
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
+use crate::local_pools::is_local;
 use crate::state::{State, spec_of};
 
 /// Content ids from this one on are the volume's creation time in microseconds; lower ones number snapshot restores.
 const CREATION_IDS_MIN: u64 = 1_000_000_000_000;
+
+const DELETED: &str = "it was deleted after the backup";
 
 /// How a pool differs from a volume's record.
 enum Finding {
@@ -160,7 +163,8 @@ impl State {
         }
         let is_deleted = in_recovery && known.initialized && found.files.is_empty();
         // It may have moved to a pool that the reporting host lacks.
-        let is_deleted = is_deleted && self.hosts_have_same_pools(&known.pool);
+        let is_deleted =
+            is_deleted && self.hosts_have_same_pools(&known.pool) && !is_local(self, &known.pool);
         let finding = match newer.first() {
             Some(file) => Finding::Changed(Box::new(of_file(file, known))),
             None if is_deleted => Finding::Deleted,
@@ -213,7 +217,10 @@ impl Tx<'_> {
                 // Nobody could attach UEFI variables again.
                 let stores_variables = |vm: &Vm| spec_of(vm).variables_volume() == Some(name.as_str());
                 if !self.state.vms().any(stores_variables) {
-                    self.detach_deleted_volume(name);
+                    self.detach_lost_volume(
+                        name,
+                        "it was moved, or deleted and created again, after the backup",
+                    );
                 }
                 changes.push(format!(
                     "was moved from pool {} after the backup, or deleted and created again; a stopped VM may need it attached again",
@@ -221,7 +228,7 @@ impl Tx<'_> {
                 ));
             }
             Some(before) if before.content_id != content && content >= CREATION_IDS_MIN => {
-                self.detach_deleted_volume(name);
+                self.detach_lost_volume(name, DELETED);
                 changes.push("was deleted and created again after the backup".to_owned());
             }
             Some(before) if before.content_id != content => {
@@ -243,8 +250,8 @@ impl Tx<'_> {
         before
     }
 
-    /// Takes a volume that was deleted after the backup from the VMs that are known only from the backup.
-    fn detach_deleted_volume(&mut self, name: &str) {
+    /// Takes a volume that may have been deleted after the backup from the VMs that are known only from the backup.
+    fn detach_lost_volume(&mut self, name: &str, why: &str) {
         let users = self
             .state
             .vms()
@@ -252,13 +259,13 @@ impl Tx<'_> {
         let users: Vec<String> = users.map(|vm| spec_of(vm).name.clone()).collect();
         for vm in users {
             let is_lost = |disk: &VmDisk| disk.volume == name;
-            self.remove_devices(&vm, is_lost, |_| false, "it was deleted after the backup");
+            self.remove_devices(&vm, is_lost, |_| false, why);
         }
     }
 
     /// The volume was deleted with its content after the backup.
     fn forget_volume(&mut self, name: &str) {
-        self.detach_deleted_volume(name);
+        self.detach_lost_volume(name, DELETED);
         self.state.volumes.remove(name);
         let message = format!("{name} was deleted after the backup");
         self.event("volume.deleted", format!("volume/{name}"), message);

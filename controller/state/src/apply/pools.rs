@@ -105,6 +105,10 @@ impl Tx<'_> {
                 "the data of deleted volumes is still being removed from pool {name}; try again later"
             ));
         }
+        let left = self.state.removals.iter().filter(|(_, pool)| *pool == name);
+        let left: Vec<String> = left
+            .map(|((volume, content), _)| format!("{volume}.{content}"))
+            .collect();
         self.state.removals.retain(|_, pool| pool != name);
         self.state.ceph_pools.remove(name);
         // Otherwise volumes could be created in it until the last host has registered again.
@@ -116,7 +120,13 @@ impl Tx<'_> {
         {
             spec.pools.retain(|pool| pool != name);
         }
-        let message = format!("{} removed {name}", self.caller);
+        let mut message = format!("{} removed {name}", self.caller);
+        if !left.is_empty() {
+            message += &format!(
+                "; no host reached it, so the RBD images of deleted volumes remain: {}",
+                crate::fields::listed(&left)
+            );
+        }
         self.event("pool.removed", format!("pool/{name}"), message);
         Ok(answer(pool))
     }

@@ -246,14 +246,14 @@ impl Tx<'_> {
         }
     }
 
-    /// Tells the owner of a highly available VM that has come to a host that it depends on that host.
-    pub(super) fn note_local_disks(&mut self, name: &str, host: &str) {
+    /// Tells the owner of a highly available VM that it depends on one host.
+    pub(super) fn note_local_disks(&mut self, name: &str) {
         let spec = self.state.vm(name).map(spec_of);
         if spec.is_some_and(|spec| {
             spec.restart() == RestartPolicy::OnFailure && has_local_disks(self.state, spec)
         }) {
             let message = format!(
-                "{name} has volumes in the local pool of {host} and cannot fail over; `ctl volume move` moves them to a shared pool"
+                "{name} has volumes in a local pool and cannot fail over; `ctl volume move` moves them to a shared pool"
             );
             self.vm_event("vm.no_failover", name, message);
         }

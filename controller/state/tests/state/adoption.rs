@@ -907,3 +907,19 @@ fn a_moved_volume_is_found_by_a_late_host_and_an_outdated_copy_does_not_win() {
         assert_eq!(content(&c.state, "db").0, copy, "{order:?}");
     }
 }
+
+#[test]
+fn a_move_that_was_in_progress_with_its_vm_is_not_adopted() {
+    let mut lost = with_one();
+    lost.ok(Kind::RegisterHost(with_both_pools("host1")));
+    let backup = lost.state.clone();
+    begin_move(&mut lost, "db", "fast");
+    let mut c = restored(&backup, &lost);
+    recover(&mut c, &HOSTS, &lost);
+    c.copying("one", "host2");
+    let given = &desired(&c.state, "host2").vms[0].volumes[0];
+    assert_eq!(
+        (given.content_id, &given.moving),
+        (backup.volume("db").unwrap().content_id, &None)
+    );
+}

@@ -23,6 +23,7 @@ mod lifecycle;
 mod losses;
 mod memory;
 mod migration;
+mod moving_disks;
 mod networks;
 mod nics;
 mod placement;

@@ -202,11 +202,6 @@ fn a_move_is_refused_with_its_obstacle() {
         assert_eq!(c.refused(move_to("data", "old")), code);
     }
     run_again(&mut c, "vm1", "host2");
-    assert!(
-        c.fault(move_to("data", "fast"))
-            .message
-            .contains("ctl vm shutdown vm1")
-    );
     let snapshot = c.ok(take("vm1", "before")).snapshot.unwrap();
     c.ok(news(
         "host2",
@@ -218,6 +213,6 @@ fn a_move_is_refused_with_its_obstacle() {
     assert!(
         c.fault(move_to("data", "fast"))
             .message
-            .contains("snapshot s1 of vm1")
+            .contains("snapshot before of vm1")
     );
 }

@@ -29,7 +29,7 @@ pub struct DrainArgs {
     /// Abort the drain; the host stays cordoned
     #[arg(long, conflicts_with_all = ["deadline", "on_stuck", "no_wait"])]
     pub abort: bool,
-    /// Fail the drain after this time [default: 30m]
+    /// Fail the drain after this time [default: 30m, and the time to copy local disks]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub deadline: Option<Duration>,
     /// If a VM cannot be migrated: migrate the others and `fail` (default), retry (`wait`) until the deadline, or shut the guest down
@@ -233,9 +233,9 @@ async fn show_plan(session: &Session, name: &str) -> Result<()> {
         count - stuck
     ));
     if plan.times_assumed {
-        session
-            .out
-            .note("The times are assumed: no migration has been measured yet");
+        session.out.note(
+            "The times are assumed: no migration has been measured yet, or disks count with their full size",
+        );
     }
     if let Some(why) = &plan.no_spare {
         session.out.note(&format!("After the drain: {}", why.message));

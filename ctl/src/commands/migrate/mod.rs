@@ -30,7 +30,7 @@ pub struct MigrateArgs {
     /// Target host [default: chosen by placement]
     pub host: Option<String>,
     /// Move the volumes into this pool [default: move only those that the target cannot reach]
-    #[arg(long)]
+    #[arg(long, value_parser = super::parse_name)]
     pub pool: Option<String>,
     /// Maximum blackout, e.g. 100ms [default: cluster setting]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]

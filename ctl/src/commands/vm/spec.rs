@@ -296,7 +296,9 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
     boot::check_known(session, request.spec.as_ref()).await?;
     let seed = request.spec.as_ref().and_then(|spec| spec.cloud_init.as_ref());
     let lacks_login = seed.is_some_and(|seed| seed.ssh_keys.is_empty() && seed.user_data.is_empty());
-    let mut view = VmView::from(session.client.ask::<rpc::CreateVm>(request).await?);
+    let created = session.client.ask::<rpc::CreateVm>(request).await?;
+    crate::commands::volume_move::warn_if_no_failover(session, &created).await;
+    let mut view = VmView::from(created);
     if lacks_login {
         session.out.note(&format!(
             "Nobody can log in to a cloud image without --ssh-key or --user-data; add one with `ctl vm set {name}` while the VM is stopped"
@@ -381,6 +383,13 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         }
         error
     })?;
+    if vm
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.restart != before.restart)
+    {
+        crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
+    }
     if memory_target_mib.is_some() && !wait.no_wait {
         let what = format!("the balloon target of {name}");
         vm = until(session, &name, what, wait.timeout, memory_status).await?;

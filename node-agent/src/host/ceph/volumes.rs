@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_proto::v1::{self, PoolFile, PoolVolume, Volume};
@@ -78,6 +79,19 @@ impl CephPool {
         pool.space()
     }
 
+    fn served_path(&self, config: &Config, volume: &Volume, writable: bool) -> PathBuf {
+        let disk = ServedDisk {
+            folder: config.data_dir.clone(),
+            name: DiskName {
+                pool: self.name.clone(),
+                volume: volume.name.clone(),
+                content_id: volume.content_id,
+                writable,
+            },
+        };
+        disk.to_string().into()
+    }
+
     fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
         let subject = format!("volume {volume} in pool {}", self.name);
         move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
@@ -106,6 +120,9 @@ impl CephPool {
             let Some(opened) = pool.open(&image, false)? else {
                 continue;
             };
+            if drover_rbd::is_incomplete_copy(&pool, &image)? {
+                continue;
+            }
             let volume = volumes.entry(name.to_owned()).or_default();
             (volume.pool, volume.name) = (self.name.clone(), name.to_owned());
             volume.files.push(PoolFile {
@@ -164,19 +181,50 @@ impl Backend for CephPool {
             }
         };
         ensure().map_err(self.unusable(&volume.name))?;
-        let disk = ServedDisk {
-            folder: config.data_dir.clone(),
-            name: DiskName {
-                pool: self.name.clone(),
-                volume: volume.name.clone(),
-                content_id: volume.content_id,
-                writable: writes,
-            },
-        };
         Ok(Files {
-            content: disk.to_string().into(),
+            content: self.served_path(config, volume, writes),
             fence: None,
+            mirror: None,
         })
+    }
+
+    /// The VMM opens the image by its name, so the image has that from the start, and its token tells whether it is complete.
+    fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let create = |pool: Pool| {
+            drover_rbd::mark_copy(&pool, &image, false)?;
+            pool.create(&image, volume.size_bytes)
+        };
+        self.connect()
+            .and_then(create)
+            .map_err(self.unusable(&volume.name))?;
+        Ok(Files {
+            content: self.served_path(config, volume, writes),
+            fence: None,
+            mirror: Some(self.served_path(config, volume, true)),
+        })
+    }
+
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let complete = |pool: Pool| {
+            pool.open(&image, false)?.ok_or(ErrorKind::NotFound)?;
+            drover_rbd::mark_copy(&pool, &image, true)
+        };
+        self.connect()
+            .and_then(complete)
+            .map_err(self.unusable(&volume.name))
+    }
+
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let incomplete = self
+            .connect()
+            .and_then(|pool| drover_rbd::is_incomplete_copy(&pool, &image));
+        match incomplete.map_err(self.unusable(&volume.name))? {
+            true => self.remove_content(&volume.name, volume.content_id),
+            false => Ok(()),
+        }
     }
 
     /// Converters write only to files, so the image is first imported into a scratch pool in the data folder.
@@ -285,7 +333,7 @@ impl Backend for CephPool {
 }
 
 /// A folder for one import, removed when it is dropped.
-pub(super) struct Scratch(std::path::PathBuf);
+pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
     /// The parent of all of them, in the data folder.

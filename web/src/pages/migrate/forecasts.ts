@@ -12,9 +12,10 @@ export const FORECASTS_MAX = 6;
 export type Forecasts = ReadonlyMap<string, DryRun | ApiError>;
 
 /** `hosts` in the order in which they are wanted. */
-export function useForecasts(vm: string, hosts: readonly string[]): Forecasts {
+export function useForecasts(vm: string, hosts: readonly string[], pool: string): Forecasts {
   const [forecasts, setForecasts] = useState<Forecasts>(new Map());
   const wanted = hosts.join(" ");
+  useEffect(() => setForecasts(new Map()), [pool]);
   useEffect(() => {
     const left = new AbortController();
     const next = async () => {
@@ -22,7 +23,7 @@ export function useForecasts(vm: string, hosts: readonly string[]): Forecasts {
         // With `to` the answer is one dry run, not a list.
         const found = await read("/vms/{vm}/forecast", {
           path: { vm },
-          query: { to },
+          query: pool ? { to, pool } : { to },
           signal: left.signal,
         }).then(({ value }) => value as DryRun, errorOf);
         if (left.signal.aborted) return;
@@ -31,6 +32,6 @@ export function useForecasts(vm: string, hosts: readonly string[]): Forecasts {
     };
     void next();
     return () => left.abort();
-  }, [vm, wanted]);
+  }, [vm, wanted, pool]);
   return forecasts;
 }

@@ -62,6 +62,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
       .filter(({ obstacle }) => !obstacle)
       .slice(0, FORECASTS_MAX)
       .map(({ host }) => host),
+    pool?.name ?? "",
   );
   const why =
     forbidden("operator", vm.spec.labels) ??
@@ -143,8 +144,7 @@ function Outlook({ found, form, setForm }: OutlookProps) {
   if (!found) return <Status tone="busy">estimating…</Status>;
   if (found instanceof ApiError) return <Because reason={found} />;
   const { refusal, unknown, forecast, network_delay_s } = found;
-  const disks = <Disks found={found} pool={form.pool} />;
-  if (form.pool && refusal?.code === POOL_MISSING) return disks;
+  const disks = <Disks found={found} />;
   if (refusal) return <span class="text-warn">{refusal.message}</span>;
   if (!forecast)
     return (
@@ -187,9 +187,7 @@ function Outlook({ found, form, setForm }: OutlookProps) {
   );
 }
 
-/** A dry run cannot be given a target pool, so its disks apply only without one. */
-function Disks({ found: { disks, forecast }, pool }: { found: DryRun; pool: string }) {
-  if (pool) return <div>The disks move to pool {pool}. The estimate does not account for this pool.</div>;
+function Disks({ found: { disks, forecast } }: { found: DryRun }) {
   if (disks.length === 0) return null;
   return (
     <>

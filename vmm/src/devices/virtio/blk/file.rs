@@ -32,14 +32,8 @@ use crate::sandbox;
 /// lock itself if the migration fails.
 const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// `f_type` (statfs(2)) of local file systems: ext4, XFS, btrfs, ZFS, tmpfs (device nodes, too), overlayfs.
-const OWN_FILE_SYSTEMS: [i64; 6] = [
-    0xef53,
-    0x5846_5342,
-    0x9123_683e,
-    0x2fc1_2fc1,
-    0x0102_1994,
-    0x794c_7630,
-];
+const OWN_FILE_SYSTEMS: [i64; 6] = [0xef53, 0x5846_5342, 0x9123_683e, ZFS, 0x0102_1994, 0x794c_7630];
+const ZFS: i64 = 0x2fc1_2fc1;
 /// Zeroes written in one call if the file cannot have holes.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -121,6 +115,10 @@ impl Backend for FileDisk {
 
     fn hole_length(&self, at: u64) -> u64 {
         let Ok(from) = i64::try_from(at) else { return 0 };
+        // OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
+        if fstatfs(&self.file).is_ok_and(|stat| stat.f_type == ZFS) {
+            return 0;
+        }
         // The file's own position is not used otherwise.
         match lseek(&self.file, from, Whence::SeekData) {
             Ok(data) => u64::try_from(data - from).unwrap_or(0),
