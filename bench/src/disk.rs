@@ -15,7 +15,7 @@ use crate::beside::ours::Ours;
 use crate::beside::qemu::{Aio, Firmware, Machine, Qemu};
 use crate::beside::rows::{Figure, PROCESSORS, Values};
 use crate::beside::{Arguments, Bench, GuestSetup, Vm};
-use crate::guest::GuestLog;
+use crate::guest::{Feed, GuestLog};
 use crate::meter::Meter;
 use crate::result::Side;
 
@@ -102,27 +102,40 @@ fn measure(bench: &Bench<'_>, row: &Load, side: Side) -> Result<Values> {
     )?)
 }
 
-/// Requests a second, over whole seconds after the first in which the load ran.
 fn watch(vm: &mut dyn Vm) -> Result<Values> {
     let mut log = GuestLog::default();
-    let done = |load: &DiskLoad| load.reads + load.writes;
-    let loads = |log: &GuestLog| -> Vec<DiskLoad> {
-        let loads = log.reports.iter().filter_map(|report| report.disk_load);
-        loads.filter(|load| done(load) > 0).collect()
-    };
-    log.await_some(vm.console(), "the load to begin", BOOT_TIMEOUT, |log| {
-        !loads(log).is_empty()
-    })?;
+    await_load(&mut log, vm.console())?;
     let (meter, began) = (Meter::start(&[vm.pid()], Vec::new), Instant::now());
-    let loaded = log.await_some(vm.console(), "the load", BOOT_TIMEOUT, |log| {
-        loads(log).len() > SECONDS
-    });
+    let iops = requests_per_s(&mut log, vm.console());
     let cpu = meter.stop()?.cpu_less_vcpus_s / began.elapsed().as_secs_f64();
-    loaded?;
-    let loads = loads(&log);
+    Ok(Values::from([("iops", iops?), ("cpu", cpu)]))
+}
+
+fn done(load: &DiskLoad) -> u64 {
+    load.reads + load.writes
+}
+
+/// The reports since the load began.
+fn loads(log: &GuestLog) -> Vec<DiskLoad> {
+    let loads = log.reports.iter().filter_map(|report| report.disk_load);
+    loads.filter(|load| done(load) > 0).collect()
+}
+
+/// Waits until the guest has filled its disk and begun the load.
+pub fn await_load(log: &mut GuestLog, console: &mut dyn Feed) -> Result<()> {
+    log.await_some(console, "the load to begin", BOOT_TIMEOUT, |log| {
+        !loads(log).is_empty()
+    })
+}
+
+/// Requests a second, over whole seconds after the first in which the load ran.
+pub fn requests_per_s(log: &mut GuestLog, console: &mut dyn Feed) -> Result<f64> {
+    log.await_some(console, "the load", BOOT_TIMEOUT, |log| {
+        loads(log).len() > SECONDS
+    })?;
+    let loads = loads(log);
     let (first, last) = (loads[0], loads[SECONDS]);
     ensure!(last.lost == 0, "the guest lost {} blocks of its disk", last.lost);
     let seconds = (last.at_us - first.at_us) as f64 / 1e6;
-    let iops = (done(&last) - done(&first)) as f64 / seconds;
-    Ok(Values::from([("iops", iops), ("cpu", cpu)]))
+    Ok((done(&last) - done(&first)) as f64 / seconds)
 }

@@ -41,6 +41,23 @@ pub trait Feed {
     fn pull(&mut self) -> Result<Vec<u8>>;
 }
 
+/// A guest on a host of the cluster, of either side.
+pub trait Guest {
+    /// The lines that were read so far, and the source of further ones.
+    fn console(&mut self) -> (&mut GuestLog, &mut dyn Feed);
+
+    /// Reads all reports that the guest has written so far.
+    fn catch_up(&mut self) -> Result<()>;
+
+    /// Waits for a report that the guest writes after this call has begun.
+    fn next_report(&mut self) -> Result<Second> {
+        self.catch_up()?;
+        let (log, feed) = self.console();
+        log.await_reports(feed, 1)?;
+        Ok(log.reports[log.reports.len() - 1])
+    }
+}
+
 impl GuestLog {
     /// Reads the console's next bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
@@ -101,7 +118,7 @@ impl GuestLog {
     }
 
     /// Reads `count` more reports.
-    pub fn await_reports(&mut self, feed: &mut impl Feed, count: usize) -> Result<()> {
+    pub fn await_reports(&mut self, feed: &mut (impl Feed + ?Sized), count: usize) -> Result<()> {
         let wanted = self.reports.len() + count;
         self.await_some(feed, "the guest's reports", BOOT_TIMEOUT, |log| {
             log.reports.len() >= wanted

@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: what we cost beside QEMU, of one guest in turns.
 //!
-//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface. The rest is of `migration`: one guest, moved by us and by QEMU over the same
+//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface, `storage` of its disks. The rest is of `migration`: one guest, moved by us and by QEMU over the same
 //! links, and what it cost.
 //!
 //! ```text
@@ -45,6 +45,7 @@ mod qemu;
 mod qmp;
 mod report;
 mod result;
+mod storage;
 mod summary;
 mod svg;
 mod table;
@@ -102,6 +103,8 @@ struct Arguments {
 enum Benchmark {
     /// Live migrations of one guest, by us and by QEMU in turns
     Migration(migration::Arguments),
+    /// Disks that move while their guest writes, and disks on Ceph
+    Storage(storage::Arguments),
     /// A host with 10 VMs that is emptied
     Drain(drain::Arguments),
     /// The loss of a host with 20 VMs, and of the leading controller
@@ -124,6 +127,7 @@ enum Benchmark {
 fn main() -> ExitCode {
     let done = match Arguments::parse().benchmark {
         Benchmark::Migration(arguments) => migration::bench(&arguments),
+        Benchmark::Storage(arguments) => storage::bench(&arguments),
         Benchmark::Drain(arguments) => drain::bench(&arguments),
         Benchmark::Failover(arguments) => failover::bench(&arguments),
         Benchmark::Api(arguments) => api::bench(&arguments),

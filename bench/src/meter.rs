@@ -23,6 +23,8 @@ pub struct Usage {
     pub cpu_less_vcpus_s: f64,
     /// The most private memory of one process beyond what the first had at the start.
     pub extra_mib: f64,
+    /// The most private memory of one process.
+    pub peak_mib: f64,
 }
 
 /// A running measurement.
@@ -65,7 +67,7 @@ impl Meter {
                     peak_kib = peak_kib.max(current.anon_kib);
                 }
                 if finished {
-                    return usage(&before, &now, peak_kib - rest_kib);
+                    return usage(&before, &now, [rest_kib, peak_kib]);
                 }
             }
         });
@@ -81,7 +83,11 @@ impl Meter {
     }
 }
 
-fn usage(before: &HashMap<Pid, ProcessUsage>, now: &HashMap<Pid, ProcessUsage>, extra_kib: u64) -> Usage {
+fn usage(
+    before: &HashMap<Pid, ProcessUsage>,
+    now: &HashMap<Pid, ProcessUsage>,
+    [rest_kib, peak_kib]: [u64; 2],
+) -> Usage {
     let ticks_per_s = sysconf(SysconfVar::CLK_TCK).ok().flatten().unwrap_or(100) as f64;
     let used = |part: fn(&ProcessUsage) -> u64| -> f64 {
         let sum: u64 = now
@@ -94,7 +100,8 @@ fn usage(before: &HashMap<Pid, ProcessUsage>, now: &HashMap<Pid, ProcessUsage>, 
     Usage {
         cpu_s,
         cpu_less_vcpus_s: (cpu_s - used(|process| process.vcpu_ticks) / ticks_per_s).max(0.0),
-        extra_mib: extra_kib as f64 / 1024.0,
+        extra_mib: (peak_kib - rest_kib) as f64 / 1024.0,
+        peak_mib: peak_kib as f64 / 1024.0,
     }
 }
 

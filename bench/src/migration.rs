@@ -112,7 +112,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
 }
 
 /// The product's default settings; the test cluster's own defaults are shorter.
-fn settings() -> Settings {
+pub fn settings() -> Settings {
     let defaults = drover_state::default_settings();
     Settings {
         lease_ms: defaults.lease_ms,

@@ -12,7 +12,7 @@ use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, Receipt, VmD
 use nix::unistd::Pid;
 
 use crate::forecast::Forecast;
-use crate::guest::{Feed, GuestLog};
+use crate::guest::{Feed, Guest, GuestLog};
 use crate::interrupt;
 use crate::many::to_error;
 use crate::meter::Meter;
@@ -88,6 +88,25 @@ impl Feed for Console<'_> {
 impl<'a> Vm<'a> {
     /// Boots the workload's guest on host number `at` and waits until it works.
     pub fn boot(cluster: &'a Cluster, workload: Workload, name: &str, at: usize) -> Result<Self> {
+        let mut disks = Vec::new();
+        if workload.disk {
+            cluster.client.create_volume(name, DISK_BYTES).map_err(to_error)?;
+            disks.push(VmDisk {
+                volume: name.to_owned(),
+                ..VmDisk::default()
+            });
+        }
+        Self::boot_with(cluster, workload, name, at, disks)
+    }
+
+    /// Like [`Self::boot`], with volumes that exist.
+    pub fn boot_with(
+        cluster: &'a Cluster,
+        workload: Workload,
+        name: &str,
+        at: usize,
+        disks: Vec<VmDisk>,
+    ) -> Result<Self> {
         let mut spec = probe_spec(
             name,
             &host_name(at),
@@ -95,13 +114,7 @@ impl<'a> Vm<'a> {
             workload.vcpus,
             workload.parameters,
         );
-        if workload.disk {
-            cluster.client.create_volume(name, DISK_BYTES).map_err(to_error)?;
-            spec.disks.push(VmDisk {
-                volume: name.to_owned(),
-                ..VmDisk::default()
-            });
-        }
+        spec.disks = disks;
         cluster.client.create_vm(&spec, true).map_err(to_error)?;
         let console = Console {
             client: &cluster.client,
@@ -367,17 +380,6 @@ impl<'a> Vm<'a> {
         })
     }
 
-    /// Reads all reports that the guest has written so far.
-    fn catch_up(&mut self) -> Result<()> {
-        loop {
-            let bytes = self.console.read(0)?;
-            if bytes.is_empty() {
-                return self.log.check();
-            }
-            self.log.feed(&bytes);
-        }
-    }
-
     /// Waits until the guest has read back all that it owns since its last migration.
     pub fn sweep(&mut self) -> Result<()> {
         let until = self.moved_t_s + SWEEP_S;
@@ -398,6 +400,22 @@ impl<'a> Vm<'a> {
             deleted.map_err(to_error)?;
         }
         Ok(())
+    }
+}
+
+impl Guest for Vm<'_> {
+    fn console(&mut self) -> (&mut GuestLog, &mut dyn Feed) {
+        (&mut self.log, &mut self.console)
+    }
+
+    fn catch_up(&mut self) -> Result<()> {
+        loop {
+            let bytes = self.console.read(0)?;
+            if bytes.is_empty() {
+                return self.log.check();
+            }
+            self.log.feed(&bytes);
+        }
     }
 }
 

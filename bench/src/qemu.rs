@@ -3,6 +3,8 @@
 //! The measured span is the same as ours: it begins before the target's process is started and ends when the target's vCPUs run.
 //! The source is configured and the certificates are laid out before it begins.
 
+mod mirror;
+
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
@@ -21,7 +23,7 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::configuration::Configuration;
-use crate::guest::{Feed, GuestLog};
+use crate::guest::{Feed, Guest, GuestLog};
 use crate::meter::{Meter, Usage};
 use crate::peer::Peer;
 use crate::qmp::Qmp;
@@ -121,6 +123,8 @@ struct Machine<'a> {
     launcher: Launcher<'a>,
     workload: Workload,
     disk: Option<NamedTempFile>,
+    /// Options of `-drive` for a disk that is not the workload's.
+    drive: Option<String>,
     /// Holds the sockets, logs and certificates.
     folder: TempDir,
 }
@@ -145,11 +149,22 @@ struct Moved {
 impl<'a> Vm<'a> {
     /// Boots the workload's guest at host number `at` and waits until it works.
     pub fn boot(launcher: Launcher<'a>, workload: Workload, at: usize) -> Result<Self> {
+        Self::boot_with(launcher, workload, at, None)
+    }
+
+    /// Like [`Self::boot`], for a workload without a disk. `drive` has the options of one, which gets a thread of its own.
+    pub fn boot_with(
+        launcher: Launcher<'a>,
+        workload: Workload,
+        at: usize,
+        drive: Option<String>,
+    ) -> Result<Self> {
         let cluster = launcher.cluster;
         let machine = Machine {
             launcher,
             workload,
             disk: workload.disk.then(|| disk(cluster)).transpose()?,
+            drive,
             folder: TempDir::new_in(cluster.scratch()).context("making a folder for QEMU")?,
         };
         for host in HOSTS {
@@ -236,12 +251,6 @@ impl<'a> Vm<'a> {
         Ok(())
     }
 
-    /// Reads all reports that the guest has written so far.
-    fn catch_up(&mut self) -> Result<()> {
-        self.log.feed(&self.process.console.read()?);
-        self.log.check()
-    }
-
     /// The measured span: starts a target on the other host, migrates, and waits until the target's vCPUs run.
     fn migrate(&mut self, configuration: Configuration, limit: Duration) -> Result<Moved> {
         self.targets += 1;
@@ -315,6 +324,17 @@ impl<'a> Vm<'a> {
     }
 }
 
+impl Guest for Vm<'_> {
+    fn console(&mut self) -> (&mut GuestLog, &mut dyn Feed) {
+        (&mut self.log, &mut self.process.console)
+    }
+
+    fn catch_up(&mut self) -> Result<()> {
+        self.log.feed(&self.process.console.read()?);
+        self.log.check()
+    }
+}
+
 impl Machine<'_> {
     fn certificates(&self, host: usize) -> PathBuf {
         self.folder.path().join(host_name(host))
@@ -340,6 +360,21 @@ impl Machine<'_> {
         fs::write(dir.join("dh-params.pem"), DH_PARAMETERS).context("writing the Diffie-Hellman parameters")
     }
 
+    /// Gives a process the TLS credentials for this end of a connection, under the end's name.
+    fn add_credentials(&self, process: &mut Process, endpoint: &'static str) -> Result<()> {
+        if !process.endpoints.contains(&endpoint) {
+            // The sanity check at loading demands the key usage "key encipherment", which only RSA key exchange needs and our
+            // certificates lack. The peer's certificate is verified all the same.
+            let credentials = json!({
+                "qom-type": "tls-creds-x509", "id": endpoint, "endpoint": endpoint, "sanity-check": false,
+                "dir": self.certificates(process.at), "verify-peer": true, "priority": TLS_PRIORITY,
+            });
+            process.qmp.execute("object-add", credentials)?;
+            process.endpoints.push(endpoint);
+        }
+        Ok(())
+    }
+
     /// Prepares a process to be the source (`endpoint` is `client`) or the target (`server`).
     fn configure(
         &self,
@@ -350,16 +385,7 @@ impl Machine<'_> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let mut parameters = configuration.parameters(&self.workload, self.launcher.peer.version, processors);
         if !self.workload.plaintext {
-            if !process.endpoints.contains(&endpoint) {
-                // The sanity check at loading demands the key usage "key encipherment", which only RSA key exchange needs and our
-                // certificates lack. The peer's certificate is verified all the same.
-                let credentials = json!({
-                    "qom-type": "tls-creds-x509", "id": endpoint, "endpoint": endpoint, "sanity-check": false,
-                    "dir": self.certificates(process.at), "verify-peer": true, "priority": TLS_PRIORITY,
-                });
-                process.qmp.execute("object-add", credentials)?;
-                process.endpoints.push(endpoint);
-            }
+            self.add_credentials(process, endpoint)?;
             parameters["tls-creds"] = json!(endpoint);
             parameters["tls-hostname"] = json!(host_dns(&host_name(other_host(process.at))));
         }
@@ -423,6 +449,14 @@ impl Machine<'_> {
                 &format!("if=none,id=disk,format=raw,cache={cache},file={file}"),
             ]);
             command.args(["-device", "virtio-blk-pci,drive=disk,disable-legacy=on"]);
+        }
+        if let Some(drive) = &self.drive {
+            command.args(["-object", "iothread,id=io"]);
+            command.args(["-drive", &format!("if=none,id=disk,format=raw,{drive}")]);
+            command.args([
+                "-device",
+                "virtio-blk-pci,drive=disk,iothread=io,disable-legacy=on",
+            ]);
         }
         command
     }

@@ -97,7 +97,8 @@ const IDLE: Workload = Workload {
     ..PLAIN
 };
 
-const PLAIN: Workload = Workload {
+/// The defaults of all workloads.
+pub const PLAIN: Workload = Workload {
     name: "",
     about: "",
     memory_mib: 1024,

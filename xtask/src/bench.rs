@@ -14,7 +14,7 @@ use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::{ROOT, ask, command, typed};
 
 /// The benchmarks and their options, each with a value. Their values are judged by `drover-bench`.
-const BENCHMARKS: [(&str, &[&str]); 8] = [
+const BENCHMARKS: [(&str, &[&str]); 9] = [
     ("api", &["--json", "--runs"]),
     ("drain", &["--json", "--runs"]),
     ("failover", &["--json", "--runs"]),
@@ -31,6 +31,7 @@ const BENCHMARKS: [(&str, &[&str]); 8] = [
             "--tail-workload",
         ],
     ),
+    ("storage", &["--json", "--runs", "--only", "--qemu"]),
     ("vmm", &["--json", "--runs", "--only"]),
     ("disk", &["--json", "--runs", "--only"]),
     ("net", &["--json", "--runs", "--only"]),
@@ -38,9 +39,11 @@ const BENCHMARKS: [(&str, &[&str]); 8] = [
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net|firmware [options]
+usage: cargo xtask bench migration|storage|failover|drain|api|vmm|disk|net|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
+  storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), requests on Ceph
+                   (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
   failover         from a host's death to the last of its 20 VMs elsewhere; from the leader's to the next write
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
@@ -54,12 +57,12 @@ usage: cargo xtask bench migration|failover|drain|api|vmm|disk|net|firmware [opt
   --only NAME,…    only these workloads or rows
   --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
-  --qemu PROGRAM   migration: the QEMU to compare with; by default version 10 or newer, on Debian 12 unpacked from backports
+  --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
-  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware: 3";
+  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware, storage: 3";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -75,7 +78,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let iso = of_firmware.then(build_grub_iso).transpose()?;
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let (program, probe) = build_bench()?;
-    let of_cluster = ["migration", "failover", "drain", "api"].contains(&words[0]);
+    let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
     let aside = build_installed(!of_cluster)?;
     let mut bench = Command::new(program);
     bench
@@ -105,7 +108,7 @@ fn build_grub_iso() -> Outcome<String> {
 /// Whether a recent QEMU must be found for a benchmark with these options.
 fn needs_qemu(benchmark: &str, options: &[(&str, &str)]) -> bool {
     let needs_none = |option: &(&str, &str)| matches!(option, ("--qemu", _) | ("--peer" | "--only", "none"));
-    benchmark == "migration" && !options.iter().any(needs_none)
+    ["migration", "storage"].contains(&benchmark) && !options.iter().any(needs_none)
 }
 
 /// Finds a mistyped word before minutes of building. Returns the options with their values.
@@ -147,6 +150,7 @@ mod tests {
         for option in [("--qemu", "qemu"), ("--peer", "none"), ("--only", "none")] {
             assert!(!needs_qemu("migration", &[option]), "{option:?}");
         }
+        assert!(needs_qemu("storage", &[]));
         assert!(!needs_qemu("disk", &[]));
     }
 

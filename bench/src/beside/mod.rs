@@ -136,16 +136,7 @@ impl<'a> Bench<'a> {
 
     /// The rows of `all` that were asked for, by their names.
     pub fn chosen<T: Copy>(&self, all: &[T], name: impl Fn(&T) -> &'static str) -> Result<Vec<T>> {
-        let only = &self.arguments.only;
-        if let Some(unknown) = only
-            .iter()
-            .find(|word| !all.iter().any(|row| name(row) == **word))
-        {
-            let known: Vec<_> = all.iter().map(&name).collect();
-            bail!("there is no row {unknown:?}, known are {}", known.join(", "));
-        }
-        let wanted = |row: &&T| only.is_empty() || only.iter().any(|word| word == name(row));
-        Ok(all.iter().filter(wanted).copied().collect())
+        chosen(&self.arguments.only, all, name)
     }
 
     /// Runs each of `rows` with both sides in turns, as often as the options say, and prints and writes the results.
@@ -202,6 +193,19 @@ impl<'a> Bench<'a> {
         let json = serde_json::to_string_pretty(report).context("writing the figures as JSON")?;
         fs::write(file, json + "\n").with_context(|| format!("writing {}", file.display()))
     }
+}
+
+/// The rows of `all` that `only` names; all of them if it is empty.
+pub fn chosen<T: Copy>(only: &[String], all: &[T], name: impl Fn(&T) -> &'static str) -> Result<Vec<T>> {
+    if let Some(unknown) = only
+        .iter()
+        .find(|word| !all.iter().any(|row| name(row) == **word))
+    {
+        let known: Vec<_> = all.iter().map(&name).collect();
+        bail!("there is no row {unknown:?}, known are {}", known.join(", "));
+    }
+    let wanted = |row: &&T| only.is_empty() || only.iter().any(|word| word == name(row));
+    Ok(all.iter().filter(wanted).copied().collect())
 }
 
 /// Fails if this process cannot use KVM.

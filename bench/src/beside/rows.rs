@@ -24,6 +24,13 @@ pub struct Figure {
     pub digits: usize,
 }
 
+impl Figure {
+    /// A figure with these fields.
+    pub const fn new(name: &'static str, title: &'static str, digits: usize) -> Self {
+        Self { name, title, digits }
+    }
+}
+
 /// How many processors the VMM keeps busy.
 pub const PROCESSORS: Figure = Figure {
     name: "cpu",

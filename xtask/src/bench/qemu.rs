@@ -1,4 +1,5 @@
-//! Finds the QEMU that migrations are compared with: the system's if it is recent enough, else that of Debian 12's backports.
+//! Finds the QEMU that migrations and storage are compared with: the system's if it is recent enough, else that of Debian 12's
+//! backports.
 //!
 //! The backport is unpacked into the target folder. apt works with its own sources, lists and cache there, so nothing on the
 //! system changes.
@@ -15,6 +16,9 @@ use crate::tool::{ask, command};
 const PROGRAM: &str = "qemu-system-x86_64";
 const PACKAGE: &str = "qemu-system-x86";
 
+/// The package of QEMU's RBD driver, and the driver's file in it.
+const RBD_DRIVER: (&str, &str) = ("qemu-block-extra", "usr/lib/x86_64-linux-gnu/qemu/block-rbd.so");
+
 /// The oldest major version that the comparison accepts.
 const MAJOR_MIN: u32 = 10;
 
@@ -28,7 +32,7 @@ const NEVER_UNPACKED: [&str; 2] = ["libc6", "libc-bin"];
 /// is part of the measured time.
 const WRAPPER: &str = r#"#!/bin/sh
 root="${0%/*}"
-export LD_LIBRARY_PATH="$root/usr/lib/x86_64-linux-gnu:$root/lib/x86_64-linux-gnu"
+export LD_LIBRARY_PATH="$root/usr/lib/x86_64-linux-gnu:$root/lib/x86_64-linux-gnu:$root/usr/lib/x86_64-linux-gnu/ceph"
 export QEMU_MODULE_DIR="$root/usr/lib/x86_64-linux-gnu/qemu"
 exec "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" -L /usr/share/seabios "$@"
 "#;
@@ -40,11 +44,11 @@ pub fn recent() -> Outcome<PathBuf> {
     }
     let folder = target_dir()?.join("bench-qemu");
     let wrapper = folder.join(PROGRAM);
-    if !is_recent(&wrapper) {
+    if !is_recent(&wrapper) || !folder.join(RBD_DRIVER.1).exists() {
         unpack_backport(&folder).map_err(|why| {
             format!(
                 "The benchmark compares with QEMU {MAJOR_MIN} or newer, which is not installed and cannot be unpacked: {why}\n\
-                 Name a QEMU of any version with --qemu PROGRAM, or run only Drover with --peer none."
+                 Name a QEMU of any version with --qemu PROGRAM, or run only Drover's migrations with --peer none."
             )
         })?;
     }
@@ -96,6 +100,7 @@ fn unpack_backport(folder: &Path) -> Outcome<()> {
         &backports,
         "install",
         PACKAGE,
+        RBD_DRIVER.0,
     ])?;
     apt_get(&[&["-t", &backports, "download"], &planned_packages(&plan)[..]].concat())?;
     for archive in fs::read_dir(&downloads).map_err(failed)? {
