@@ -27,9 +27,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit of a progress report; after that it is outdated.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The folder of the snapshot to restore.
-pub fn folder(context: &Context, restore: &Restore) -> Result<PathBuf, ApiError> {
-    context.storage.snapshot_folder(source(restore)?)
+/// The folder from which the VMM reads the snapshot to restore.
+pub async fn fetch(context: &Context, vmm: &Arc<VmmHandle>, restore: &Restore) -> Result<PathBuf, ApiError> {
+    let vmm = vmm.clone();
+    let may_continue = Arc::new(move |_| !vmm.cancelled.load(Ordering::SeqCst));
+    (context.storage)
+        .fetch_snapshot(source(restore)?, restore.number, may_continue)
+        .await
 }
 
 fn source(restore: &Restore) -> Result<&Snapshot, ApiError> {
@@ -94,8 +98,17 @@ async fn try_to_take(
         };
         text.ok_or_else(invalid_path)
     };
+    let uncopied = context.storage.uncopied_slots(snapshot);
+    let copied: Vec<u32> = slots
+        .iter()
+        .copied()
+        .filter(|slot| !uncopied.contains(slot))
+        .collect();
     let disk = |&slot: &u32| {
-        let path = path_text(folder.join(snapshots::disk_name(slot)))?;
+        let path = match copied.contains(&slot) {
+            true => path_text(folder.join(snapshots::disk_name(slot)))?,
+            false => String::new(),
+        };
         Ok(SnapshotDisk { slot, path })
     };
     let request = TakeSnapshotRequest {
@@ -112,7 +125,7 @@ async fn try_to_take(
     };
     let files = Descriptors::Snapshot {
         folder: &folder,
-        slots,
+        slots: &copied,
     };
     context.processes.pass(&vmm.folder, files).await.map_err(retry)?;
     call_vmm(vmm.client.clone().take_snapshot(request)).await?;
@@ -120,7 +133,7 @@ async fn try_to_take(
     Ok(())
 }
 
-/// Names the manifest, which completes the snapshot, and reports it. If that fails, there is no snapshot.
+/// Completes the snapshot that the VMM has written, and reports it. If that fails, there is no snapshot.
 pub async fn complete(
     context: &Context,
     vmm: &VmmHandle,
@@ -288,7 +301,7 @@ async fn report_volume(
     call.await.map(drop)
 }
 
-/// Copies the snapshot's content of every writable disk into the VM's volumes. Existing files are never overwritten, and
+/// Gives the VM's writable volumes their content from the snapshot. Existing contents are never overwritten, and
 /// nothing uses the new ones until the VM runs.
 pub async fn restore_disks(
     context: &Arc<Context>,
@@ -296,7 +309,7 @@ pub async fn restore_disks(
     desired: &VmDesired,
     restore: &Restore,
 ) -> Result<(), ApiError> {
-    let folder = folder(context, restore)?;
+    let snapshot = source(restore)?;
     let mut work = Vec::new();
     for disk in desired
         .spec
@@ -312,14 +325,13 @@ pub async fn restore_disks(
             );
             ApiError::new(Code::VolumeNotFound, message).field("disks")
         })?;
-        let source = folder.join(snapshots::disk_name(disk.slot));
-        work.push((volume, source));
+        work.push((volume, disk.slot));
     }
     let bytes_total: u64 = work.iter().map(|(volume, _)| volume.size_bytes).sum();
     let done = Arc::new(AtomicU64::new(0));
     let copied = async {
         let mut before = 0;
-        for (volume, source) in work {
+        for (volume, slot) in work {
             let (done_bytes, copy_vmm) = (done.clone(), vmm.clone());
             let may_continue = Arc::new(move |bytes: u64| {
                 done_bytes.store(before + bytes, Ordering::Relaxed);
@@ -327,7 +339,7 @@ pub async fn restore_disks(
             });
             context
                 .storage
-                .restore_content(&volume, &source, &vmm.id, may_continue)
+                .restore_content(&volume, (snapshot, slot), &vmm.id, may_continue)
                 .await?;
             before += volume.size_bytes;
             done.store(before, Ordering::Relaxed);

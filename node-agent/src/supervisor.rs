@@ -325,7 +325,9 @@ impl Supervisor {
             return;
         };
         let received_ns = *received_ns;
-        for action in reconcile(desired, &self.observed()) {
+        let observed = self.observed();
+        (self.context.storage).keep_files_for(observed.confirmed.then_some(desired));
+        for action in reconcile(desired, &observed) {
             match action {
                 // One heartbeat after the desired state arrived is enough. If the revision differs, the watch fetches the new
                 // state.
@@ -502,6 +504,16 @@ fn slot_of(action: &Action) -> String {
         Action::Remove { removal } => format!("content {}", name_of_removal(removal)),
         // Filling and removal of the same content must not overlap.
         Action::Fill { volume } => format!("content {}", name_of_removal(&content_of(volume))),
+        // Nor must those of a snapshot.
+        Action::TakeSnapshot { snapshot, .. } | Action::CompleteSnapshot { snapshot, .. } => {
+            let (pool, snapshot) = (snapshot.pool.clone(), snapshot.id.clone());
+            let removal = drover_proto::v1::Removal {
+                pool,
+                snapshot,
+                ..Default::default()
+            };
+            format!("content {}", name_of_removal(&removal))
+        }
         // These have their own slots, so that reports for the VMM do not wait for their retries.
         Action::Destroy { id, .. } => format!("destroy {id}"),
         Action::Outcome { id, .. } => format!("outcome {id}"),

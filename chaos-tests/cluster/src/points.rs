@@ -69,6 +69,8 @@ pub const AFTER_SNAPSHOT: &str = "agent.after_snapshot";
 pub const BEFORE_NAMING: &str = "agent.before_naming";
 /// See [`BEFORE_NAMING`].
 pub const AFTER_NAMING: &str = "agent.after_naming";
+/// The VMM's point before a disk's storage takes its snapshot: the guest runs, and its writes wait.
+pub const DISK_FROZEN: &str = "snapshot.disk_frozen";
 
 /// The agent's points before it imports an image into a volume, and between that and its report.
 pub const BEFORE_IMPORT: &str = "agent.before_fill";

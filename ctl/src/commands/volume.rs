@@ -110,13 +110,31 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
                 }
                 true => format!(
                     "{name} deleted; its data, if there is any, stays in pool {pool}: {}",
-                    view.file()
+                    kept_data(session, &view).await
                 ),
                 false => format!("{name} deleted; a host with pool {pool} removes its data"),
             };
             session.out.done(&view, &sentence)
         }
     }
+}
+
+/// The name of a deleted volume's data in its pool.
+async fn kept_data(session: &Session, view: &VolumeView) -> String {
+    let policy = RetryPolicy::default;
+    // The volume is deleted, so a failure here must not fail the command.
+    let hosts = session.client.hosts(policy()).await.unwrap_or_default();
+    let mut pools = hosts.iter().flat_map(|host| &host.pools);
+    if !pools.any(|pool| pool.name == view.pool && pool.kind == "ceph") {
+        return view.file();
+    }
+    let cluster = session.client.cluster(true, policy()).await;
+    let cluster = cluster.map_or("*".to_owned(), |cluster| cluster.id);
+    format!(
+        "the RBD image drover.{cluster}.{}.{}",
+        view.name,
+        view.content.unwrap_or(0)
+    )
 }
 
 fn to_bytes(mib: u64) -> u64 {

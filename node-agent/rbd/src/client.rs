@@ -1,7 +1,9 @@
 //! A pool of a Ceph cluster, its objects and its images.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString, c_int, c_void};
+mod snapshots;
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -11,7 +13,9 @@ use std::time::Duration;
 use drover_failpoints::seeded_bug;
 use serde::{Deserialize, Serialize};
 
-use crate::library::{ClusterStat, Functions, Handle, functions};
+pub use self::snapshots::Reader;
+use crate::fencing::{self, BLOCKLIST_DURATION};
+use crate::library::{ClusterStat, Functions, Handle, Watcher, functions};
 
 /// Time limit for reaching a monitor, seconds: shorter than that of the VMM's handshake, so that it learns the reason.
 const CONNECT_TIMEOUT_S: &str = "4";
@@ -52,17 +56,29 @@ pub struct Pool {
     ceph: &'static Functions,
     cluster: Handle,
     io: Handle,
+    settings: Settings,
+    timeout: Option<Duration>,
 }
 
 // SAFETY: librados allows concurrent calls with one cluster and one I/O context.
 unsafe impl Sync for Pool {}
 
 impl Pool {
-    /// Connects. Without a `timeout`, later calls wait for Ceph as long as it takes.
+    /// Connects. Without a `timeout`, it is for a disk's writer, and later calls wait for Ceph as long as it takes. With one,
+    /// it is for managing images.
     ///
     /// # Errors
     /// Each says what is wrong and what to do.
     pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
+        Self::connect_with(settings, timeout, timeout.is_none())
+    }
+
+    /// Another connection, which can break locks.
+    pub(crate) fn connect_for_fencing(&self) -> io::Result<Self> {
+        Self::connect_with(&self.settings, self.timeout, true)
+    }
+
+    fn connect_with(settings: &Settings, timeout: Option<Duration>, fences: bool) -> io::Result<Self> {
         let Settings {
             conf,
             keyring,
@@ -81,6 +97,8 @@ impl Pool {
             ceph,
             cluster: null_mut(),
             io: null_mut(),
+            settings: settings.clone(),
+            timeout,
         };
         let (name, conf_path) = (CString::new(format!("client.{user}"))?, CString::new(&**conf)?);
         // SAFETY: the strings are terminated, and the handle is used only after it was created.
@@ -94,7 +112,7 @@ impl Pool {
             check((ceph.rados_conf_read_file)(pool.cluster, conf_path.as_ptr()))
                 .map_err(|error| io::Error::other(format!("{conf} is no Ceph configuration: {error}")))?;
         }
-        pool.configure(keyring, timeout)?;
+        pool.configure(fences)?;
         // SAFETY: the handle is valid.
         check(unsafe { (ceph.rados_connect)(pool.cluster) }).map_err(|error| {
             io::Error::other(match error.kind() {
@@ -114,10 +132,18 @@ impl Pool {
         Ok(pool)
     }
 
-    fn configure(&self, keyring: &str, timeout: Option<Duration>) -> io::Result<()> {
-        let timeout = timeout.map_or(0, |timeout| timeout.as_secs()).to_string();
+    fn configure(&self, fences: bool) -> io::Result<()> {
+        let timeout = self.timeout.map_or(0, |timeout| timeout.as_secs()).to_string();
+        // librbd breaks the lock of a lost client when it needs it, also of a clone's parent, and by default blocklists that
+        // client for only an hour. With an expiry, Ceph 16 fails to break the lock instead; either result is safe.
+        let blocklist_seconds = if fences { 0 } else { BLOCKLIST_DURATION.as_secs() }.to_string();
         let options = [
-            ("keyring", keyring),
+            ("keyring", self.settings.keyring.as_str()),
+            ("rbd_blocklist_expire_seconds", &blocklist_seconds),
+            // A snapshot can be removed while it has clones, and goes with the last of them.
+            ("rbd_default_clone_format", "2"),
+            ("rbd_move_to_trash_on_remove", "false"),
+            ("rbd_move_parent_to_trash_on_remove", "false"),
             // A write is durable when it is answered, and no host reads stale data after a migration.
             ("rbd_cache", "false"),
             (
@@ -265,8 +291,10 @@ impl Pool {
         check(unsafe { (self.ceph.rbd_rename)(self.io, from.as_ptr(), to.as_ptr()) }).map(drop)
     }
 
-    /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing.
+    /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing. Fails with
+    /// `DirectoryNotEmpty` if it has snapshots or clones.
     pub fn remove(&self, name: &str) -> io::Result<()> {
+        fencing::fence_lost_owner(self, name)?;
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
         unless_missing(check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) }))
@@ -286,6 +314,10 @@ impl Pool {
             opened => opened.map(|_| Some(Image { pool: self, handle })),
         }
     }
+}
+
+extern "C" fn ignore_progress(_: u64, _: u64, _: *mut c_void) -> c_int {
+    0
 }
 
 fn unless_missing(result: io::Result<usize>) -> io::Result<()> {
@@ -328,14 +360,11 @@ impl Image<'_> {
 
     /// Grows it to at least this size.
     pub(crate) fn grow(&self, bytes: u64) -> io::Result<()> {
-        extern "C" fn ignore(_: u64, _: u64, _: *mut c_void) -> c_int {
-            0
-        }
         if self.bytes()? >= bytes {
             return Ok(());
         }
         // SAFETY: the handle is valid, and the callback uses no argument.
-        check(unsafe { (self.pool.ceph.rbd_resize2)(self.handle, bytes, false, ignore, null_mut()) })
+        check(unsafe { (self.pool.ceph.rbd_resize2)(self.handle, bytes, false, ignore_progress, null_mut()) })
             .map(drop)
     }
 
@@ -403,9 +432,36 @@ impl Image<'_> {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 found => found?,
             };
-            let address = (count > 0).then(|| CStr::from_ptr(owner).to_string_lossy().into_owned());
+            let address = (count > 0).then(|| text(owner));
             (self.pool.ceph.rbd_lock_get_owners_cleanup)(&mut owner, count);
             Ok(address)
+        }
+    }
+
+    /// The addresses of the clients that have it open for writing. Ceph drops a client after 30 s of silence.
+    pub(crate) fn watchers(&self) -> io::Result<Vec<String>> {
+        let (ceph, mut count) = (self.pool.ceph, 8);
+        let empty = Watcher {
+            address: null(),
+            id: 0,
+            cookie: 0,
+        };
+        loop {
+            let mut watchers = vec![empty; count];
+            // SAFETY: there is room for `count` watchers, whose addresses are terminated strings until they are freed.
+            unsafe {
+                let result = (ceph.rbd_watchers_list)(self.handle, watchers.as_mut_ptr(), &mut count);
+                // Otherwise `count` is the needed number now.
+                if result != -libc::ERANGE {
+                    check(result)?;
+                    let addresses = watchers[..count]
+                        .iter()
+                        .map(|watcher| text(watcher.address))
+                        .collect();
+                    (ceph.rbd_watchers_list_cleanup)(watchers.as_mut_ptr(), count);
+                    return Ok(addresses);
+                }
+            }
         }
     }
 
@@ -427,6 +483,13 @@ impl Image<'_> {
             (self.pool.ceph.rbd_lock_break)(self.handle, LOCK_EXCLUSIVE, owner.as_ptr())
         }))
     }
+}
+
+/// # Safety
+/// `string` must be terminated.
+unsafe fn text(string: *const c_char) -> String {
+    // SAFETY: the caller guarantees it.
+    unsafe { CStr::from_ptr(string) }.to_string_lossy().into_owned()
 }
 
 fn complete(result: isize, len: usize) -> io::Result<()> {

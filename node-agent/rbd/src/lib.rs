@@ -3,7 +3,7 @@
 //! | module | what |
 //! | --- | --- |
 //! | `library` | the C functions |
-//! | `client` | pools, objects and images, as safe types |
+//! | `client` | pools, objects, images and snapshots, as safe types |
 //! | `fencing` | who may write to an image |
 //! | `disk` | an image as the disk of one VMM |
 //! | `server` | serves that disk by NBD, in a process of its own |
@@ -16,6 +16,6 @@ mod fencing;
 mod library;
 mod server;
 
-pub use client::{Image, Pool, Settings};
-pub use fencing::{is_incomplete_copy, last_writer_generation, mark_copy, remove_token};
+pub use client::{Image, Pool, Reader, Settings};
+pub use fencing::{is_incomplete_copy, last_writer_generation, mark_copy, remaining_owner, remove_token};
 pub use server::serve;

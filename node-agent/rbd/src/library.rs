@@ -27,6 +27,24 @@ pub struct ClusterStat {
     pub num_objects: u64,
 }
 
+/// `rbd_snap_info_t`
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct SnapshotInfo {
+    pub id: u64,
+    pub size: u64,
+    pub name: Text,
+}
+
+/// `rbd_image_watcher_t`
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Watcher {
+    pub address: Text,
+    pub id: i64,
+    pub cookie: u64,
+}
+
 macro_rules! functions {
     ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
         /// The loaded functions.
@@ -78,6 +96,13 @@ functions! {
     rbd_write_zeroes(Handle, u64, usize, c_int, c_int) -> isize;
     rbd_discard(Handle, u64, u64) -> c_int;
     rbd_diff_iterate2(Handle, Text, u64, u64, u8, u8, Extent, *mut c_void) -> c_int;
+    rbd_snap_create2(Handle, Text, u32, Progress, *mut c_void) -> c_int;
+    rbd_snap_remove(Handle, Text) -> c_int;
+    rbd_snap_list(Handle, *mut SnapshotInfo, *mut c_int) -> c_int;
+    rbd_snap_list_end(*mut SnapshotInfo);
+    rbd_clone(Handle, Text, Text, Handle, Text, u64, *mut c_int) -> c_int;
+    rbd_watchers_list(Handle, *mut Watcher, *mut usize) -> c_int;
+    rbd_watchers_list_cleanup(*mut Watcher, usize);
     rbd_lock_acquire(Handle, c_int) -> c_int;
     rbd_lock_release(Handle) -> c_int;
     rbd_lock_get_owners(Handle, *mut c_int, *mut *mut c_char, *mut usize) -> c_int;

@@ -18,7 +18,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
@@ -80,7 +80,7 @@ impl Request {
         let is_valid = match kind {
             READ | WRITE => len <= PAYLOAD_BYTES_MAX,
             ACQUIRE => len == TOKEN_BYTES,
-            _ => matches!(kind, DISCONNECT | TRIM | WRITE_ZEROES | RELEASE | GROW),
+            _ => matches!(kind, DISCONNECT | TRIM | WRITE_ZEROES | RELEASE | GROW | SNAPSHOT),
         };
         if magic != REQUEST || !is_valid || at.saturating_add(len.into()) > EXPORT_BYTES {
             return Err(protocol_error());
@@ -189,6 +189,7 @@ impl Server<'_> {
             TRIM => self.disk.change(|image| image.discard(at, len)),
             WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
             GROW => self.disk.change(|image| image.grow(at)),
+            SNAPSHOT => self.disk.change(|image| image.create_snapshot(&format!("s{at}"))),
             _ => return Err(protocol_error()),
         };
         match done {

@@ -1,12 +1,13 @@
-//! What the agent needs from a pool for its volumes, whether it is a folder or on Ceph ([`super::ceph`]). All calls block on
+//! What the agent needs from a pool for its volumes and snapshots, whether it is a folder or on Ceph ([`super::ceph`]). All calls block on
 //! storage.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use drover_proto::v1::{PoolVolume, Volume};
+use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 
+use super::content::Content;
 use super::convert::confined::Confinement;
 use super::pools::Pool;
 use super::snapshots;
@@ -62,6 +63,98 @@ pub trait Backend: Send + Sync {
 
     /// Removes a content; succeeds if it does not exist.
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError>;
+
+    /// Opens a volume, or its content in a snapshot; `None` if the volume was never used.
+    fn open_content(
+        &self,
+        config: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError>;
+
+    /// Whether the storage takes the snapshots of [its own volumes](kept_volumes), so that the VMM does not copy them.
+    fn takes_snapshots(&self) -> bool {
+        false
+    }
+
+    /// Creates the folder to which a VMM writes the snapshot, unless it exists.
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
+
+    /// Makes the files that the VMM has written a complete snapshot; may be repeated.
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
+
+    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError>;
+
+    /// Creates the content of `target` from the disk in `slot` of a snapshot in this pool, unless it exists.
+    fn restore_content(
+        &self,
+        config: &Config,
+        source: (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError>;
+
+    /// Removes a snapshot; succeeds if it does not exist.
+    fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
+
+    /// The pool, if it is a folder. Only between two folders can the file system share blocks.
+    fn as_folder(&self) -> Option<&Pool> {
+        None
+    }
+}
+
+/// A volume that is restored.
+pub struct RestoreTarget<'a> {
+    /// Its pool.
+    pub pool: &'a dyn Backend,
+    /// The volume, with its new content id.
+    pub volume: &'a Volume,
+    /// The VMM that will use it.
+    pub creator: &'a VmmId,
+}
+
+/// The writable volumes of a snapshot that are in its own pool, with their slots.
+pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
+    let disks = snapshot
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.disks)
+        .zip(&snapshot.volumes);
+    let kept = disks.filter(|(disk, volume)| !disk.read_only && volume.pool == snapshot.pool);
+    kept.map(|(disk, volume)| (disk.slot, volume))
+}
+
+/// Creates the content of `target` as a copy of the disk in `slot` of a snapshot in the pool `from`.
+pub fn restore_by_copy(
+    config: &Config,
+    (from, snapshot, slot): (&dyn Backend, &Snapshot, u32),
+    RestoreTarget { pool, volume, .. }: RestoreTarget<'_>,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> Result<(), ApiError> {
+    let content = VolumeContent {
+        volume: Some(volume.clone()),
+        snapshot: snapshot.id.clone(),
+        slot,
+    };
+    let read = |sink: Sink<'_>| {
+        let Some(mut content) = from.open_content(config, &content)? else {
+            return Ok(());
+        };
+        content.read_all(volume.size_bytes, sink).map_err(|error| {
+            let message = format!(
+                "volume {} cannot be restored from {}: {error}",
+                volume.name, snapshot.id
+            );
+            ApiError::new(Code::DiskUnusable, message).field("disks")
+        })
+    };
+    copy_content(config, &read, (pool, volume), may_continue)
 }
 
 /// Creates the content of `target` from the data of `read`; fails with `vm_stopped` if it is cancelled.
@@ -159,5 +252,76 @@ impl Backend for Pool {
         // Without its storage everything would seem to be removed already.
         let folder = self.claim(Code::Internal)?;
         volumes::remove_content(folder, volume, content_id).map_err(internal(folder))
+    }
+
+    fn open_content(
+        &self,
+        config: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let (pool, volume) = (
+            self.claim(Code::DiskUnusable)?,
+            content.volume.clone().unwrap_or_default(),
+        );
+        let file = match content.snapshot.as_str() {
+            "" => volumes::open_content(pool, &volume)?,
+            id => snapshots::folder(pool, &config.cluster_id, id)
+                .and_then(|folder| snapshots::open_disk(&folder, content.slot, volume.size_bytes))
+                .map(Some)
+                .map_err(|error| ApiError::new(Code::SnapshotDamaged, error.to_string()))?,
+        };
+        Ok(file.map(|file| Box::new(file) as _))
+    }
+
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        let pool = self.claim(Code::SnapshotFailed)?;
+        snapshots::make(pool, &config.cluster_id, &snapshot.id)
+            .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
+    }
+
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        snapshots::name_manifest(&self.folder, &config.cluster_id, id).map_err(|error| {
+            let message = format!("the manifest of {id} in {}: {error}", self.folder.display());
+            ApiError::new(Code::SnapshotFailed, message)
+        })
+    }
+
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        _: u64,
+        _: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError> {
+        snapshots::folder(&self.folder, &config.cluster_id, &snapshot.id).map_err(internal(&self.folder))
+    }
+
+    fn restore_content(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let Some(to) = target.pool.as_folder() else {
+            return restore_by_copy(config, (self, snapshot, slot), target, may_continue);
+        };
+        let source = self
+            .fetch_snapshot(config, snapshot, 0, may_continue)?
+            .join(snapshots::disk_name(slot));
+        let (to, by) = (
+            to.claim(Code::DiskUnusable)?,
+            (config.name.as_str(), target.creator),
+        );
+        volumes::restore_content(to, target.volume, &source, by, may_continue).map(drop)
+    }
+
+    fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        let folder = self.claim(Code::Internal)?;
+        snapshots::remove(folder, &config.cluster_id, id).map_err(internal(folder))
+    }
+
+    fn as_folder(&self) -> Option<&Pool> {
+        Some(self)
     }
 }

@@ -5,6 +5,7 @@ pub mod backend;
 pub mod capabilities;
 pub mod ceph;
 pub mod cgroup;
+pub mod content;
 pub mod convert;
 pub mod copy;
 pub mod image;

@@ -8,14 +8,12 @@
 //! which determines the whole layout. The second pass reads the regions with data again, and each L2 table follows its data.
 //! So the memory is one number per region, 1 MiB for the largest volume, and holes are never read.
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use drover_proto::v1::ExportVolumeResponse;
 
-use super::copy::next_data;
+use super::content::Content;
 use super::image::QCOW2_MAGIC;
 
 const CLUSTER_BITS: u32 = 16;
@@ -41,11 +39,11 @@ static ZEROS: [u8; CLUSTER_BYTES] = [0; CLUSTER_BYTES];
 
 /// Reads those clusters of a raw disk that are not holes, in order.
 struct Clusters {
-    file: Option<File>,
+    file: Option<Box<dyn Content>>,
     file_bytes: u64,
     /// The offset of the next cluster.
     at: u64,
-    /// The last range that the file system reported as data.
+    /// The last range that the storage reported as data.
     extent: Range<u64>,
     /// The cluster that was read last.
     content: Vec<u8>,
@@ -54,9 +52,13 @@ struct Clusters {
 impl Clusters {
     /// Reads the next cluster before the offset `end`, and returns its offset.
     fn read_before(&mut self, end: u64) -> io::Result<Option<u64>> {
-        let Some(file) = &self.file else { return Ok(None) };
+        let Some(file) = &mut self.file else {
+            return Ok(None);
+        };
         if self.at >= self.extent.end {
-            let (start, end) = next_data(file, self.at, self.file_bytes)?.unwrap_or((u64::MAX, u64::MAX));
+            let (start, end) = file
+                .next_data(self.at, self.file_bytes)?
+                .unwrap_or((u64::MAX, u64::MAX));
             self.extent = start..end;
         }
         let at = self.at.max(self.extent.start / CLUSTER * CLUSTER);
@@ -66,7 +68,7 @@ impl Clusters {
         let bytes =
             usize::try_from(self.file_bytes - at).map_or(CLUSTER_BYTES, |left| left.min(CLUSTER_BYTES));
         let (stored, beyond) = self.content.split_at_mut(bytes);
-        file.read_exact_at(stored, at)?;
+        file.read(stored, at)?;
         beyond.fill(0);
         self.at = at + CLUSTER;
         Ok(Some(at))
@@ -135,16 +137,16 @@ impl Qcow2Export {
     ///
     /// # Errors
     /// The file's size cannot be read, or qcow2 cannot hold a disk of this size.
-    pub fn new(file: Option<File>, size_bytes: u64) -> io::Result<Self> {
+    pub fn new(file: Option<Box<dyn Content>>, size_bytes: u64) -> io::Result<Self> {
         let regions = size_bytes.div_ceil(REGION_BYTES);
         if !(1..=L1_ENTRIES_MAX).contains(&regions) {
             return Err(io::Error::other(format!("invalid size of {size_bytes} bytes")));
         }
-        let metadata = file.as_ref().map(File::metadata).transpose()?;
+        let file_bytes = file.as_ref().map_or(Ok(0), |file| file.bytes())?;
         Ok(Self {
             clusters: Clusters {
                 file,
-                file_bytes: metadata.map_or(0, |metadata| metadata.len().min(size_bytes)),
+                file_bytes: file_bytes.min(size_bytes),
                 at: 0,
                 extent: 0..0,
                 content: ZEROS.to_vec(),
@@ -303,6 +305,8 @@ fn table(entries: impl Iterator<Item = u64>) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
     use std::path::Path;
     use std::process::Command;
 
@@ -325,7 +329,7 @@ mod tests {
 
     /// Writes the export to `path`, and returns its size.
     fn save(file: Option<File>, size_bytes: u64, path: &Path) -> u64 {
-        let mut export = Qcow2Export::new(file, size_bytes).unwrap();
+        let mut export = Qcow2Export::new(file.map(|file| Box::new(file) as _), size_bytes).unwrap();
         let (out, mut hasher) = (File::create_new(path).unwrap(), blake3::Hasher::new());
         let mut last = ExportVolumeResponse::default();
         while let Some(response) = export.next_response().unwrap() {
@@ -446,7 +450,7 @@ mod tests {
     fn data_that_disappears_after_the_scan_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let file = raw(&dir.path().join("a.raw"), 4 * MIB, &[(0, 4 << 20, 1)]);
-        let mut export = Qcow2Export::new(Some(file.try_clone().unwrap()), 4 * MIB).unwrap();
+        let mut export = Qcow2Export::new(Some(Box::new(file.try_clone().unwrap())), 4 * MIB).unwrap();
         assert!(export.next_response().unwrap().unwrap().file_bytes > 0);
         file.write_all_at(&ZEROS, 3 * MIB).unwrap();
         let error = std::iter::from_fn(|| export.next_response().transpose()).find_map(Result::err);

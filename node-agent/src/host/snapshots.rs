@@ -22,13 +22,17 @@ const ALL: &str = ".snapshots";
 /// Longest id: "s" and a 64-bit number.
 const ID_MAX: usize = 21;
 
+/// Whether the text has the form of a snapshot's id.
+pub fn is_id(text: &str) -> bool {
+    text.len() <= ID_MAX
+        && text
+            .strip_prefix('s')
+            .is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 /// The snapshot's folder; fails if a name is invalid and could lead out of the pool.
 pub fn folder(pool: &Path, cluster: &str, id: &str) -> io::Result<PathBuf> {
-    let is_id = id.len() <= ID_MAX
-        && id
-            .strip_prefix('s')
-            .is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()));
-    if !is_id || !is_name(cluster) {
+    if !is_id(id) || !is_name(cluster) {
         return Err(io::Error::other(format!(
             "invalid cluster {cluster:?} or snapshot {id:?}"
         )));
@@ -121,19 +125,26 @@ pub fn name_manifest(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
     File::open(&folder)?.sync_all()
 }
 
-/// The highest number of the cluster's snapshots in the pool; 0 if it has none.
-pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
+/// The numbers of the cluster's snapshots in the pool.
+pub fn numbers(pool: &Path, cluster: &str) -> io::Result<Vec<u64>> {
     let entries = match fs::read_dir(pool.join(ALL).join(cluster)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let mut last: u64 = 0;
+    let mut numbers = Vec::new();
     for entry in entries {
         let name = entry?.file_name();
-        let number = name.to_str().and_then(|id| id.strip_prefix('s')?.parse().ok());
-        last = last.max(number.unwrap_or(0));
+        numbers.extend(
+            name.to_str()
+                .and_then(|id| id.strip_prefix('s')?.parse::<u64>().ok()),
+        );
     }
-    Ok(last)
+    Ok(numbers)
+}
+
+/// The highest number of the cluster's snapshots in the pool; 0 if it has none.
+pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
+    Ok(numbers(pool, cluster)?.into_iter().max().unwrap_or(0))
 }
 
 /// Removes the folder with its content; succeeds if it does not exist.

@@ -6,7 +6,6 @@
 mod processes;
 mod storage;
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +15,8 @@ use drover_proto::ApiError;
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
 use drover_proto::v1::{
-    HostCapacity, HostCheck, HostSpec, ImportImageRequest, LookAtExportResponse, PoolStatus, PoolVolume,
-    ProbeHostRequest, Reason, Removal, Snapshot, StartOutgoingRequest, Volume, VolumeContent,
+    HostCapacity, HostCheck, HostDesired, HostSpec, ImportImageRequest, LookAtExportResponse, PoolStatus,
+    PoolVolume, ProbeHostRequest, Reason, Removal, Snapshot, StartOutgoingRequest, Volume, VolumeContent,
 };
 use drover_vmm_config::{Config as VmmConfig, SandboxConfig};
 use tokio::sync::mpsc;
@@ -28,6 +27,7 @@ pub use self::storage::LinuxStorage;
 pub(crate) use self::storage::blocking;
 use crate::checks::LinuxInspector;
 use crate::config::Config;
+use crate::host::content::Content;
 use crate::host::convert::confined::Confinement;
 use crate::host::pools::PoolMonitor;
 use crate::host::process::ExitedVmmLock;
@@ -212,6 +212,9 @@ pub trait Storage: Send + Sync {
     /// Sets the cluster's pools on Ceph. Storage that cannot use Ceph ignores them.
     fn set_ceph_pools(&self, _pools: &[drover_proto::v1::CephPool]) {}
 
+    /// Says which snapshots and restores may still need temporary files; `None`: that is uncertain.
+    fn keep_files_for(&self, _desired: Option<&HostDesired>) {}
+
     /// The last known state of each pool.
     fn pool_statuses(&self) -> Vec<PoolStatus>;
 
@@ -244,25 +247,36 @@ pub trait Storage: Send + Sync {
     /// Removes the received copy, unless it was completed.
     async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
 
-    /// Creates the volume's content from a snapshot's file, unless it exists; fails with `vm_stopped` if it is cancelled.
+    /// Creates the volume's content from the disk in a slot of a snapshot, unless it exists; fails with `vm_stopped` if it is
+    /// cancelled.
     async fn restore_content(
         &self,
         volume: &Volume,
-        source: &Path,
+        source: (&Snapshot, u32),
         creator: &VmmId,
         may_continue: MayContinue,
     ) -> Result<(), ApiError>;
 
-    /// Opens a volume's file, or its copy in a snapshot, for reading. See [`crate::host::volumes::open_content`].
-    async fn open_content(&self, content: &VolumeContent) -> Result<Option<File>, ApiError>;
+    /// Opens a volume, or its content in a snapshot, for reading; `None` if the volume was never used.
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError>;
 
-    /// The path of the snapshot's folder.
-    fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
+    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: MayContinue,
+    ) -> Result<PathBuf, ApiError>;
+
+    /// The slots of the disks whose storage takes their snapshot. The VMM copies the others.
+    fn uncopied_slots(&self, _snapshot: &Snapshot) -> Vec<u32> {
+        Vec::new()
+    }
 
     /// Creates the snapshot's folder unless it exists.
     async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
 
-    /// Names the manifest that a sandboxed VMM has written, which completes the snapshot.
+    /// Makes the files that a VMM has written a complete snapshot; may be repeated.
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError>;
 
     /// Removes a volume's content or a snapshot; succeeds if it does not exist.

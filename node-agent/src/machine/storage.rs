@@ -1,29 +1,29 @@
 //! [`Storage`] on Linux: finds the folders, and runs the file operations of [`crate::host`] on threads, because storage may
 //! hang.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_proto::v1::{
-    self, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
-    VolumeContent,
+    self, HostDesired, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot,
+    Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
-use tokio::sync::{OnceCell, mpsc};
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MayContinue, Storage};
 use crate::config::Config;
 use crate::error_logger::ErrorLogger;
-use crate::host::backend::{self, Backend};
-use crate::host::ceph::{self, CephPool, CephPools};
+use crate::host::backend::{self, Backend, RestoreTarget};
+use crate::host::ceph::{self, CephPool, CephPools, staging};
+use crate::host::content::Content;
 use crate::host::convert::confined::Confinement;
+use crate::host::image_store;
 use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::volumes::{self, Files};
-use crate::host::{image_store, snapshots};
 use crate::inventory::digests::Digests;
 use crate::inventory::firmware;
 use crate::inventory::images::Images;
@@ -38,8 +38,10 @@ pub struct LinuxStorage {
     confinement: Confinement,
     pools: PoolMonitor,
     ceph: CephPools,
-    /// Accepts the connections of served disks.
-    listener: JoinSet<()>,
+    /// The local files of snapshots on Ceph that must be kept.
+    staged: watch::Sender<staging::InUse>,
+    /// Accept the connections of served disks, and remove unused staged files.
+    tasks: JoinSet<()>,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
@@ -79,7 +81,8 @@ impl LinuxStorage {
             confinement,
             pools,
             ceph: CephPools::default(),
-            listener: JoinSet::new(),
+            staged: watch::Sender::default(),
+            tasks: JoinSet::new(),
             images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
             digests,
             images_cleaned,
@@ -90,9 +93,11 @@ impl LinuxStorage {
     /// Also serves disks to VMMs. The caller must hold the data folder.
     pub fn serving_disks(mut self) -> Self {
         match ceph::disks::listen(&self.config.data_dir, self.ceph.clone()) {
-            Ok(accept) => drop(self.listener.spawn(accept)),
+            Ok(accept) => drop(self.tasks.spawn(accept)),
             Err(error) => tracing::error!("cannot serve disks on Ceph: {error}"),
         }
+        self.tasks
+            .spawn(staging::clean(self.config.clone(), self.staged.subscribe()));
         self
     }
 
@@ -123,12 +128,6 @@ impl LinuxStorage {
 
     /// The folder pool of this name, to which `owner` belongs.
     fn pool(&self, name: &str, owner: &str) -> Result<Pool, ApiError> {
-        if self.ceph.get(name).is_some() {
-            let message = format!(
-                "pool {name} of {owner} is on Ceph, but this operation needs a folder pool; stop the VM and use `ctl volume move`"
-            );
-            return Err(ApiError::new(Code::InvalidArgument, message).field("pool"));
-        }
         let folder = self.config.pools.get(name).ok_or_else(|| {
             let message = format!("{} does not have pool {name:?} of {owner}", self.config.name);
             ApiError::new(Code::PoolNotFound, message)
@@ -136,12 +135,8 @@ impl LinuxStorage {
         Ok(Pool::new(&self.config.cluster_id, name, folder))
     }
 
-    fn pool_of_volume(&self, volume: &Volume) -> Result<Pool, ApiError> {
-        self.pool(&volume.pool, &format!("volume {}", volume.name))
-    }
-
-    fn pool_of_snapshot(&self, snapshot: &Snapshot) -> Result<Pool, ApiError> {
-        self.pool(&snapshot.pool, &format!("snapshot {}", snapshot.id))
+    fn backend_of_snapshot(&self, snapshot: &Snapshot) -> Result<Box<dyn Backend>, ApiError> {
+        self.backend(&snapshot.pool, &format!("snapshot {}", snapshot.id))
     }
 
     /// The images; those of the last scan if their folder cannot be read.
@@ -196,6 +191,10 @@ impl Storage for LinuxStorage {
             .set(pools.map(|pool| CephPool::new(&self.config.cluster_id, pool)));
     }
 
+    fn keep_files_for(&self, desired: Option<&HostDesired>) {
+        self.staged.send_replace(desired.map(staging::in_use));
+    }
+
     fn pool_statuses(&self) -> Vec<PoolStatus> {
         let mut statuses = [self.pools.statuses(), self.ceph.statuses()].concat();
         statuses.sort_by(|one, other| one.name.cmp(&other.name));
@@ -234,20 +233,12 @@ impl Storage for LinuxStorage {
         may_continue: MayContinue,
     ) -> Result<(), ApiError> {
         let (config, volume) = (self.config.clone(), volume.clone());
-        // Only between two folders can the file system share blocks.
-        let (Ok(from), Ok(to)) = (self.pool_of_volume(&volume), self.pool_of_volume(&target)) else {
-            let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
-            let copy = move || {
-                backend::copy_content(
-                    &config,
-                    &|sink| from.read_content(&volume, sink),
-                    (&*to, &target),
-                    &*may_continue,
-                )
-            };
-            return blocking(copy).await;
-        };
+        let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
         blocking(move || {
+            let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
+                let read = |sink: backend::Sink<'_>| from.read_content(&volume, sink);
+                return backend::copy_content(&config, &read, (&*to, &target), &*may_continue);
+            };
             let source = (from.claim(Code::DiskUnusable)?, &volume);
             let target = (to.claim(Code::DiskUnusable)?, &target);
             volumes::moves::copy_content(source, target, &config.name, &*may_continue)
@@ -274,79 +265,78 @@ impl Storage for LinuxStorage {
     async fn restore_content(
         &self,
         volume: &Volume,
-        source: &Path,
+        (snapshot, slot): (&Snapshot, u32),
         creator: &VmmId,
         may_continue: MayContinue,
     ) -> Result<(), ApiError> {
-        let pool = self.pool_of_volume(volume)?;
+        let (from, to) = (self.backend_of_snapshot(snapshot)?, self.backend_of(volume)?);
         let (config, volume) = (self.config.clone(), volume.clone());
-        let (source, creator) = (source.to_owned(), creator.clone());
+        let (snapshot, creator) = (snapshot.clone(), creator.clone());
         blocking(move || {
-            let folder = pool.claim(Code::DiskUnusable)?;
-            volumes::restore_content(folder, &volume, &source, (&config.name, &creator), &*may_continue)
-                .map(drop)
+            let target = RestoreTarget {
+                pool: &*to,
+                volume: &volume,
+                creator: &creator,
+            };
+            from.restore_content(&config, (&snapshot, slot), target, &*may_continue)
         })
         .await
     }
 
-    async fn open_content(&self, content: &VolumeContent) -> Result<Option<File>, ApiError> {
-        let volume = content.volume.clone().unwrap_or_default();
-        let pool = self.pool_of_volume(&volume)?;
-        let (config, id, slot) = (self.config.clone(), content.snapshot.clone(), content.slot);
-        blocking(move || {
-            let pool = pool.claim(Code::DiskUnusable)?;
-            if id.is_empty() {
-                return volumes::open_content(pool, &volume);
-            }
-            snapshots::folder(pool, &config.cluster_id, &id)
-                .and_then(|folder| snapshots::open_disk(&folder, slot, volume.size_bytes))
-                .map(Some)
-                .map_err(|error| ApiError::new(Code::SnapshotDamaged, error.to_string()))
-        })
-        .await
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let pool = self.backend_of(&content.volume.clone().unwrap_or_default())?;
+        let (config, content) = (self.config.clone(), content.clone());
+        blocking(move || pool.open_content(&config, &content)).await
     }
 
-    fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
-        let pool = self.pool_of_snapshot(snapshot)?;
-        snapshots::folder(&pool.folder, &self.config.cluster_id, &snapshot.id)
-            .map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: MayContinue,
+    ) -> Result<PathBuf, ApiError> {
+        let (pool, config, snapshot) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.clone(),
+        );
+        blocking(move || pool.fetch_snapshot(&config, &snapshot, restore, &*may_continue)).await
+    }
+
+    fn uncopied_slots(&self, snapshot: &Snapshot) -> Vec<u32> {
+        let takes = self
+            .backend_of_snapshot(snapshot)
+            .is_ok_and(|pool| pool.takes_snapshots());
+        backend::kept_volumes(snapshot)
+            .filter(|_| takes)
+            .map(|(slot, _)| slot)
+            .collect()
     }
 
     async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
-        let pool = self.pool_of_snapshot(snapshot)?;
-        let (config, id) = (self.config.clone(), snapshot.id.clone());
-        blocking(move || {
-            let pool = pool.claim(Code::SnapshotFailed)?;
-            snapshots::make(pool, &config.cluster_id, &id)
-                .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
-        })
-        .await
+        let (pool, config, snapshot) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.clone(),
+        );
+        blocking(move || pool.create_snapshot(&config, &snapshot)).await
     }
 
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
-        let pool = self.pool_of_snapshot(snapshot)?.folder;
-        let (config, id) = (self.config.clone(), snapshot.id.clone());
-        blocking(move || {
-            snapshots::name_manifest(&pool, &config.cluster_id, &id).map_err(|error| {
-                let message = format!("the manifest of {id} in {}: {error}", pool.display());
-                ApiError::new(Code::SnapshotFailed, message)
-            })
-        })
-        .await
+        let (pool, config, id) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.id.clone(),
+        );
+        blocking(move || pool.complete_snapshot(&config, &id)).await
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
-        let (config, order, owner) = (self.config.clone(), removal.clone(), "the data to remove");
-        if order.snapshot.is_empty() {
-            let pool = self.backend(&order.pool, owner)?;
-            return blocking(move || pool.remove_content(&order.volume, order.content_id)).await;
-        }
-        let pool = self.pool(&order.pool, owner)?;
-        blocking(move || {
-            // Without its storage everything would seem to be removed already.
-            let pool = pool.claim(Code::Internal)?;
-            snapshots::remove(pool, &config.cluster_id, &order.snapshot)
-                .map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", pool.display())))
+        let (config, order) = (self.config.clone(), removal.clone());
+        let pool = self.backend(&order.pool, "the data to remove")?;
+        blocking(move || match order.snapshot.as_str() {
+            "" => pool.remove_content(&order.volume, order.content_id),
+            id => pool.remove_snapshot(&config, id),
         })
         .await
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   desired, unknown to the VMM ───────────────► create its folder, start it     (once: see `ObservedVmm::snapshot_started`)
-//!   desired, the VMM has finished or failed ───► report it
-//!   desired, sealed by a sandboxed VMM ────────► name its manifest, report it
+//!   desired, the VMM has failed ───────────────► report it
+//!   desired, the VMM has written it ───────────► complete it, report it
 //!   not desired, the VMM is writing it ────────► cancel it
 //!   restored VM, verified, not running yet ────► ask the controllers; it may run once that is in the log
 //!   removal desired, no VMM here writes it ────► remove it, report that
@@ -38,7 +38,7 @@ pub fn next(
             }
             let report = Box::new(final_report(desired_vm.epoch, known)?);
             Some(match known.stage() {
-                SnapshotStage::Sealed => Action::CompleteSnapshot {
+                SnapshotStage::Done | SnapshotStage::Sealed => Action::CompleteSnapshot {
                     id,
                     snapshot: Box::new(desired.clone()),
                     report,
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(step(&wanted, &after, true), "take s7 [2]");
         for (stage, want) in [
             (SnapshotStage::Running, ""),
-            (SnapshotStage::Done, "report s7 Done"),
+            (SnapshotStage::Done, "name s7, report s7 Done"),
             (SnapshotStage::Sealed, "name s7, report s7 Done"),
             (SnapshotStage::Failed, "report s7 Failed"),
             (SnapshotStage::Cancelled, "report s7 Failed"),

@@ -53,7 +53,7 @@ pub(super) async fn start(
     let installed = installed(context, vmm).await?;
     if let Some(restore) = &desired.restore {
         vmm.epoch_confirmed.send_replace(false);
-        let folder = snapshots::folder(context, restore)?;
+        let folder = snapshots::fetch(context, vmm, restore).await?;
         config.restore = Some(Restore { folder });
         snapshots::restore_disks(context, vmm, desired, restore).await?;
     }

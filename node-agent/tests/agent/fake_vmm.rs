@@ -166,6 +166,7 @@ impl Fake {
             "half-way" => info.snapshot.get_or_insert_default().bytes_done += 50,
             "snapshot-done" => {
                 let snapshot = info.snapshot.get_or_insert_default();
+                std::fs::write(self.folder.lock().unwrap().join("manifest"), "whole").unwrap();
                 snapshot.set_stage(SnapshotStage::Done);
                 (snapshot.bytes_stored, snapshot.paused_us) = (60, 700);
             }

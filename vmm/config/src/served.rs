@@ -4,13 +4,14 @@
 //! Whoever connects first sends the disk's name and a line feed. A sandboxed VMM gets the connection only after that, so it
 //! cannot choose another disk.
 //!
-//! The export has no fixed size and no record at its end. It has three more commands instead, with big-endian numbers:
+//! The export has no fixed size and no record at its end. It has four more commands instead, with big-endian numbers:
 //!
 //! | command | request | reply |
 //! | --- | --- | --- |
 //! | [`ACQUIRE`] | 16 bytes of data: writer generation and epoch | 16 bytes: the highest token; if that is another, the disk is not acquired |
 //! | [`RELEASE`] | | at once; the lock is released afterwards |
 //! | [`GROW`] | the disk's size as the offset | once the storage has at least this size |
+//! | [`SNAPSHOT`] | the number in the snapshot's id as the offset | once the storage has a snapshot of the disk |
 
 use std::fmt;
 use std::fs::File;
@@ -32,6 +33,8 @@ pub const ACQUIRE: u16 = 0x4400;
 pub const RELEASE: u16 = 0x4401;
 /// The type of the NBD request that grows the disk.
 pub const GROW: u16 = 0x4402;
+/// The type of the NBD request that takes a snapshot of the disk.
+pub const SNAPSHOT: u16 = 0x4403;
 /// Length of a fencing token in [`ACQUIRE`], bytes.
 pub const TOKEN_BYTES: u32 = 16;
 

@@ -18,6 +18,7 @@ use crate::snapshot::format::{self, DiskEntry, FORMAT, MEMORY, Manifest, STATE};
 use crate::snapshot::memory_copy::{self, WriteProtection};
 use crate::snapshot::snapshot_file::SnapshotFile;
 use crate::snapshot::stage::Completed;
+use crate::snapshot::storage_snapshots::FrozenDisks;
 use crate::snapshot::task::{SnapshotDisk, Task};
 use crate::snapshot::write_queue::WriteQueue;
 use crate::vm::Vm;
@@ -184,14 +185,14 @@ impl Drop for ObservedDisks<'_> {
 }
 
 /// Captures the instant: saves the state, and from then on no byte of disks and memory changes before it was copied.
-/// The VM is paused for it, and runs again on return.
+/// The VM is paused for it, and runs again while the disks' storage takes its snapshots.
 fn capture<'a>(
     machine: &Machine,
+    task: &Task,
     disk_copies: &'a [Arc<CopyBeforeWrite>],
-    queue: &WriteQueue,
     copier: &memory_copy::EngineChannel,
 ) -> Result<(Saved, ObservedDisks<'a>), ApiError> {
-    let vm = machine.built();
+    let (vm, queue) = (machine.built(), &*task.queue);
     copier.await_protected(queue)?;
     // The pause waits for requests in progress, and a write may first sync all that its disk has not flushed.
     let flusher = Flusher::begin(vm.io_gate(), LimitHolder::Snapshot);
@@ -209,13 +210,17 @@ fn capture<'a>(
         vm.await_drained()?;
         let saved = vm.save()?;
         let observed = ObservedDisks::new(disk_copies);
+        let frozen = FrozenDisks::new(&task.storage_snapshots);
         copier.capture(queue)?;
         drover_failpoints::pause_point("snapshot.paused");
-        Ok((saved, observed))
+        Ok((saved, observed, frozen))
     };
     let captured = capture_state();
     let released = machine.release_after_snapshot(began);
-    captured.and_then(|captured| released.map(|()| captured))
+    let (saved, observed, frozen) = captured?;
+    released?;
+    frozen.take_snapshots(queue)?;
+    Ok((saved, observed))
 }
 
 /// Captures the instant, and copies memory and disks while the VM runs. On return nothing is protected or observed
@@ -237,7 +242,7 @@ fn copy(machine: &Machine, task: &Task, disk_copies: &[Arc<CopyBeforeWrite>]) ->
                 copied
             })
             .map_err(|error| thread_failed(&error))?;
-        let captured = capture(machine, disk_copies, queue, &engine);
+        let captured = capture(machine, task, disk_copies, &engine);
         if let Err(fault) = &captured {
             queue.fail(fault.clone());
         }

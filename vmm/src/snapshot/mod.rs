@@ -16,6 +16,7 @@
 //! | `snapshot_file.rs` | a file that is written in blocks |
 //! | `memory_copy.rs` | copies memory before it changes |
 //! | `copy_before_write.rs` | copies a disk's blocks before they change |
+//! | `storage_snapshots.rs` | disks whose storage takes their snapshot |
 //! | `load.rs` | restores a VM from a snapshot |
 //!
 //! The engine that runs the steps belongs to the machine, which it asks before each ([`crate::machine`]). If the VMM
@@ -28,6 +29,7 @@ pub mod format;
 pub mod load;
 pub mod memory_copy;
 pub mod snapshot_file;
+pub mod storage_snapshots;
 pub mod task;
 pub mod write_queue;
 

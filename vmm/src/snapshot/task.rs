@@ -9,6 +9,7 @@ use drover_vmm_config::DISKS_MAX;
 
 use super::folder::{self, Folder};
 use super::format::is_disk_name;
+use super::storage_snapshots::StorageSnapshot;
 use super::write_queue::WriteQueue;
 use crate::devices::pci::SLOTS;
 use crate::devices::virtio::blk::disk::Disk;
@@ -24,12 +25,13 @@ pub struct Task {
     pub(crate) id: String,
     pub(crate) folder: Folder,
     pub(crate) disks: Vec<SnapshotDisk>,
+    pub(crate) storage_snapshots: Vec<StorageSnapshot>,
     pub(crate) uffd: Uffd,
     /// Shared by its threads; failing it ends the snapshot.
     pub queue: Arc<WriteQueue>,
 }
 
-/// A disk of the snapshot.
+/// A disk that is copied to a file of the snapshot.
 pub(crate) struct SnapshotDisk {
     pub(crate) slot: u32,
     /// Its file's.
@@ -63,7 +65,19 @@ impl Task {
             return Err(invalid("disks", message));
         }
         let mut disks: Vec<SnapshotDisk> = Vec::with_capacity(request.disks.len());
+        let mut storage_snapshots = Vec::new();
         for asked in &request.disks {
+            if asked.path.is_empty() {
+                let number = request
+                    .id
+                    .strip_prefix('s')
+                    .and_then(|digits| digits.parse().ok());
+                let number =
+                    number.ok_or_else(|| invalid("id", format!("id {:?} has no number", request.id)))?;
+                let (slot, disk) = (asked.slot, disk_in(vm, asked.slot)?);
+                storage_snapshots.push(StorageSnapshot { slot, disk, number });
+                continue;
+            }
             let disk_entry = find_disk(vm, folder.path(), asked.slot, &asked.path)?;
             if disks
                 .iter()
@@ -87,6 +101,7 @@ impl Task {
             id: request.id.clone(),
             folder,
             disks,
+            storage_snapshots,
             uffd: uffd?,
             queue: Arc::new(WriteQueue::new()?),
         })
@@ -96,11 +111,13 @@ impl Task {
     pub fn check(&self, vm: &Vm) -> Result<(), ApiError> {
         let manager = &vm.devices().manager;
         let registers = vm.devices().acpi.registers();
-        for disk_entry in &self.disks {
-            let slot = usize::try_from(disk_entry.slot).expect("a slot was checked");
+        let copied = self.disks.iter().map(|one| (one.slot, &one.disk));
+        for (slot, requested) in copied.chain(self.storage_snapshots.iter().map(|one| (one.slot, &one.disk)))
+        {
+            let slot = usize::try_from(slot).expect("a slot was checked");
             let same = manager
                 .disk(slot)
-                .is_some_and(|disk| Arc::ptr_eq(&disk, &disk_entry.disk));
+                .is_some_and(|disk| Arc::ptr_eq(&disk, requested));
             if !same || registers.is_release_requested(slot) {
                 let message = format!("slot {slot} is being given up");
                 return Err(ApiError::new(Code::DeviceBusy, message).field("disks"));
@@ -110,12 +127,16 @@ impl Task {
     }
 }
 
-fn find_disk(vm: &Vm, folder: &Path, slot: u32, path: &str) -> Result<SnapshotDisk, ApiError> {
+fn disk_in(vm: &Vm, slot: u32) -> Result<Arc<Disk>, ApiError> {
     let place = usize::try_from(slot)
         .ok()
         .filter(|slot| (1..SLOTS).contains(slot));
     let disk = place.and_then(|slot| vm.devices().manager.disk(slot));
-    let disk = disk.ok_or_else(|| invalid("disks", format!("slot {slot} has no disk")))?;
+    disk.ok_or_else(|| invalid("disks", format!("slot {slot} has no disk")))
+}
+
+fn find_disk(vm: &Vm, folder: &Path, slot: u32, path: &str) -> Result<SnapshotDisk, ApiError> {
+    let disk = disk_in(vm, slot)?;
     let path = Path::new(path);
     let name = path
         .file_name()

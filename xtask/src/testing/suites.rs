@@ -256,7 +256,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 11,
         paths: &[
             "node-agent/",
             "migration/src/disks/",
@@ -267,6 +267,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("moving_disks::"),
             cluster!("ceph::"),
             cluster!("ceph_fencing::"),
+            cluster!("ceph_snapshots::"),
         ]),
     },
     Suite {

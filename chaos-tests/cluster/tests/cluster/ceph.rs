@@ -6,13 +6,12 @@ use std::time::Instant;
 use drover_chaos_cluster::await_some;
 use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
 use drover_chaos_cluster::process::{find, kill_all};
-use drover_proto::Code;
 use drover_proto::v1::VmState;
 
 use super::volumes::{acknowledged, with_volume};
 use super::*;
 
-const POOL: &str = "ceph1";
+pub(super) const POOL: &str = "ceph1";
 
 /// Runs `ctl` with these words; returns its output, or its error.
 fn ctl(cluster: &Cluster, words: &str) -> Result<String, String> {
@@ -35,7 +34,7 @@ fn add_pool(cluster: &Cluster, ceph: &Ceph, name: &str, rbd_pool: &str, keyring:
 }
 
 /// Waits until all hosts report a problem of the pool with these words; without words, until they offer it.
-fn await_pool(cluster: &Cluster, name: &str, problem: &str) {
+pub(super) fn await_pool(cluster: &Cluster, name: &str, problem: &str) {
     await_some(&format!("all hosts to report {name} with {problem:?}"), || {
         let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
         let fits = |host: &Host| match problem {
@@ -54,7 +53,7 @@ fn await_pool(cluster: &Cluster, name: &str, problem: &str) {
 }
 
 /// Starts a Ceph, and adds [`POOL`] with the empty volume `data`.
-fn with_pool(cluster: &mut Cluster) -> Ceph {
+pub(super) fn with_pool(cluster: &mut Cluster) -> Ceph {
     let ceph = Ceph::start(cluster);
     cluster.use_libraries(ceph.library_path());
     add_pool(cluster, &ceph, POOL, RBD_POOL, &ceph.keyring());
@@ -64,7 +63,7 @@ fn with_pool(cluster: &mut Cluster) -> Ceph {
 }
 
 /// Starts the VM, and returns its console once the guest writes.
-fn boot_on(cluster: &Cluster, volume: &str) -> Console {
+pub(super) fn boot_on(cluster: &Cluster, volume: &str) -> Console {
     cluster
         .client
         .create_vm(&with_volume(VM, volume), true)
@@ -76,7 +75,7 @@ fn boot_on(cluster: &Cluster, volume: &str) -> Console {
 }
 
 /// Waits until the guest has made more writes durable; returns the last.
-fn await_writes(cluster: &Cluster, console: &mut Console) -> u64 {
+pub(super) fn await_writes(cluster: &Cluster, console: &mut Console) -> u64 {
     let before = acknowledged(cluster, console, 1);
     await_some("the guest to write", || {
         let now = acknowledged(cluster, console, 1);
@@ -95,7 +94,7 @@ fn await_new_run(cluster: &Cluster, epoch: u64, durable: u64) -> Console {
     console
 }
 
-fn stop(cluster: &Cluster) {
+pub(super) fn stop(cluster: &Cluster) {
     cluster.client.stop_vm(VM).expect("the VM stops");
     cluster
         .client
@@ -120,8 +119,6 @@ fn a_vm_migrates_and_survives_the_loss_of_its_agent_its_disk_process_and_ceph() 
         "",
         "the source released its lock"
     );
-    let fault = cluster.client.create_snapshot(VM, "s").unwrap_err();
-    assert_eq!(fault.code, Code::SnapshotUnavailable, "{fault}");
 
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
     let disk_processes = |cluster: &Cluster| find("drover-agent", &cluster.data_dir(host));
@@ -295,8 +292,6 @@ fn volumes_are_imported_attached_moved_and_deleted() {
     let (_, epoch) = cluster.await_runs_exactly_once(VM);
     stop(&cluster);
     cluster.client.detach_disk(VM, "copy").unwrap();
-    let refused = ctl(&cluster, "volume export copy copy.qcow2").unwrap_err();
-    assert!(refused.contains("needs a folder pool"), "{refused}");
     for (volume, pool) in [("copy", "default"), ("data", "default"), ("data", POOL)] {
         ctl(&cluster, &format!("volume move {volume} --pool {pool}")).unwrap();
     }
@@ -381,4 +376,9 @@ fn hosts_say_why_they_cannot_use_a_pool() {
     );
     assert!(!format!("{:?}", cluster.client.hosts()).contains(key));
     assert!((0..HOSTS).all(|host| !cluster.agent_said(host, key)));
+
+    // An empty file hides a library that is installed on this machine.
+    std::fs::write(cluster.scratch().join("librbd.so.1"), "").unwrap();
+    cluster.use_libraries(cluster.scratch().into());
+    await_pool(&cluster, POOL, "install librbd1");
 }

@@ -14,6 +14,7 @@ use super::*;
 const BLOCK: usize = 4096;
 const READ: u16 = 0;
 const WRITE: u16 = 1;
+const TRIM: u16 = 4;
 const ACQUIRE: u16 = 0x4400;
 const RELEASE: u16 = 0x4401;
 
@@ -127,4 +128,24 @@ fn a_paused_writer_that_continues_after_a_takeover_changes_nothing() {
     let until: u64 = entry.split_whitespace().nth(1).unwrap()[..4].parse().unwrap();
     let this_year = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (365 * 24 * 3600);
     assert!(until > this_year + 5, "{entry}");
+}
+
+#[test]
+fn a_discard_frees_space() {
+    if !fetch_or_skip() {
+        return;
+    }
+    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+        return;
+    };
+    let ceph = Ceph::start(&cluster);
+    ceph.run(&format!("rbd create --size 16M {RBD_POOL}/disk"));
+    let has_data = || ceph.run(&format!("rados -p {RBD_POOL} ls")).contains("rbd_data");
+    let mut writer = Writer::start(&cluster, &ceph);
+    writer.acquire(1);
+    writer.write(1).unwrap();
+    assert!(has_data());
+    writer.send(TRIM, 4 << 20, &[]);
+    writer.reply(0).unwrap();
+    assert_eq!((writer.read(), has_data()), (0, false));
 }

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use drover_node_agent::Config;
+use drover_node_agent::host::content::Content;
 use drover_node_agent::host::convert::confined::Confinement;
 use drover_node_agent::host::pools::PoolMonitor;
 use drover_node_agent::host::volumes::{self, Files};
@@ -143,7 +144,7 @@ impl Storage for Folders {
     async fn restore_content(
         &self,
         volume: &Volume,
-        source: &Path,
+        source: (&Snapshot, u32),
         creator: &VmmId,
         may_continue: MayContinue,
     ) -> Result<(), ApiError> {
@@ -154,12 +155,17 @@ impl Storage for Folders {
             .await
     }
 
-    async fn open_content(&self, content: &VolumeContent) -> Result<Option<fs::File>, ApiError> {
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError> {
         self.real.open_content(content).await
     }
 
-    fn snapshot_folder(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
-        self.real.snapshot_folder(snapshot)
+    async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: MayContinue,
+    ) -> Result<PathBuf, ApiError> {
+        self.real.fetch_snapshot(snapshot, restore, may_continue).await
     }
 
     async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {

@@ -1,7 +1,7 @@
 //! Adds and removes pools on Ceph. The state has only the paths of the configuration and the keyring: the files are on the
 //! hosts, so no key is in the log, a backup or an answer.
 
-use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest};
+use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest, SnapshotPhase};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
@@ -98,11 +98,20 @@ impl Tx<'_> {
                 volume.name
             ));
         }
+        let snapshots = || self.state.snapshots().filter(|snapshot| snapshot.pool == *name);
+        if let Some(snapshot) = snapshots().find(|snapshot| snapshot.phase() != SnapshotPhase::Deleting) {
+            return in_use(format!(
+                "pool {name} contains snapshot {} of {}; delete it first",
+                snapshot.name, snapshot.vm
+            ));
+        }
         // Without a host that offers the pool, the removal might never end.
         let is_offered = self.state.hosts().any(|host| has_pool(host, name));
-        if is_offered && self.state.removals.values().any(|pool| pool == name) {
+        if is_offered
+            && (self.state.removals.values().any(|pool| pool == name) || snapshots().next().is_some())
+        {
             return in_use(format!(
-                "the data of deleted volumes is still being removed from pool {name}; try again later"
+                "the data of deleted volumes or snapshots is still being removed from pool {name}; try again later"
             ));
         }
         let left = self.state.removals.iter().filter(|(_, pool)| *pool == name);
@@ -110,6 +119,7 @@ impl Tx<'_> {
             .map(|((volume, content), _)| format!("{volume}.{content}"))
             .collect();
         self.state.removals.retain(|_, pool| pool != name);
+        self.state.snapshots.retain(|_, snapshot| snapshot.pool != *name);
         self.state.ceph_pools.remove(name);
         // Otherwise volumes could be created in it until the last host has registered again.
         for spec in self

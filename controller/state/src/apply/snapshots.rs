@@ -619,14 +619,12 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     let host = host_of(vm);
     let without_default = state.host(host).filter(|host| !has_pool(host, POOL_DEFAULT));
     let default = without_default.and_then(crate::local_pools::local_pool);
-    let pool = (writes.first()).map_or(default.unwrap_or(POOL_DEFAULT), |volume| volume.pool.as_str());
-    let mut pools = writes.iter().map(|volume| volume.pool.as_str()).chain([pool]);
-    if let Some(pool) = pools.find(|pool| state.ceph_pools.contains_key(*pool)) {
-        let message = format!(
-            "a snapshot of {name} needs pool {pool}, which is on Ceph: snapshots support only folder pools"
-        );
-        return refused(Code::SnapshotUnavailable, message);
-    }
+    // Only volumes in the snapshot's own pool can have snapshots that copy no data.
+    let on_ceph = writes
+        .iter()
+        .find(|volume| state.ceph_pools.contains_key(&volume.pool));
+    let pool =
+        (on_ceph.or(writes.first())).map_or(default.unwrap_or(POOL_DEFAULT), |volume| volume.pool.as_str());
     if state.host(host).is_some_and(|host| has_pool(host, pool)) {
         return Ok(pool.to_owned());
     }

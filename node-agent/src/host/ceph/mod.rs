@@ -4,9 +4,15 @@
 //! | --- | --- |
 //! | `mod.rs` | the current pools and their status |
 //! | `volumes.rs` | volumes as RBD images |
-//! | `disks.rs` | the processes that serve them to VMMs |
+//! | `images.rs` | reads and creates whole images |
+//! | `snapshots.rs` | snapshots, clones and their removal |
+//! | `staging.rs` | the local files of snapshots |
+//! | `disks.rs` | the processes that serve volumes to VMMs |
 
 pub mod disks;
+mod images;
+mod snapshots;
+pub mod staging;
 mod volumes;
 
 use std::collections::BTreeMap;

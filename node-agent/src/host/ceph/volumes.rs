@@ -7,25 +7,24 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use drover_proto::v1::{self, PoolFile, PoolVolume, Volume};
+use drover_proto::v1::{self, PoolFile, PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 use drover_rbd::{Pool, Settings};
 use drover_vmm_config::served::{DiskName, ServedDisk};
 
+use super::images::{self, ImageContent};
 use crate::config::Config;
-use crate::host::backend::{Backend, Fill, Sink, copy_content};
+use crate::host::backend::{Backend, Fill, RestoreTarget, Sink, copy_content, kept_volumes, restore_by_copy};
+use crate::host::content::Content;
 use crate::host::convert::confined::Confinement;
 use crate::host::volumes::{self, Files, stream};
+use crate::host::{copy, snapshots};
 use crate::vmm_id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The range whose extents are listed at once, bytes; it bounds their memory.
-const EXTENTS_RANGE_BYTES: u64 = 1 << 30;
-/// Pieces of this size are not written if they are zero, bytes.
-const SPARSE_BYTES: usize = 1 << 20;
 
 /// A pool on Ceph.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub struct CephPool {
     pub(super) name: String,
     pub(super) settings: Settings,
     /// Begins the names of this cluster's images.
-    prefix: String,
+    pub(super) prefix: String,
 }
 
 impl CephPool {
@@ -63,7 +62,7 @@ impl CephPool {
         format!("{}{volume}.{content_id}", self.prefix)
     }
 
-    fn connect(&self) -> io::Result<Pool> {
+    pub(super) fn connect(&self) -> io::Result<Pool> {
         Pool::connect(&self.settings, Some(REQUEST_TIMEOUT))
     }
 
@@ -97,14 +96,40 @@ impl CephPool {
         move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
     }
 
-    /// Removes the incomplete copies of an image, of all hosts. Those that are being written cannot be removed.
-    fn remove_parts(pool: &Pool, image: &str) -> io::Result<()> {
-        let prefix = format!("{image}.part-");
-        let parts = pool
-            .images()?
-            .into_iter()
-            .filter(|name| name.starts_with(&prefix));
-        parts.map(|part| pool.remove(&part)).fold(Ok(()), Result::and)
+    fn snapshot_error(&self, id: &str, code: Code) -> impl Fn(io::Error) -> ApiError {
+        let subject = format!("snapshot {id} in pool {}", self.name);
+        move |error| ApiError::new(code, format!("{subject}: {error}"))
+    }
+
+    /// The error for a snapshot that cannot be read.
+    fn unreadable(&self, id: &str, error: io::Error) -> ApiError {
+        match error.kind() {
+            ErrorKind::Interrupted => volumes::not_desired(),
+            ErrorKind::NotFound => self.snapshot_error(id, Code::SnapshotDamaged)(error),
+            _ => self.snapshot_error(id, Code::DiskUnusable)(error),
+        }
+    }
+
+    /// Opens a volume that has no writer; `None` if it was never used.
+    fn open_volume(&self, volume: &Volume) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let (name, failed) = (
+            self.image(&volume.name, volume.content_id),
+            self.unusable(&volume.name),
+        );
+        let pool = self.connect().map_err(&failed)?;
+        let writable = pool.open(&name, true).map_err(&failed)?;
+        let owner = writable.map_or(Ok(None), |image| drover_rbd::remaining_owner(&image));
+        if let Some(owner) = owner.map_err(&failed)? {
+            let message = format!(
+                "volume {} is still locked by the Ceph client {owner}; if its host was lost, start and stop the VM once",
+                volume.name
+            );
+            return Err(ApiError::new(Code::DiskLocked, message));
+        }
+        match ImageContent::open(pool, &[(&name, None)]).map_err(&failed)? {
+            None if was_used(volume) => Err(failed(missing(&name))),
+            content => Ok(content),
+        }
     }
 
     fn list_volumes(&self) -> io::Result<Vec<PoolVolume>> {
@@ -156,7 +181,10 @@ impl Backend for CephPool {
 
     fn list(&self, _: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
         let failed = |error| ApiError::new(Code::Internal, format!("pool {name}: {error}"));
-        Ok((self.list_volumes().map_err(failed)?, 0))
+        Ok((
+            self.list_volumes().map_err(failed)?,
+            self.last_snapshot().map_err(failed)?,
+        ))
     }
 
     fn files(
@@ -250,37 +278,12 @@ impl Backend for CephPool {
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
-        let (name, failed) = (
-            self.image(&volume.name, volume.content_id),
-            self.unusable(&volume.name),
-        );
-        let pool = self.connect().map_err(&failed)?;
-        let Some(image) = pool.open(&name, false).map_err(&failed)? else {
-            return if was_used(volume) {
-                Err(failed(missing(&name)))
-            } else {
-                Ok(())
-            };
+        let Some(mut content) = self.open_volume(volume)? else {
+            return Ok(());
         };
-        let writable = pool.open(&name, true).map_err(&failed)?;
-        let owner = writable.map_or(Ok(None), |image| image.lock_owner());
-        if let Some(owner) = owner.map_err(&failed)? {
-            let message = format!(
-                "volume {} is still locked by the Ceph client {owner}; if its host was lost, start and stop the VM once",
-                volume.name
-            );
-            return Err(ApiError::new(Code::DiskLocked, message));
-        }
-        let read = || {
-            let bytes = image.bytes()?.min(volume.size_bytes);
-            for start in (0..bytes).step_by(EXTENTS_RANGE_BYTES as usize) {
-                for extent in image.extents(start..bytes.min(start + EXTENTS_RANGE_BYTES))? {
-                    stream::read_range(extent, |out, at| image.read(out, at), sink)?;
-                }
-            }
-            Ok(())
-        };
-        read().map_err(&failed)
+        content
+            .read_all(volume.size_bytes, sink)
+            .map_err(self.unusable(&volume.name))
     }
 
     fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
@@ -288,47 +291,88 @@ impl Backend for CephPool {
             self.image(&volume.name, volume.content_id),
             self.unusable(&volume.name),
         );
-        let pool = self.connect().map_err(&failed)?;
-        let mut copied = Ok(());
-        if pool.open(&name, false).map_err(&failed)?.is_none() {
-            // The part of a killed agent cannot be removed for 30 s, so each attempt has its own.
-            let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let part = format!("{name}.part-{}-{}", config.name, since.as_millis());
-            pool.create(&part, volume.size_bytes).map_err(&failed)?;
-            let image = pool
-                .open(&part, true)
-                .and_then(|image| image.ok_or(ErrorKind::NotFound.into()));
-            copied = image.map_err(&failed).and_then(|image| {
-                fill(&|data, at| {
-                    let pieces = data.chunks(SPARSE_BYTES).zip((at..).step_by(SPARSE_BYTES));
-                    let mut pieces = pieces.filter(|(piece, _)| piece.iter().any(|byte| *byte != 0));
-                    pieces.try_for_each(|(piece, at)| image.write(piece, at))
+        let (pool, mut fault) = (self.connect().map_err(&failed)?, None);
+        let created = images::create_once(&pool, &name, &config.name, |part| {
+            images::write(&pool, part, volume.size_bytes, |sink| {
+                fill(sink).map_err(|error| {
+                    fault = Some(error);
+                    copy::stopped()
                 })
-            });
-            copied = copied.and_then(|()| match pool.rename(&part, &name) {
-                // Another host was faster, and its copy is just as good.
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-                renamed => renamed.map_err(&failed),
-            });
-        }
-        if let Err(error) = Self::remove_parts(&pool, &name) {
-            tracing::warn!(
-                image = name,
-                "an incomplete copy stays until the volume is deleted: {error}"
-            );
-        }
-        copied
+            })
+        });
+        created.map_err(|error| fault.unwrap_or_else(|| failed(error)))
     }
 
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
         let image = self.image(volume, content_id);
         let remove = || {
             let pool = self.connect()?;
-            Self::remove_parts(&pool, &image)?;
-            pool.remove(&image)?;
+            images::remove_parts(&pool, &image)?;
+            self.remove_image(&pool, &image)?;
             drover_rbd::remove_token(&pool, &image)
         };
         remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))
+    }
+
+    fn open_content(
+        &self,
+        _: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let volume = content.volume.clone().unwrap_or_default();
+        match content.snapshot.as_str() {
+            "" => self.open_volume(&volume),
+            id => self
+                .open_disk(id, content.slot, &volume)
+                .map(Some)
+                .map_err(|error| self.unreadable(id, error)),
+        }
+    }
+
+    fn takes_snapshots(&self) -> bool {
+        true
+    }
+
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        self.stage(config, snapshot)
+            .map_err(self.snapshot_error(&snapshot.id, Code::SnapshotFailed))
+    }
+
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        snapshots::name_manifest(&config.data_dir, &config.cluster_id, id)
+            .and_then(|()| self.upload(config, id))
+            .map_err(self.snapshot_error(id, Code::SnapshotFailed))
+    }
+
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError> {
+        self.download(config, snapshot, restore, may_continue)
+            .map_err(|error| self.unreadable(&snapshot.id, error))
+    }
+
+    fn restore_content(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        // A restored volume is in the pool that it was in.
+        let Some((_, then)) = kept_volumes(snapshot).find(|(kept, _)| *kept == slot) else {
+            return restore_by_copy(config, (self, snapshot, slot), target, may_continue);
+        };
+        self.clone_volume(config, (&snapshot.id, then), target.volume, may_continue)
+            .map_err(|error| self.unreadable(&snapshot.id, error))
+    }
+
+    fn remove_snapshot(&self, _: &Config, id: &str) -> Result<(), ApiError> {
+        self.remove_index(id)
+            .map_err(self.snapshot_error(id, Code::Internal))
     }
 }
 

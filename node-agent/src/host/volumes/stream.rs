@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use drover_proto::ApiError;
@@ -11,42 +10,17 @@ use drover_proto::v1::Volume;
 
 use super::{content_exists, create, data_file, moves, open_content, path, remove_temp_files, unusable};
 use crate::host::backend::{Fill, Sink};
+use crate::host::content::Content;
 use crate::host::copy;
-
-/// Length of a piece, bytes: one object of an RBD image.
-pub const PIECE_BYTES: u64 = 4 << 20;
 
 /// Gives the volume's data to `sink`.
 pub fn read_content(pool: &Path, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
-    let Some(file) = open_content(pool, volume)? else {
+    let Some(mut file) = open_content(pool, volume)? else {
         return Ok(());
     };
     moves::check_no_writer(&file, pool, volume)?;
-    let read = || {
-        let (bytes, mut next) = (file.metadata()?.len(), 0);
-        while let Some((start, end)) = copy::next_data(&file, next, bytes)? {
-            read_range(start..end, |out, at| file.read_exact_at(out, at), sink)?;
-            next = end;
-        }
-        Ok(())
-    };
-    read().map_err(|error: io::Error| {
-        unusable(volume, &path(pool, volume), &format!("cannot be copied: {error}"))
-    })
-}
-
-/// Gives a range to `sink`, piece by piece.
-pub fn read_range(
-    range: std::ops::Range<u64>,
-    read: impl Fn(&mut [u8], u64) -> io::Result<()>,
-    sink: Sink<'_>,
-) -> io::Result<()> {
-    for at in range.clone().step_by(PIECE_BYTES as usize) {
-        let mut piece = vec![0; (range.end - at).min(PIECE_BYTES) as usize];
-        read(&mut piece, at)?;
-        sink(&piece, at)?;
-    }
-    Ok(())
+    file.read_all(u64::MAX, sink)
+        .map_err(|error| unusable(volume, &path(pool, volume), &format!("cannot be copied: {error}")))
 }
 
 /// Creates the volume's file from the data of `fill`, unless it exists.

@@ -41,6 +41,10 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     }
     /// Called when the disk is to grow to `bytes`, for storage that is not grown by the agent. Does not block.
     fn grow(&self, _bytes: u64) {}
+    /// See `Disk::take_snapshot`.
+    fn take_snapshot(&self, _number: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Reads exactly `out.len()` bytes.
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
     /// Writes all of `data`.

@@ -149,6 +149,21 @@ impl Disk {
         self.held_requests.execute(permit, can_repeat, attempt)
     }
 
+    /// Waits while the disk is frozen; [`Self::execute`] does so itself.
+    pub(super) fn await_thaw(&self, permit: &IoPermit<'_>) -> Result<(), RequestError> {
+        self.held_requests.await_thaw(permit)
+    }
+
+    /// Sets whether the guest's changes wait. No request may be in progress when the disk is frozen.
+    pub fn set_frozen(&self, frozen: bool) {
+        self.held_requests.set_frozen(frozen);
+    }
+
+    /// Makes its storage keep the current content for the snapshot with this number. Has a time limit.
+    pub fn take_snapshot(&self, number: u64) -> io::Result<()> {
+        self.backend.take_snapshot(number)
+    }
+
     /// Why its guest waits or may have lost writes, and the status of the connection, if it has one.
     pub fn connection_status(&self) -> ConnectionStatus {
         let mut status = self.backend.connection_status();

@@ -7,8 +7,11 @@
 //! When the VM is paused, held requests go back to their queue: so they delay no switchover and no snapshot, and are
 //! repeated when the VM runs again, here or on another host. They also go back where waiting would keep a worker from
 //! serving other requests, and are served beside it.
+//!
+//! Changes are held in the same way while the disk is frozen, for a snapshot by its storage.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -39,6 +42,7 @@ pub struct HeldRequests {
     state: Mutex<State>,
     changed: Condvar,
     changed_event: OnceLock<EventFd>,
+    frozen: AtomicBool,
 }
 
 /// Counts a request as held until it is dropped.
@@ -76,6 +80,7 @@ impl HeldRequests {
         can_repeat: impl Fn(&io::Error) -> bool,
         mut attempt: impl FnMut() -> Result<T, RequestError>,
     ) -> Result<T, RequestError> {
+        self.await_thaw(permit)?;
         let mut held = None;
         loop {
             match attempt() {
@@ -91,6 +96,25 @@ impl HeldRequests {
                 result => return result,
             }
         }
+    }
+
+    /// Sets whether changes wait. None may be in progress when the disk is frozen.
+    pub fn set_frozen(&self, frozen: bool) {
+        self.frozen.store(frozen, Ordering::SeqCst);
+    }
+
+    /// Waits while the disk is frozen.
+    pub fn await_thaw(&self, permit: &IoPermit<'_>) -> Result<(), RequestError> {
+        while self.frozen.load(Ordering::SeqCst) {
+            if permit.leads() {
+                return Err(RequestError::Postponed);
+            }
+            std::thread::sleep(PAUSE_CHECK_INTERVAL);
+            if !permit.may_continue() {
+                return Err(RequestError::Postponed);
+            }
+        }
+        Ok(())
     }
 
     fn hold(&self, error: &io::Error) -> Held<'_> {
@@ -206,6 +230,23 @@ mod tests {
         let postponed = held.execute(&permit, |_| true, attempt);
         assert!(matches!(postponed, Err(RequestError::Postponed)));
         assert_eq!(held.status(), "");
+    }
+
+    #[test]
+    fn a_frozen_disk_executes_no_change_and_delays_no_pause() {
+        let (held, gate, attempts) = (HeldRequests::default(), IoGate::default(), AtomicU32::new(0));
+        let attempt = || Ok(attempts.fetch_add(1, Ordering::SeqCst));
+        gate.open(u64::MAX).unwrap();
+        held.set_frozen(true);
+        let permit = gate.begin().unwrap();
+        gate.close(false);
+        assert!(matches!(
+            held.execute(&permit, |_| true, attempt),
+            Err(RequestError::Postponed)
+        ));
+        gate.open(u64::MAX).unwrap();
+        held.set_frozen(false);
+        assert!(matches!(held.execute(&permit, |_| true, attempt), Ok(0)));
     }
 
     #[test]

@@ -70,8 +70,10 @@ pub fn serve(
         }),
         FLUSH => disk.flush().map(|()| 0).map_err(RequestError::from),
         GET_ID => get_id(disk, &mut writable, room),
-        // Not held: it is only a hint, and may be what makes space.
-        DISCARD => zero(disk, &mut readable, true, driver_flushes),
+        // Not held for space: it is only a hint, and may be what makes space.
+        DISCARD => disk
+            .await_thaw(permit)
+            .and_then(|()| zero(disk, &mut readable, true, driver_flushes)),
         WRITE_ZEROES => disk.execute(permit, || {
             zero(disk, &mut readable.clone(), false, driver_flushes)
         }),

@@ -52,6 +52,8 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the release of a served disk, whose server answers without asking its storage.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time limit for a snapshot of a served disk, for which its guest's writes wait.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for each reply while probing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most bytes of one request: longer ones are split.
@@ -293,6 +295,21 @@ impl Backend for NbdDisk {
         {
             session.bytes.fetch_max(bytes, Ordering::SeqCst);
         }
+    }
+
+    fn take_snapshot(&self, number: u64) -> io::Result<()> {
+        let session = self.session()?;
+        if !self.export.is_served() {
+            return Err(ErrorKind::Unsupported.into());
+        }
+        if !session.ownership.is_owned() {
+            return Err(io::Error::other("the VM's lease has ended"));
+        }
+        let until = Instant::now() + SNAPSHOT_TIMEOUT;
+        session
+            .client
+            .call(Command::Snapshot { number }, &[], Some(until))
+            .map(drop)
     }
 
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {

@@ -3,7 +3,7 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
-use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
 
 /// Begins the server's greeting.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -74,6 +74,8 @@ pub enum Command {
     Release,
     /// Grows a served disk.
     Grow { bytes: u64 },
+    /// Takes a snapshot of a served disk.
+    Snapshot { number: u64 },
 }
 
 impl Command {
@@ -95,6 +97,7 @@ impl Command {
             Self::Acquire => (ACQUIRE, 0, 0, TOKEN_BYTES),
             Self::Release => (RELEASE, 0, 0, 0),
             Self::Grow { bytes } => (GROW, 0, bytes, 0),
+            Self::Snapshot { number } => (SNAPSHOT, 0, number, 0),
             Self::Flush => (3, 0, 0, 0),
             Self::Trim { at, len } => (4, 0, at, len),
             Self::Zero { at, len, may_unmap } => (6, if may_unmap { 0 } else { NO_HOLE }, at, len),
