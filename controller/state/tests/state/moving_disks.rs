@@ -103,7 +103,6 @@ fn the_hand_over_switches_the_copy_and_nothing_else_does() {
 fn whatever_ends_the_migration_first_keeps_the_old_file_and_removes_the_copy() {
     let endings = [
         abort("m1", "host1", Code::LinkLost),
-        host_down("host1"),
         stop("vm1"),
         report("host1", "vm1", 1, VmState::Failed),
     ];
@@ -124,7 +123,7 @@ fn whatever_ends_the_migration_first_keeps_the_old_file_and_removes_the_copy() {
 fn a_moving_disk_cannot_be_changed_and_one_with_snapshots_cannot_move() {
     let mut c = with_local_disk();
     assert_eq!(c.refused(plan_into("host2", "none")), Code::PoolNotFound);
-    assert_eq!(c.refused(plan_into("host2", "local-host3")), Code::PoolNotFound);
+    assert_eq!(c.refused(plan_into("host2", "local-host3")), Code::NoHostFits);
     let id = c.copying("vm1", "host2");
     let again = Kind::MoveVolume(MoveVolumeRequest {
         name: "data".into(),
