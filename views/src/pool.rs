@@ -48,7 +48,8 @@ impl ClusterPoolView {
                 if !status.problem.is_empty() {
                     pool.hosts.retain(|name| *name != spec.name);
                     pool.unusable_hosts.push(spec.name.clone());
-                } else if pool.free_bytes.is_none_or(|free| status.free_bytes < free) {
+                } else if status.size_bytes > 0 && pool.free_bytes.is_none_or(|free| status.free_bytes < free)
+                {
                     (pool.size_bytes, pool.free_bytes) = (Some(status.size_bytes), Some(status.free_bytes));
                 }
             }

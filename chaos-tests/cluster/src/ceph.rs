@@ -19,7 +19,8 @@ pub const RBD_POOL: &str = "vms";
 /// The user for hosts, with only the rights that Ceph recommends for RBD.
 pub const USER: &str = "drover";
 /// Unpacked even if they are installed, so that all are of one version and in one place.
-const PACKAGES: [&str; 8] = [
+const PACKAGES: [&str; 9] = [
+    "ceph-mgr",
     "ceph-mon",
     "ceph-osd",
     "ceph-base",
@@ -53,14 +54,14 @@ pub fn fetch_or_skip() -> bool {
 fn unpack() -> PathBuf {
     let choose = || {
         let mut packages = PACKAGES.map(str::to_owned).to_vec();
-        for package in ["ceph-mon", "ceph-osd", "ceph-common"] {
+        for package in ["ceph-mon", "ceph-osd", "ceph-mgr", "ceph-common"] {
             packages.extend(missing_for(package)?);
         }
         packages.sort();
         packages.dedup();
         Ok(packages)
     };
-    let root = cache_dir().and_then(|cache| unpacked(&cache, "ceph", choose));
+    let root = cache_dir().and_then(|cache| unpacked(&cache, "ceph-daemons", choose));
     root.expect("Ceph's packages can be unpacked")
 }
 
@@ -79,6 +80,7 @@ impl Ceph {
         ceph.add_key("keyring", &["-C"], "mon.", ["allow *", "allow *"]);
         ceph.add_key("keyring", &[], "client.admin", ["allow *", "allow *"]);
         ceph.add_key("keyring", &[], "osd.0", ["allow profile osd", "allow *"]);
+        ceph.add_key("keyring", &[], "mgr.a", ["allow profile mgr", "allow *"]);
         for (file, options) in [("user.keyring", ["-C"]), ("wrong.keyring", ["-C"])] {
             ceph.add_key(
                 file,
@@ -99,6 +101,11 @@ impl Ceph {
         ceph.run(&format!("ceph osd pool create {RBD_POOL} 8"));
         ceph.run(&format!("rbd pool init {RBD_POOL}"));
         ceph
+    }
+
+    /// Starts the manager, without which Ceph does not know its free space.
+    pub fn start_manager(&mut self, cluster: &Cluster) {
+        self.start_daemon(cluster, "ceph-mgr", "a");
     }
 
     fn conf_text(&self) -> String {
@@ -126,6 +133,10 @@ auth allow insecure global id reclaim = false
 [mon]
 mon data = {folder}/mon
 public addr = v2:{HUB_IP}:3300
+[mgr]
+mgr data = {folder}
+mgr module path = {folder}/osd
+public addr = {HUB_IP}
 [osd]
 osd data = {folder}/osd
 public addr = {HUB_IP}

@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 mod snapshots;
+mod space;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::fs::File;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::snapshots::Reader;
 use crate::fencing::{self, BLOCKLIST_DURATION};
-use crate::library::{ClusterStat, Functions, Handle, Watcher, functions};
+use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
 /// Time limit for reaching a monitor, seconds: shorter than that of the VMM's handshake, so that it learns the reason.
 const CONNECT_TIMEOUT_S: &str = "4";
@@ -129,6 +130,11 @@ impl Pool {
         check(unsafe { (ceph.rados_ioctx_create)(pool.cluster, name.as_ptr(), &mut pool.io) }).map_err(
             |error| io::Error::other(format!("Ceph pool {rbd_pool}: {error}; see `ceph osd pool ls`")),
         )?;
+        if timeout.is_some() {
+            // Otherwise requests to a full pool wait, even those that remove data.
+            // SAFETY: the handle is valid.
+            unsafe { (ceph.rados_set_pool_full_try)(pool.io) };
+        }
         Ok(pool)
     }
 
@@ -146,6 +152,7 @@ impl Pool {
             ("rbd_move_parent_to_trash_on_remove", "false"),
             // A write is durable when it is answered, and no host reads stale data after a migration.
             ("rbd_cache", "false"),
+            ("rbd_plugins", ""),
             (
                 "rbd_blocklist_on_break_lock",
                 if seeded_bug("no-blocklist") {
@@ -172,36 +179,14 @@ impl Pool {
         Ok(())
     }
 
-    /// The size and the free space of the whole Ceph cluster, in bytes before replication.
-    pub fn space(&self) -> io::Result<(u64, u64)> {
-        let mut stat = ClusterStat::default();
-        // SAFETY: the handle is valid, and `stat` has the C layout.
-        check(unsafe { (self.ceph.rados_cluster_stat)(self.cluster, &mut stat) })?;
-        Ok((stat.kb.saturating_mul(1024), stat.kb_avail.saturating_mul(1024)))
-    }
-
     /// Makes the OSDs refuse the client at `address` for this long, and waits for the map that says so.
     pub(crate) fn blocklist(&self, address: &str, duration: Duration) -> io::Result<()> {
         let command = serde_json::json!({
             "prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": duration.as_secs_f64(),
         });
-        let command = CString::new(command.to_string())?;
-        let (text, length) = (null_mut(), null_mut());
-        // SAFETY: one terminated command; the input is empty, and null pointers discard the output.
-        unsafe {
-            check((self.ceph.rados_mon_command)(
-                self.cluster,
-                &command.as_ptr(),
-                1,
-                c"".as_ptr(),
-                0,
-                text,
-                length,
-                text,
-                length,
-            ))?;
-            check((self.ceph.rados_wait_for_latest_osdmap)(self.cluster)).map(drop)
-        }
+        self.command(&command)?;
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.ceph.rados_wait_for_latest_osdmap)(self.cluster) }).map(drop)
     }
 
     /// The value of an object; `None` if it does not exist.
@@ -401,6 +386,11 @@ impl Image<'_> {
 
     /// The parts of `range` that may contain data, sorted.
     pub fn extents(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        self.differences(range, false)
+    }
+
+    /// `whole_objects` is much faster, but relies on the object map.
+    fn differences(&self, range: Range<u64>, whole_objects: bool) -> io::Result<Vec<Range<u64>>> {
         extern "C" fn collect(at: u64, len: usize, exists: c_int, extents: *mut c_void) -> c_int {
             if exists != 0 {
                 // SAFETY: it is the vector below, and librbd calls this on the calling thread.
@@ -412,10 +402,57 @@ impl Image<'_> {
         let (len, argument) = (range.end - range.start, (&raw mut extents).cast());
         // SAFETY: the vector outlives the call.
         check(unsafe {
-            (self.pool.ceph.rbd_diff_iterate2)(self.handle, null(), range.start, len, 1, 0, collect, argument)
+            (self.pool.ceph.rbd_diff_iterate2)(
+                self.handle,
+                null(),
+                range.start,
+                len,
+                1,
+                whole_objects.into(),
+                collect,
+                argument,
+            )
         })?;
         extents.sort_by_key(|extent| extent.start);
         Ok(extents)
+    }
+
+    /// Fails if the settings of the Ceph pool or of the image turn a cache on again; nothing here would flush it.
+    pub(crate) fn check_uncached(&self) -> io::Result<()> {
+        let (ceph, mut count) = (self.pool.ceph, 0);
+        let empty = ConfigOption {
+            name: null(),
+            value: null(),
+            source: 0,
+        };
+        let options: Vec<(String, String)> = loop {
+            let mut options = vec![empty; check(count)?];
+            // SAFETY: there is room for `count` options, whose strings are terminated until they are freed.
+            unsafe {
+                let result = (ceph.rbd_config_image_list)(self.handle, options.as_mut_ptr(), &mut count);
+                // Otherwise `count` is the needed number now.
+                if result != -libc::ERANGE {
+                    check(result)?;
+                    let count = check(count)?.min(options.len());
+                    let texts = options[..count]
+                        .iter()
+                        .map(|option| (text(option.name), text(option.value)))
+                        .collect();
+                    (ceph.rbd_config_image_list_cleanup)(options.as_mut_ptr(), count as c_int);
+                    break texts;
+                }
+            }
+        };
+        let is_cache = |(name, value): &&(String, String)| match name.as_str() {
+            "rbd_cache" => !matches!(value.as_str(), "false" | "0"),
+            "rbd_plugins" => !value.is_empty(),
+            _ => false,
+        };
+        options.iter().find(is_cache).map_or(Ok(()), |(name, _)| {
+            Err(io::Error::other(format!(
+                "Ceph's option {name} is set for the pool or the image, and its cache could lose writes; remove it by `rbd config`"
+            )))
+        })
     }
 
     /// The address of the client that has the lock. The image must be open for writing.

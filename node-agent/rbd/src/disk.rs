@@ -51,9 +51,10 @@ impl<'a> Disk<'a> {
         }
     }
 
-    pub fn read(&self, out: &mut [u8], at: u64) -> io::Result<()> {
+    /// Runs `read`, which must not change the image.
+    pub fn read<T>(&self, read: impl FnOnce(&Image<'_>) -> io::Result<T>) -> io::Result<T> {
         let _owned = self.owned.read().expect(NOT_POISONED);
-        self.image.read(out, at)
+        read(&self.image)
     }
 
     /// Runs `change` if the disk is acquired. Otherwise librbd would take the lock by itself, without fencing.

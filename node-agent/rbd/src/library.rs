@@ -17,14 +17,13 @@ type Text = *const c_char;
 type Progress = extern "C" fn(u64, u64, *mut c_void) -> c_int;
 type Extent = extern "C" fn(u64, usize, c_int, *mut c_void) -> c_int;
 
-/// `rados_cluster_stat_t`
+/// `rbd_config_option_t`
 #[repr(C)]
-#[derive(Default)]
-pub struct ClusterStat {
-    pub kb: u64,
-    pub kb_used: u64,
-    pub kb_avail: u64,
-    pub num_objects: u64,
+#[derive(Clone, Copy)]
+pub struct ConfigOption {
+    pub name: Text,
+    pub value: Text,
+    pub source: c_int,
 }
 
 /// `rbd_snap_info_t`
@@ -69,11 +68,12 @@ functions! {
     rados_conf_set(Handle, Text, Text) -> c_int;
     rados_connect(Handle) -> c_int;
     rados_shutdown(Handle);
-    rados_cluster_stat(Handle, *mut ClusterStat) -> c_int;
+    rados_buffer_free(*mut c_char);
     rados_mon_command(Handle, *const Text, usize, Text, usize, *mut *mut c_char, *mut usize, *mut *mut c_char, *mut usize) -> c_int;
     rados_wait_for_latest_osdmap(Handle) -> c_int;
     rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
     rados_ioctx_destroy(Handle);
+    rados_set_pool_full_try(Handle);
     rados_getxattr(Handle, Text, Text, *mut c_char, usize) -> c_int;
     rados_remove(Handle, Text) -> c_int;
     rados_create_write_op() -> Handle;
@@ -89,6 +89,8 @@ functions! {
     rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
     rbd_open_read_only(Handle, Text, *mut Handle, Text) -> c_int;
     rbd_close(Handle) -> c_int;
+    rbd_config_image_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
+    rbd_config_image_list_cleanup(*mut ConfigOption, c_int);
     rbd_get_size(Handle, *mut u64) -> c_int;
     rbd_resize2(Handle, u64, bool, Progress, *mut c_void) -> c_int;
     rbd_read(Handle, u64, usize, *mut c_char) -> isize;

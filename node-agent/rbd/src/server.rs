@@ -18,7 +18,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, Figure, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
@@ -80,6 +80,7 @@ impl Request {
         let is_valid = match kind {
             READ | WRITE => len <= PAYLOAD_BYTES_MAX,
             ACQUIRE => len == TOKEN_BYTES,
+            _ if Figure::of(kind).is_some() => true,
             _ => matches!(kind, DISCONNECT | TRIM | WRITE_ZEROES | RELEASE | GROW | SNAPSHOT),
         };
         if magic != REQUEST || !is_valid || at.saturating_add(len.into()) > EXPORT_BYTES {
@@ -149,7 +150,7 @@ impl Server<'_> {
             };
             let queue = match request.kind {
                 DISCONNECT => return Ok(()),
-                READ => work,
+                kind if kind == READ || Figure::of(kind).is_some() => work,
                 _ if !self.writable => return Err(protocol_error()),
                 RELEASE => self.reply(request.cookie, 0, &[]).map(|()| control)?,
                 ACQUIRE => control,
@@ -184,13 +185,21 @@ impl Server<'_> {
                     )
                 });
             }
-            READ => self.disk.read(&mut out, at),
+            READ => self.disk.read(|image| image.read(&mut out, at)),
             WRITE => self.disk.change(|image| image.write(data, at)),
             TRIM => self.disk.change(|image| image.discard(at, len)),
             WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
             GROW => self.disk.change(|image| image.grow(at)),
             SNAPSHOT => self.disk.change(|image| image.create_snapshot(&format!("s{at}"))),
-            _ => return Err(protocol_error()),
+            _ => {
+                let figure = Figure::of(kind).ok_or_else(protocol_error)?;
+                let measured = self.disk.read(|image| match figure {
+                    Figure::HoleLength => image.hole_length(at),
+                    Figure::UsedBytes => image.used_bytes(),
+                    Figure::FreeBytes => Ok(image.pool.space()?.map_or(u64::MAX, |(_, free)| free)),
+                });
+                measured.map(|bytes| out.extend(bytes.to_be_bytes()))
+            }
         };
         match done {
             Ok(()) => self.reply(cookie, 0, &out),
@@ -257,7 +266,8 @@ pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: boo
     let missing = || io::Error::other(format!("the RBD image {name} does not exist"));
     let image = pool
         .open(name, writable)
-        .and_then(|image| image.ok_or_else(missing));
+        .and_then(|image| image.ok_or_else(missing))
+        .and_then(|image| image.check_uncached().map(|()| image));
     let disk = Disk::new(image.map_err(refuse)?, name);
     let flags = EXPORT_FLAGS | if writable { 0 } else { FLAG_READ_ONLY };
     let info = [&[0, 0], &EXPORT_BYTES.to_be_bytes()[..], &flags.to_be_bytes()].concat();

@@ -2,6 +2,7 @@
 //! storage.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
@@ -54,6 +55,12 @@ pub trait Backend: Send + Sync {
         confinement: Confinement,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError>;
+
+    /// The free space, if it is known.
+    fn free_bytes(&self) -> Option<u64>;
+
+    /// The space that the volume's content takes, if it is known.
+    fn used_bytes(&self, volume: &Volume) -> Option<u64>;
 
     /// Reads the data of a volume that has no writer.
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError>;
@@ -238,6 +245,16 @@ impl Backend for Pool {
             config.images_dir.join(&volume.image),
         );
         volumes::import_image(folder, volume, &image, (&config.name, confinement), may_continue)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let space = rustix::fs::statvfs(self.claim(Code::DiskUnusable).ok()?).ok()?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        let file = volumes::path(self.claim(Code::DiskUnusable).ok()?, volume);
+        Some(file.metadata().ok()?.blocks().saturating_mul(512))
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {

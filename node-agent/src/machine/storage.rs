@@ -236,7 +236,13 @@ impl Storage for LinuxStorage {
         let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
         blocking(move || {
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
-                let read = |sink: backend::Sink<'_>| from.read_content(&volume, sink);
+                // Only if the copy does not exist yet.
+                let read = |sink: backend::Sink<'_>| {
+                    if let Some((free, needed)) = to.free_bytes().zip(from.used_bytes(&volume)) {
+                        drover_proto::check_free_space(&format!("pool {}", target.pool), free, needed)?;
+                    }
+                    from.read_content(&volume, sink)
+                };
                 return backend::copy_content(&config, &read, (&*to, &target), &*may_continue);
             };
             let source = (from.claim(Code::DiskUnusable)?, &volume);

@@ -4,7 +4,7 @@
 //! Whoever connects first sends the disk's name and a line feed. A sandboxed VMM gets the connection only after that, so it
 //! cannot choose another disk.
 //!
-//! The export has no fixed size and no record at its end. It has four more commands instead, with big-endian numbers:
+//! The export has no fixed size and no record at its end. It has more commands instead, with big-endian numbers:
 //!
 //! | command | request | reply |
 //! | --- | --- | --- |
@@ -12,6 +12,7 @@
 //! | [`RELEASE`] | | at once; the lock is released afterwards |
 //! | [`GROW`] | the disk's size as the offset | once the storage has at least this size |
 //! | [`SNAPSHOT`] | the number in the snapshot's id as the offset | once the storage has a snapshot of the disk |
+//! | each [`Figure`] | an offset | 8 bytes: the figure |
 
 use std::fmt;
 use std::fs::File;
@@ -37,6 +38,26 @@ pub const GROW: u16 = 0x4402;
 pub const SNAPSHOT: u16 = 0x4403;
 /// Length of a fencing token in [`ACQUIRE`], bytes.
 pub const TOKEN_BYTES: u32 = 16;
+
+/// What can be measured of a served disk, in bytes, with the type of the NBD request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Figure {
+    /// How much from the offset on is known to be zero.
+    HoleLength = 0x4410,
+    /// At least its size without holes.
+    UsedBytes,
+    /// The space that is left for it; `u64::MAX` if that is unknown.
+    FreeBytes,
+}
+
+impl Figure {
+    /// The figure that a request of this type asks for.
+    pub fn of(kind: u16) -> Option<Self> {
+        [Self::HoleLength, Self::UsedBytes, Self::FreeBytes]
+            .into_iter()
+            .find(|figure| *figure as u16 == kind)
+    }
+}
 
 /// The name of a served disk: `POOL/VOLUME/CONTENT.rw`, or with `.ro`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -209,6 +209,49 @@ fn the_volume_of_a_running_vm_moves_out_and_in() {
 }
 
 #[test]
+fn moves_count_only_data_and_respect_the_quota_and_no_disk_runs_with_a_cache() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let mut ceph = with_pool(&mut cluster);
+    ceph.start_manager(&cluster);
+    ctl(&cluster, "volume resize data 16G").unwrap();
+    let mut console = boot_on(&cluster, "data");
+    await_writes(&cluster, &mut console);
+    let moving = cluster
+        .client
+        .move_volume("data", "default")
+        .unwrap()
+        .moving
+        .unwrap();
+    let ended = cluster.client.await_end(&moving.migration);
+    assert_done(&ended);
+    let durable = await_writes(&cluster, &mut console);
+
+    ceph.run(&format!("ceph osd pool set-quota {RBD_POOL} max_bytes 100M"));
+    await_some("the quota to be reported", || {
+        let pools = cluster.client.hosts().unwrap().remove(0).pools;
+        let has_quota = pools
+            .iter()
+            .any(|pool| pool.name == POOL && pool.size_bytes == 100 << 20);
+        has_quota.then_some(()).ok_or(format!("{pools:?}"))
+    });
+    let move_in = format!("volume move data --pool {POOL}");
+    let refused = ctl(&cluster, &move_in).unwrap_err();
+    assert!(refused.contains("512 MiB must remain"), "{refused}");
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    stop(&cluster);
+    let refused = ctl(&cluster, &move_in).unwrap_err();
+    assert!(refused.contains("512 MiB must remain"), "{refused}");
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+
+    ceph.run(&format!("rbd config pool set {RBD_POOL} rbd_cache true"));
+    let refused = ctl(&cluster, &move_in).unwrap_err();
+    assert!(refused.contains("rbd_cache"), "{refused}");
+}
+
+#[test]
 fn a_vm_fails_over_from_a_dead_host() {
     let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
         return;

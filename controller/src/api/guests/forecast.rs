@@ -94,7 +94,9 @@ fn check_space(call: &Call, found: &Preflight, needed: u64) -> Result<(), ApiErr
         return Ok(());
     };
     let pools = call.api.memory.leases.pools(&found.to);
-    let mut pool = pools.iter().filter(|pool| pool.name == disk.to_pool);
+    let mut pool = pools
+        .iter()
+        .filter(|pool| pool.name == disk.to_pool && pool.size_bytes > 0);
     pool.try_for_each(|pool| check_free_space(&format!("pool {}", pool.name), pool.free_bytes, needed))
         .map_err(|fault| fault.field("pool"))
 }

@@ -82,7 +82,18 @@ pub fn create_once(
     host: &str,
     create: impl FnOnce(&str) -> io::Result<()>,
 ) -> io::Result<()> {
-    let exists = || pool.open(name, false).map(|image| image.is_some());
+    let exists = || {
+        if pool.open(name, false)?.is_none() {
+            return Ok(false);
+        }
+        // An interrupted rename leaves both names, and removing the part would remove the image.
+        match pool.images()?.iter().any(|listed| listed == name) {
+            true => Ok(true),
+            false => Err(io::Error::other(format!(
+                "the creation of the RBD image {name} was interrupted"
+            ))),
+        }
+    };
     let mut created = Ok(());
     if !exists()? {
         // The part of a killed agent cannot be removed for 30 s, so each attempt has its own.
@@ -90,14 +101,17 @@ pub fn create_once(
         let part = format!("{name}.part-{host}-{}", since.as_millis());
         created = create(&part).and_then(|()| pool.rename(&part, name));
     }
+    // Another host may have been faster, and its image is just as good.
+    if exists()? {
+        created = Ok(());
+    }
     if let Err(error) = remove_parts(pool, name) {
         tracing::warn!(
             image = name,
             "an incomplete copy stays until the image is removed: {error}"
         );
     }
-    // Another host may have been faster, and its image is just as good.
-    created.or_else(|error| if exists()? { Ok(()) } else { Err(error) })
+    created
 }
 
 /// Creates a thin image with the data of `fill`.

@@ -66,7 +66,7 @@ impl CephPool {
         Pool::connect(&self.settings, Some(REQUEST_TIMEOUT))
     }
 
-    /// Size and free space, once an OSD has answered.
+    /// Size and free space, once an OSD has answered; both 0 if they are unknown.
     pub(super) fn space(&self) -> io::Result<(u64, u64)> {
         let pool = self.connect()?;
         drover_rbd::last_writer_generation(&pool, &self.prefix).map_err(|error| {
@@ -75,7 +75,7 @@ impl CephPool {
                 self.settings.rbd_pool
             ))
         })?;
-        pool.space()
+        Ok(pool.space()?.unwrap_or_default())
     }
 
     fn served_path(&self, config: &Config, volume: &Volume, writable: bool) -> PathBuf {
@@ -204,7 +204,13 @@ impl Backend for CephPool {
                 return Err(missing(&image));
             }
             match pool.create(&image, volume.size_bytes) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => match pool.open(&image, false)? {
+                    Some(_) => Ok(()),
+                    // An earlier creation was interrupted.
+                    None => pool
+                        .remove(&image)
+                        .and_then(|()| pool.create(&image, volume.size_bytes)),
+                },
                 created => created,
             }
         };
@@ -275,6 +281,18 @@ impl Backend for CephPool {
         )?;
         let read = |sink: Sink<'_>| stream::read_content(&scratch.0, volume, sink);
         copy_content(config, &read, (self, volume), may_continue)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.connect().ok()?.space().ok()?.map(|(_, free)| free)
+    }
+
+    fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        let pool = self.connect().ok()?;
+        let image = pool
+            .open(&self.image(&volume.name, volume.content_id), false)
+            .ok()??;
+        image.used_bytes().ok()
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {

@@ -47,6 +47,8 @@ pub struct FileDisk {
     file_sync: FileSync,
     /// `None` if it is read-only.
     dirty_limit: Option<DirtyLimit>,
+    /// OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
+    reports_holes: bool,
 }
 
 impl FileDisk {
@@ -66,6 +68,7 @@ impl FileDisk {
         let _ = fcntl_getfl(&file).and_then(|flags| fcntl_setfl(&file, flags | OFlags::NOATIME));
         Ok(Self {
             path: path.to_owned(),
+            reports_holes: !fstatfs(&file).is_ok_and(|stat| stat.f_type == ZFS),
             file,
             read_only,
             fence,
@@ -115,8 +118,7 @@ impl Backend for FileDisk {
 
     fn hole_length(&self, at: u64) -> u64 {
         let Ok(from) = i64::try_from(at) else { return 0 };
-        // OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
-        if fstatfs(&self.file).is_ok_and(|stat| stat.f_type == ZFS) {
+        if !self.reports_holes {
             return 0;
         }
         // The file's own position is not used otherwise.

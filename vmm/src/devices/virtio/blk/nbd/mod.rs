@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::nbd::TAIL_BYTES;
 use drover_proto::{ApiError, Code};
-use drover_vmm_config::served::Endpoint;
+use drover_vmm_config::served::{Endpoint, Figure};
 use tracing::warn;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -54,6 +54,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time limit for a snapshot of a served disk, for which its guest's writes wait.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for measuring a served disk.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for each reply while probing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most bytes of one request: longer ones are split.
@@ -237,6 +239,16 @@ impl NbdDisk {
         Ok(())
     }
 
+    /// `None`: it is no served disk, or its storage does not answer in time.
+    fn measure(&self, figure: Figure, at: u64) -> Option<u64> {
+        let session = self.session().ok().filter(|_| self.export.is_served())?;
+        let until = Instant::now() + MEASURE_TIMEOUT;
+        let reply = session
+            .client
+            .call(Command::Measure { figure, at }, &[], Some(until));
+        reply.ok()?.try_into().ok().map(u64::from_be_bytes)
+    }
+
     fn flush_until(&self, session: &Session, until: Option<Instant>) -> io::Result<()> {
         if !session.ownership.export_info().can(CAN_FLUSH) {
             return Ok(());
@@ -287,6 +299,18 @@ impl Backend for NbdDisk {
 
     fn bytes(&self) -> io::Result<u64> {
         self.session().map(|session| session.bytes.load(Ordering::SeqCst))
+    }
+
+    fn hole_length(&self, at: u64) -> u64 {
+        self.measure(Figure::HoleLength, at).unwrap_or(0)
+    }
+
+    fn data_bytes(&self) -> Option<u64> {
+        self.measure(Figure::UsedBytes, 0)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.measure(Figure::FreeBytes, 0)
     }
 
     fn grow(&self, bytes: u64) {

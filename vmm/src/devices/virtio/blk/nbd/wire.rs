@@ -3,7 +3,7 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
-use drover_vmm_config::served::{ACQUIRE, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, Figure, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
 
 /// Begins the server's greeting.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -76,6 +76,8 @@ pub enum Command {
     Grow { bytes: u64 },
     /// Takes a snapshot of a served disk.
     Snapshot { number: u64 },
+    /// Measures a served disk.
+    Measure { figure: Figure, at: u64 },
 }
 
 impl Command {
@@ -84,6 +86,7 @@ impl Command {
         match self {
             Self::Read { len, .. } => len,
             Self::Acquire => TOKEN_BYTES,
+            Self::Measure { .. } => 8,
             _ => 0,
         }
     }
@@ -98,6 +101,7 @@ impl Command {
             Self::Release => (RELEASE, 0, 0, 0),
             Self::Grow { bytes } => (GROW, 0, bytes, 0),
             Self::Snapshot { number } => (SNAPSHOT, 0, number, 0),
+            Self::Measure { figure, at } => (figure as u16, 0, at, 0),
             Self::Flush => (3, 0, 0, 0),
             Self::Trim { at, len } => (4, 0, at, len),
             Self::Zero { at, len, may_unmap } => (6, if may_unmap { 0 } else { NO_HOLE }, at, len),
