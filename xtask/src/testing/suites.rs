@@ -256,7 +256,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage",
         tier: Tier::Rotating,
-        minutes: 11,
+        minutes: 7,
         paths: &[
             "node-agent/",
             "migration/src/disks/",
@@ -267,8 +267,18 @@ pub const SUITES: &[Suite] = &[
             cluster!("moving_disks::"),
             cluster!("ceph::"),
             cluster!("ceph_fencing::"),
-            cluster!("ceph_snapshots::"),
         ]),
+    },
+    Suite {
+        name: "ceph-snapshots",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &[
+            "node-agent/rbd/",
+            "node-agent/src/host/ceph/",
+            "vmm/src/snapshot/",
+        ],
+        content: Content::Tests(&[cluster!("ceph_snapshots::")]),
     },
     Suite {
         name: "scale",
