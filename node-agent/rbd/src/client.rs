@@ -433,12 +433,12 @@ impl Image<'_> {
                 // Otherwise `count` is the needed number now.
                 if result != -libc::ERANGE {
                     check(result)?;
-                    let count = check(count)?.min(options.len());
-                    let texts = options[..count]
+                    let filled = check(count)?.min(options.len());
+                    let texts = options[..filled]
                         .iter()
                         .map(|option| (text(option.name), text(option.value)))
                         .collect();
-                    (ceph.rbd_config_image_list_cleanup)(options.as_mut_ptr(), count as c_int);
+                    (ceph.rbd_config_image_list_cleanup)(options.as_mut_ptr(), count);
                     break texts;
                 }
             }

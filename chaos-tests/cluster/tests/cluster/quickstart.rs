@@ -251,11 +251,11 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     assert_refused(lab, "node4", &format!("ctl join {token}"), "/dev/kvm is missing");
     lab.on("node4", "mv /dev/away /dev/kvm");
     // No refusal has cost the token its one use.
-    lab.on("node4", "ip link add br0 up type bridge");
+    lab.on("node4", "ip link add br0 up type bridge; mkdir -p /srv/archive");
     assert_has(
         &lab.on(
             "node4",
-            &format!("ctl join {token} --pool archive=/mnt/shared --bridge lan=br0"),
+            &format!("ctl join {token} --pool archive=/srv/archive --bridge lan=br0"),
         ),
         "is a host of",
     );
