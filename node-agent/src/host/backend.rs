@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code};
 
 use super::content::Content;
 use super::convert::confined::Confinement;
-use super::pools::Pool;
+use super::pools::{self, Pool};
 use super::snapshots;
 use super::volumes::{self, Files, mirrors, stream};
 use crate::config::Config;
@@ -248,8 +248,7 @@ impl Backend for Pool {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::statvfs(self.claim(Code::DiskUnusable).ok()?).ok()?;
-        Some(space.f_bavail.saturating_mul(space.f_frsize))
+        pools::free_bytes(self.claim(Code::DiskUnusable).ok()?).ok()
     }
 
     fn used_bytes(&self, volume: &Volume) -> Option<u64> {

@@ -377,6 +377,12 @@ pub fn explained(error: &io::Error) -> String {
     format!("{error}; {remedy}")
 }
 
+/// The space that users may still fill on the file system of `folder`, bytes.
+pub fn free_bytes(folder: &Path) -> io::Result<u64> {
+    let stat = statvfs(folder)?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
 #[cfg(test)]
 mod tests {
     use drover_capabilities::{Capability, require};

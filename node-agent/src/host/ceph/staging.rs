@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::config::Config;
-use crate::host::snapshots;
+use crate::host::{pools, snapshots};
 
 /// How often unused folders are looked for.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,9 +40,8 @@ pub fn in_use(desired: &HostDesired) -> BTreeSet<String> {
 
 /// Creates a folder unless it exists; fails if there is no space for `bytes` in it.
 pub fn create(config: &Config, id: &str, bytes: u64) -> std::io::Result<PathBuf> {
-    let space = rustix::fs::statvfs(&config.data_dir)?;
     let needed = bytes + drover_proto::POOL_RESERVE_BYTES;
-    if space.f_bavail.saturating_mul(space.f_frsize) < needed {
+    if pools::free_bytes(&config.data_dir)? < needed {
         let (folder, host, mib) = (config.data_dir.display(), &config.name, needed >> 20);
         return Err(std::io::Error::other(format!(
             "{folder} on {host} needs {mib} MiB of free space for the guest's memory"

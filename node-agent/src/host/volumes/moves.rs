@@ -8,11 +8,11 @@ use std::path::Path;
 
 use drover_proto::v1::Volume;
 use drover_proto::{ApiError, Code, check_free_space};
-use rustix::fs::{FlockOperation, flock, statvfs};
+use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::{content_exists, create_by_copy, data_file, open_content, path, remove_temp_files, unusable};
-use crate::host::copy;
+use crate::host::{copy, pools};
 
 /// Creates the content of `target` as a copy of that of `source`, unless it exists; blocks on storage. Each comes with its
 /// pool's folder. `may_continue` gets the number of processed bytes and returns false to cancel.
@@ -81,8 +81,7 @@ pub(super) fn check_no_writer(file: &File, pool: &Path, volume: &Volume) -> Resu
 fn check_space(from: &File, pool: &Path, target: &Volume) -> Result<(), ApiError> {
     let failed = |error: io::Error| unusable(target, pool, &error.to_string());
     let needed = from.metadata().map_err(failed)?.blocks().saturating_mul(512);
-    let space = statvfs(pool).map_err(|errno| failed(errno.into()))?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    let free = pools::free_bytes(pool).map_err(failed)?;
     check_free_space(&format!("pool {}", target.pool), free, needed)
 }
 
