@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::ptr::{null, null_mut};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_failpoints::seeded_bug;
@@ -279,6 +280,9 @@ impl Pool {
     /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing. Fails with
     /// `DirectoryNotEmpty` if it has snapshots or clones.
     pub fn remove(&self, name: &str) -> io::Result<()> {
+        // Two removals of one image at once can fail with `ESTALE`, and leave objects that no name leads to.
+        static REMOVING: Mutex<()> = Mutex::new(());
+        let _removing = REMOVING.lock().unwrap_or_else(PoisonError::into_inner);
         fencing::fence_lost_owner(self, name)?;
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
