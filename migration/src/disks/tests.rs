@@ -236,18 +236,18 @@ fn a_write_into_a_hole_that_the_pass_is_about_to_skip_is_copied() {
 #[test]
 fn a_flush_covers_the_writes_before_it() {
     let (from, to, mirror) = (Memory::new(MIB), Memory::new(MIB), Mirror::default());
+    // A panic in between would leave the sender waiting.
+    let mut is_covered = false;
     let after_pass = || {
         from.fill(&mirror, 512, 512, 1);
         mirror.flush_with(|| ());
-        assert!(
-            *to.flushed.lock().unwrap() == from.content(),
-            "the copy lacks a write"
-        );
+        is_covered = *to.flushed.lock().unwrap() == from.content();
     };
     assert_eq!(
         mirror_with((&from, &to, &mirror), || (), after_pass),
         [Ok(()), Ok(())]
     );
+    assert!(is_covered, "the copy lacks a write");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
 use drover_chaos_cluster::process::{find, kill_all};
 use drover_proto::v1::VmState;
 
+use super::snapshots::stop;
 use super::volumes::{acknowledged, with_volume};
 use super::*;
 
@@ -92,14 +93,6 @@ fn await_new_run(cluster: &Cluster, epoch: u64, durable: u64) -> Console {
     acknowledged(cluster, &mut console, 1);
     console.journal_found(durable);
     console
-}
-
-pub(super) fn stop(cluster: &Cluster) {
-    cluster.client.stop_vm(VM).expect("the VM stops");
-    cluster
-        .client
-        .await_vm(VM, "stopped", |vm| vm.state() == VmState::Stopped);
-    cluster.await_no_vmm(VM);
 }
 
 #[test]

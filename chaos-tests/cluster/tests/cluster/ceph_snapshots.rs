@@ -8,9 +8,9 @@ use drover_chaos_cluster::points::{
 use drover_chaos_cluster::process::{find, kill_all};
 use drover_proto::v1::{SnapshotPhase, VmDisk, VmState};
 
-use super::ceph::{POOL, await_writes, boot_on, stop, with_pool};
+use super::ceph::{POOL, await_writes, boot_on, with_pool};
 use super::scratch::{ctl, ctl_fails, shell};
-use super::snapshots::SNAPSHOTS;
+use super::snapshots::{SNAPSHOTS, stop};
 use super::volumes::with_volume;
 use super::*;
 
@@ -359,11 +359,12 @@ fn removing_a_snapshot_fences_a_lost_writer_for_years() {
     let this_year = 1970 + std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / (365 * 24 * 3600);
     assert!(until > this_year + 5, "{entry}");
     await_some("the snapshot to be removed", || {
-        let images = ceph.run(&format!("rbd ls -l {RBD_POOL}"));
-        (!images.contains('@') && !images.contains("snapshot_"))
-            .then_some(())
-            .ok_or(images)
+        let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
+        (!images.contains("snapshot_")).then_some(()).ok_or(images)
     });
+    // The long listing fails while an image is being removed.
+    let images = ceph.run(&format!("rbd ls -l {RBD_POOL}"));
+    assert!(!images.contains('@'), "{images}");
     cluster.pause_host(host, false);
 }
 

@@ -251,11 +251,14 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     assert_refused(lab, "node4", &format!("ctl join {token}"), "/dev/kvm is missing");
     lab.on("node4", "mv /dev/away /dev/kvm");
     // No refusal has cost the token its one use.
-    lab.on("node4", "ip link add br0 up type bridge; mkdir -p /srv/archive");
+    lab.on(
+        "node4",
+        "ip link add br0 up type bridge; rm -f /mnt/shared/staged",
+    );
     assert_has(
         &lab.on(
             "node4",
-            &format!("ctl join {token} --pool archive=/srv/archive --bridge lan=br0"),
+            &format!("ctl join {token} --pool archive=/mnt/shared --bridge lan=br0"),
         ),
         "is a host of",
     );
@@ -283,7 +286,10 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
         &lab.on("node3", "ctl cluster join-token"),
         " --pool archive=FOLDER --bridge lan=BRIDGE\n",
     );
-    assert_has(&lab.on("node1", "ctl host check node4"), "archive: writable");
+    assert_has(
+        &lab.on("node1", "ctl host check node4 --all"),
+        "archive: writable",
+    );
 }
 
 /// A VM in a network with NAT answers its gateway through the tunnels of every host, also of one that was set up without tunnels.

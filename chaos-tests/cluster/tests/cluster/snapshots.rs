@@ -46,7 +46,7 @@ fn ready(snapshot: &Snapshot) {
     );
 }
 
-fn stop(cluster: &Cluster) {
+pub(super) fn stop(cluster: &Cluster) {
     cluster.client.stop_vm(VM).expect("it runs");
     cluster
         .client
