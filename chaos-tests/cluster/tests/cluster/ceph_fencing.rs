@@ -86,16 +86,19 @@ impl Writer {
     }
 }
 
-#[test]
-fn a_paused_writer_that_continues_after_a_takeover_changes_nothing() {
-    if !fetch_or_skip() {
-        return;
-    }
-    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
-        return;
-    };
+/// A Ceph with the empty image `disk`.
+fn with_image() -> Option<(Cluster, Ceph)> {
+    let cluster = fetch_or_skip().then(|| Cluster::without_guests_or_skip(&Settings::default()))??;
     let ceph = Ceph::start(&cluster);
     ceph.run(&format!("rbd create --size 16M {RBD_POOL}/disk"));
+    Some((cluster, ceph))
+}
+
+#[test]
+fn a_paused_writer_that_continues_after_a_takeover_changes_nothing() {
+    let Some((cluster, ceph)) = with_image() else {
+        return;
+    };
     let [mut first, mut paused, mut last] = [(); 3].map(|()| Writer::start(&cluster, &ceph));
 
     // A hand-over needs no fencing.
@@ -132,14 +135,9 @@ fn a_paused_writer_that_continues_after_a_takeover_changes_nothing() {
 
 #[test]
 fn a_discard_frees_space() {
-    if !fetch_or_skip() {
-        return;
-    }
-    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+    let Some((cluster, ceph)) = with_image() else {
         return;
     };
-    let ceph = Ceph::start(&cluster);
-    ceph.run(&format!("rbd create --size 16M {RBD_POOL}/disk"));
     let has_data = || ceph.run(&format!("rados -p {RBD_POOL} ls")).contains("rbd_data");
     let mut writer = Writer::start(&cluster, &ceph);
     writer.acquire(1);

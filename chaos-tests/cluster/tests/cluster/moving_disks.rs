@@ -10,7 +10,7 @@ use drover_proto::Code;
 use drover_proto::pool_mark::{MARK_FILE, Mark, local_pool_name};
 use drover_proto::v1::{DrainPhase, MigrationPhase, OnStuck, VmState, Volume};
 
-use super::volumes::{acknowledged, with_volume};
+use super::volumes::{acknowledged, migrate_to_point, with_volume};
 use super::*;
 
 const BYTES: u64 = 64 << 20;
@@ -199,12 +199,7 @@ fn kill_at_every_step(victim: Option<(Part, bool)>) {
     for (point, committed) in STEPS {
         let (source, _) = cluster.await_runs_exactly_once(VM);
         let written = acknowledged(&cluster, &mut console, 1);
-        cluster.hold(point);
-        let migration = cluster
-            .client
-            .migrate(VM, &host_name(1 - source))
-            .expect("it is accepted");
-        cluster.await_reached(point);
+        let migration = migrate_to_point(&cluster, source, point);
         let leader = cluster.leader();
         let host = victim.map_or(0, |(_, is_source)| if is_source { source } else { 1 - source });
         match victim {

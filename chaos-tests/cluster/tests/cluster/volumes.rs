@@ -105,13 +105,13 @@ fn a_volume_follows_its_vm_through_a_migration_an_upgrade_and_the_kill_of_its_vm
     await_removed(&content);
 }
 
-/// Begins a migration to the other host with the pool, and waits until a process waits at `point`.
-fn migrate_to_point(cluster: &Cluster, source: usize, point: &str) -> Migration {
+/// Begins a migration to the other of the first two hosts, and waits until a process waits at `point`.
+pub(super) fn migrate_to_point(cluster: &Cluster, source: usize, point: &str) -> Migration {
     cluster.hold(point);
     let planned = cluster
         .client
         .migrate(VM, &host_name(1 - source))
-        .expect("both hosts have the pool");
+        .expect("the migration is accepted");
     cluster.await_reached(point);
     planned
 }
