@@ -105,8 +105,16 @@ fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory(
     );
     let dev = up(tools, "tc", "");
     on_hosts(&dev, SERVE_POOL);
-    let checks = dev.run("host check host1").stdout;
-    assert!(checks.contains("its VMs wait 90 s"), "{checks}");
+    // A check of the pool that began in the server's grace period may not have ended yet.
+    let deadline = Instant::now() + WITHIN / 5;
+    loop {
+        let checks = dev.run("host check host1").stdout;
+        if checks.contains("its VMs wait 90 s") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{checks}");
+        std::thread::sleep(LOOK_INTERVAL);
+    }
 
     dev.done("volume create data --size 1G");
     dev.done("vm create lin --image linux --initrd linux-initrd --memory 160MiB --disk data --start --wait --timeout 5m");
