@@ -2,7 +2,7 @@
 //!
 //! That no order of their steps leaves a chain lying is gone through in `devices/virtio/notify_model.rs`; here both sides are real threads.
 
-use std::sync::atomic::{AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -183,6 +183,19 @@ fn a_driver_that_names_indexes_goes_on_with_them_elsewhere() {
 struct Far {
     in_progress: AtomicUsize,
     most: AtomicUsize,
+    /// While it is set, a request that began beside another one does not end.
+    holds: AtomicBool,
+    held: AtomicUsize,
+}
+
+impl Far {
+    /// Fills the queue, and returns when requests are under way together. One of them lasts until `holds` is cleared.
+    fn fill_and_hold(&self, rig: &mut Rig) {
+        self.held.store(0, Ordering::SeqCst);
+        self.holds.store(true, Ordering::SeqCst);
+        fill(rig);
+        await_that("one request at a time", || self.held.load(Ordering::SeqCst) > 0);
+    }
 }
 
 const WORKERS: usize = 5;
@@ -211,6 +224,12 @@ impl Device for Far {
     ) -> Result<u32, DriverError> {
         let now = self.in_progress.fetch_add(1, Ordering::SeqCst) + 1;
         self.most.fetch_max(now, Ordering::SeqCst);
+        if now > 1 && self.holds.load(Ordering::SeqCst) {
+            self.held.fetch_add(1, Ordering::SeqCst);
+            await_that("a request is held for ever", || {
+                !self.holds.load(Ordering::SeqCst)
+            });
+        }
         std::thread::sleep(Duration::from_millis(2));
         self.in_progress.fetch_sub(1, Ordering::SeqCst);
         Ok(1)
@@ -263,10 +282,9 @@ fn requests_that_take_long_are_under_way_together_and_each_is_given_back_once() 
     assert_eq!(far.most.load(Ordering::SeqCst), WORKERS);
 
     // A pause in the midst of them: what had begun is given back, and no more.
-    fill(&mut rig);
-    let mergeable = || far.in_progress.load(Ordering::SeqCst) > 1;
-    await_that("one request at a time", mergeable);
+    far.fill_and_hold(&mut rig);
     rig.gate.close(true);
+    far.holds.store(false, Ordering::SeqCst);
     rig.gate.drain_io(PATIENCE, true).unwrap();
     assert_eq!(
         far.in_progress.load(Ordering::SeqCst),
@@ -279,9 +297,9 @@ fn requests_that_take_long_are_under_way_together_and_each_is_given_back_once() 
     take_all(&mut rig, back);
 
     // A reset in the midst of them is done when the last has ended.
-    fill(&mut rig);
-    await_that("one request at a time", mergeable);
+    far.fill_and_hold(&mut rig);
     rig.set(20, &[0]);
+    far.holds.store(false, Ordering::SeqCst);
     await_that("no reset", || rig.status() == 0);
     assert_eq!(far.in_progress.load(Ordering::SeqCst), 0, "reset under a request");
     rig.start();
