@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use drover_capabilities::{Capability, require};
 use nix::sys::signal::{Signal, kill};
@@ -12,6 +13,21 @@ use serde_json::{Value, json};
 use crate::fake::{Ended, ctl};
 
 const PROGRAMS: [&str; 3] = ["drover-controller", "drover-agent", "drover-vmm"];
+
+/// Ends a test that hangs; it measures nothing.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub fn await_some<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        match poll() {
+            Ok(found) => return found,
+            Err(last) => assert!(Instant::now() < deadline, "waited for {what}; last seen: {last}"),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
 
 /// The daemons are not dependencies of this test, so cargo does not build them for it.
 fn assert_built() {

@@ -2,31 +2,15 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use drover_capabilities::{Capability, require};
 use drover_probe::report::{DiskFound, Second};
 use serde_json::Value;
 
-use crate::dev::Dev;
-
-/// Ends a test that hangs; it measures nothing.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::dev::{Dev, await_some};
 
 /// A run of the VM: its host and epoch.
 type Run = (String, u64);
-
-fn await_some<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match poll() {
-            Ok(found) => return found,
-            Err(last) => assert!(Instant::now() < deadline, "waited for {what}; last seen: {last}"),
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
 
 /// The ids of the processes whose names in `ctl dev status` begin with `name`.
 fn pids(dev: &Dev, name: &str) -> Vec<i32> {

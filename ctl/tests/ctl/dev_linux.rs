@@ -11,7 +11,7 @@ use drover_emulated_host::archive::Archive;
 use drover_emulated_host::{Copied, Kernel, add_modules, add_programs, cache_dir, command};
 use serde_json::Value;
 
-use crate::dev::Dev;
+use crate::dev::{Dev, await_some};
 use crate::fake::Ended;
 
 /// The longest wait; the first boot of a cloud image takes minutes in an emulated host.
@@ -106,15 +106,10 @@ fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory(
     let dev = up(tools, "tc", "");
     on_hosts(&dev, SERVE_POOL);
     // A check of the pool that began in the server's grace period may not have ended yet.
-    let deadline = Instant::now() + WITHIN / 5;
-    loop {
+    await_some("the check of the NFS pool", || {
         let checks = dev.run("host check host1").stdout;
-        if checks.contains("its VMs wait 90 s") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{checks}");
-        std::thread::sleep(LOOK_INTERVAL);
-    }
+        checks.contains("its VMs wait 90 s").then_some(()).ok_or(checks)
+    });
 
     dev.done("volume create data --size 1G");
     dev.done("vm create lin --image linux --initrd linux-initrd --memory 160MiB --disk data --start --wait --timeout 5m");
