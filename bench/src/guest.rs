@@ -12,7 +12,7 @@ use crate::{BOOT_TIMEOUT, REPORTS_AFTER, interrupt};
 /// A line longer than this is not the probe's.
 const LINE_MAX: usize = 4096;
 
-/// Words that the probe says only when something went wrong, see docs/probe.md.
+/// Words that the probe says only when something went wrong, see docs/internals/probe.md.
 const COMPLAINTS: [&str; 8] = [
     "LOST",
     "BACK",

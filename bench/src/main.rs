@@ -13,7 +13,7 @@
 //!
 //! Only one guest exists at a time, so that neither has to share the processors with the other. A guest is booted, moved
 //! there and back, and ended; then the other side follows. QEMU runs in the configuration that was fastest in the workload's
-//! `trials`. docs/bench.md says what each figure is measured by.
+//! `trials`. docs/internals/bench.md says what each figure is measured by.
 //!
 //! It does not know how either side works, and fails only if pages are lost: people and programs judge the figures.
 

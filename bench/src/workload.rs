@@ -1,4 +1,4 @@
-//! What the guests do while they are moved. The same words go to the guest under us and under QEMU (docs/probe.md).
+//! What the guests do while they are moved. The same words go to the guest under us and under QEMU (docs/internals/probe.md).
 
 use std::time::Duration;
 

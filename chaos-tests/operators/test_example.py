@@ -1,4 +1,4 @@
-"""deploy/examples/drain.py, as docs/rest.md shows it."""
+"""deploy/examples/drain.py, as docs/reference/rest.md shows it."""
 
 import sys
 

@@ -1,4 +1,4 @@
-//! Reads and checks the controller's configuration file; docs/configuration.md describes its fields.
+//! Reads and checks the controller's configuration file; docs/reference/configuration.md describes its fields.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

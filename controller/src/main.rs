@@ -16,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
-    /// Configuration file (JSON); see docs/configuration.md
+    /// Configuration file (JSON); see docs/reference/configuration.md
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::text::readable;
 
-/// The process's exit code. Documented in `ctl --help` and docs/ctl.md; never renumbered.
+/// The process's exit code. Documented in `ctl --help` and docs/reference/ctl.md; never renumbered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {

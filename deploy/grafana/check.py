@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the dashboard and the alerts against docs/metrics.md.
+"""Checks the dashboard and the alerts against docs/reference/metrics.md.
 
 Fails if a query has a metric that the page does not list, or a panel lacks title, description or unit.
 The suite `operators` gives the queries to a real Prometheus.
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-METRICS = ROOT / "docs/metrics.md"
+METRICS = ROOT / "docs/reference/metrics.md"
 DASHBOARD = ROOT / "deploy/grafana/drover.json"
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
 

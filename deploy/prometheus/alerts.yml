@@ -68,7 +68,7 @@ groups:
         expr: min without (instance) (drover_certificate_valid_until_seconds) - time() < 60 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.role }} {{ $labels.name }} ends in {{ $value | humanizeDuration }}: docs/operations.md says how to renew it."
+          summary: "The certificate of {{ $labels.role }} {{ $labels.name }} ends in {{ $value | humanizeDuration }}: docs/guides/operations.md says how to renew it."
       - alert: DroverMigrationStreamStalled
         expr: max without (instance) (drover_migration_stream_stalled_seconds) > 2
         labels: { severity: warning }

@@ -162,7 +162,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod, role: host, name: host1 }
             exp_annotations:
-              summary: "The certificate of host host1 ends in 1d 0h 0m 0s: docs/operations.md says how to renew it."
+              summary: "The certificate of host host1 ends in 1d 0h 0m 0s: docs/guides/operations.md says how to renew it."
 
   - name: Migrations are aborted, for the first time and again, by two leaders
     interval: 1m

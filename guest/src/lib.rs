@@ -2,7 +2,7 @@
 //!
 //! The guest itself (`main.rs`, built under the profile `guest`) and the programs that read its console share this library, so the line
 //! that a test parses is the line that the guest formats. Nothing here allocates, does I/O or asks for an operating system. See
-//! `docs/probe.md` for the parameters and the lines.
+//! `docs/internals/probe.md` for the parameters and the lines.
 #![no_std]
 
 #[cfg(test)]

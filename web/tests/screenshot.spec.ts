@@ -1,4 +1,4 @@
-// Writes docs/console.png: the page at SCREENSHOT_PATH of the cluster at DROVER_URL. See README.md.
+// Writes docs/images/console.png: the page at SCREENSHOT_PATH of the cluster at DROVER_URL. See README.md.
 
 import { test } from "@playwright/test";
 
@@ -10,5 +10,5 @@ test("screenshot for the README", async ({ page }) => {
   // The page's other parts load independently.
   await page.waitForTimeout(3000);
   await page.mouse.move(0, 0);
-  await page.screenshot({ path: "../docs/console.png" });
+  await page.screenshot({ path: "../docs/images/console.png" });
 });

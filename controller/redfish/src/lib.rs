@@ -1,4 +1,4 @@
-//! DMTF Redfish at `/redfish/v1`: each VM looks like a server with a BMC (docs/redfish.md).
+//! DMTF Redfish at `/redfish/v1`: each VM looks like a server with a BMC (docs/reference/redfish.md).
 //!
 //! ```text
 //!   request ── route ── auth ── resource ── Backend: the operations of gRPC and REST, in the caller's name

@@ -9,7 +9,7 @@
 //!              StateMachine ─▶ drover_state::apply ─▶ State ─▶ read, changed
 //! ```
 //!
-//! See docs/consensus.md.
+//! See docs/internals/consensus.md.
 
 mod channels;
 mod compare;

@@ -1,4 +1,4 @@
-//! The interface for programs and browsers: JSON over HTTPS (docs/rest.md), the web console, and the service `Controller` for
+//! The interface for programs and browsers: JSON over HTTPS (docs/reference/rest.md), the web console, and the service `Controller` for
 //! callers with a token instead of a certificate.
 //!
 //! ```text

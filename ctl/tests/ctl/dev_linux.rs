@@ -147,7 +147,7 @@ fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory(
 
 /// The commands of the quick start's last section that begin with `start`.
 fn on_page(start: &str) -> String {
-    let page = include_str!("../../../docs/quickstart.md");
+    let page = include_str!("../../../docs/getting-started/quickstart.md");
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with("Log in to Linux"));

@@ -25,7 +25,7 @@ const MOUNT: &str = "/sys/fs/cgroup";
 const GROUP: &str = "drover";
 /// The agent's subgroup below the delegated group.
 const OWN: &str = "agent";
-/// Fixed overhead of a VMM, MiB: the process, a migration (docs/migration.md), page cache of its disks, of which the VMM
+/// Fixed overhead of a VMM, MiB: the process, a migration (docs/internals/migration.md), page cache of its disks, of which the VMM
 /// keeps at most 64 MiB dirty.
 const REST_MIB: u64 = 256;
 /// Guest memory per additional MiB of overhead, for page tables of the process and KVM.

@@ -1,4 +1,4 @@
-//! The probe guest's journal on a disk (docs/probe.md), and what must hold of it.
+//! The probe guest's journal on a disk (docs/internals/probe.md), and what must hold of it.
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 

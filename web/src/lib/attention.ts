@@ -169,7 +169,7 @@ function certificate(what: string, untilS: number | null, nowMs: number, href: s
   return {
     tone,
     title: leftMs > 0 ? `${what} expires in ${span(leftMs)}` : `${what} has expired`,
-    detail: "For renewal, see the section on certificates in docs/operations.md",
+    detail: "For renewal, see the section on certificates in docs/guides/operations.md",
     href,
   };
 }

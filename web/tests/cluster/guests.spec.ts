@@ -1,5 +1,5 @@
 // A day's work with real guests, on a new development cluster. Each test goes on where the one before has ended.
-// With DROVER_SCREENSHOTS=1 they write the pictures of docs/web.md.
+// With DROVER_SCREENSHOTS=1 they write the pictures of docs/guides/web.md.
 
 import { expect, type Page, test } from "@playwright/test";
 

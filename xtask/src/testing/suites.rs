@@ -304,7 +304,7 @@ pub const SUITES: &[Suite] = &[
             "ctl/src/setup/",
             "pki/",
             "xtask/src/dist",
-            "docs/quickstart.md",
+            "docs/getting-started/quickstart.md",
         ],
         content: Content::Tests(&[
             cluster!("installed::", Guest),

@@ -1,4 +1,4 @@
-//! docs/quickstart.md, typed on three machines with packages of the tests' programs; then the rest of the packages' life.
+//! docs/getting-started/quickstart.md, typed on three machines with packages of the tests' programs; then the rest of the packages' life.
 //!
 //! A fourth machine tries bad tokens and joins as a host. It is one test because each step needs the cluster of the step before.
 //! Not every KVM runs Linux, so the probe stands in for the page's Linux guest here; `ctl`'s test `dev_linux` types that section.
@@ -32,7 +32,7 @@ openssl ca -batch -notext -config config -policy p -md sha256 -cert $d/ca/ca.pem
   -startdate $(at '800 days ago') -enddate $(at "$until") -in request -out $d/admin.pem"#;
 
 fn page() -> String {
-    fs::read_to_string(repository().join("docs/quickstart.md")).expect("the page")
+    fs::read_to_string(repository().join("docs/getting-started/quickstart.md")).expect("the page")
 }
 
 /// The lines `machine# command` of a text.

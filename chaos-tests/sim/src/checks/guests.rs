@@ -35,7 +35,7 @@ impl Memory {
             self.unreported
                 .extend(runs.filter(|(vm, epoch)| !can_be_reported(vm, *epoch)));
         }
-        // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/failover.md).
+        // A copy of a host is taken for the restarted host, so its VMs without a lease count as ended (docs/guides/failover.md).
         let excused = running.extract_if(.., |vmm| vmm.without_lease && was_copied(vmm.machine));
         self.excused.extend(excused.flat_map(|vmm| vmm.writes));
         running.retain(|vmm| vmm.runs);

@@ -1,4 +1,4 @@
-//! What an administrator does in several steps, by docs/operations.md: exchange, move and restore controllers.
+//! What an administrator does in several steps, by docs/runbooks: exchange, move and restore controllers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Who may call what, from the options of the methods in controller.proto (docs/security.md).
+//! Who may call what, from the options of the methods in controller.proto (docs/guides/security.md).
 //!
 //! ```text
 //!   method ─ `who` ─ least role ─┐

@@ -1,4 +1,4 @@
-//! Identifies the caller of a request (docs/security.md). What it may do is in [`super::access`].
+//! Identifies the caller of a request (docs/guides/security.md). What it may do is in [`super::access`].
 //!
 //! ```text
 //!   certificate ─────────────┐

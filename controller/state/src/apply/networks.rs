@@ -1,4 +1,4 @@
-//! Creating, changing and deleting networks. Agents create the actual devices (docs/node-agent.md).
+//! Creating, changing and deleting networks. Agents create the actual devices (docs/internals/node-agent.md).
 
 use std::net::IpAddr;
 

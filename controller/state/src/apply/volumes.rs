@@ -1,4 +1,4 @@
-//! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/node-agent.md).
+//! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/internals/node-agent.md).
 
 use drover_proto::v1::{
     CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, Vm,
