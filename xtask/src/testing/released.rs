@@ -13,9 +13,9 @@ use crate::Outcome;
 use crate::artifacts::target_dir;
 use crate::tool::{cargo, command, git, show};
 
-const COMMITS: [&str; 2] = ["3565a7c", "b52a7ac"];
+const COMMITS: [&str; 3] = ["3565a7c", "b52a7ac", "2d92bb1"];
 /// The time that two cores need to build all of them.
-pub const BUILD_MINUTES: u64 = 40;
+pub const BUILD_MINUTES: u64 = 60;
 /// In the release's target folder. The last one says that all are there.
 const PROGRAMS: [&str; 4] = [
     "debug/drover-controller",

@@ -91,8 +91,15 @@ fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&m
     }
 }
 
-/// While a released controller remains, an update changes nothing, whichever controller leads.
+/// While a controller without `UpdateVm` remains, an update changes nothing, whichever controller leads.
 fn assert_update_is_refused(cluster: &Cluster) {
+    let asked = drover_proto::v1::WhoAmIRequest::default();
+    let caller = cluster.client.call(&asked, |mut client, request| async move {
+        client.who_am_i(request).await
+    });
+    if caller.is_ok_and(|caller| caller.feature_level >= 2) {
+        return;
+    }
     let request = UpdateVmRequest {
         vm: VM.to_owned(),
         set_labels: vec!["team=web".to_owned()],
