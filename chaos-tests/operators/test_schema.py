@@ -48,9 +48,10 @@ SETTINGS = {
     "phases": {"coverage": {"unexpected-methods": []}},
 }
 # Handing the leadership over takes no input, and would only make the others wait.
+# A cluster shutdown would make the cluster refuse the other operations.
 SCHEMA = schemathesis.openapi.from_path(
     ROOT / "docs/openapi.json", config=schemathesis.Config.from_dict(SETTINGS)
-).exclude(path="/api/v1/cluster/step-down")
+).exclude(path=["/api/v1/cluster/step-down", "/api/v1/cluster/shutdown"])
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,4 +1,4 @@
-"""The controllers as clients of BMCs. Each test loses another host, so none is quarantined."""
+"""The controllers as clients of BMCs. No host is lost three times, so none is quarantined."""
 
 import os
 import signal
@@ -30,18 +30,28 @@ def attached(cluster: Cluster, host: str, bmc: Bmc) -> Iterator[Machine]:
         cluster.ctl("host", "set", host, "--no-bmc")
 
 
-def events(cluster: Cluster, host: str) -> list[str]:
+def events(cluster: Cluster, host: str) -> dict[str, int]:
+    """The kinds of the host's events, each with a time at which it occurred."""
     listed = cluster.call("GET", "/events?limit=1000")["items"]
-    return [event["kind"] for event in listed if event["subject"] == f"host/{host}"]
+    return {event["kind"]: event["time_ms"] for event in listed if event["subject"] == f"host/{host}"}
+
+
+def start(cluster: Cluster, name: str, host: str, **options: object) -> int:
+    """Starts a VM on the host without pinning it there. Returns its VMM."""
+    cluster.call("POST", "/vms", {"name": name, "host": host, "start": True, **PROBE, **options})
+    cluster.host_of(name)
+    cluster.call("PATCH", f"/vms/{name}", {"host": None})
+    (vmm,) = pids(cluster, name)
+    return vmm
 
 
 @contextmanager
-def lost_with_a_vm(cluster: Cluster, host: str, machine: Machine) -> Iterator[int]:
-    """Cuts a host off while a VM without a lease runs there. Yields its VMM, which only the BMC ends."""
-    cluster.call("POST", "/vms", {"name": "alone", "host": host, "start": True, **PROBE})
-    cluster.host_of("alone")
-    cluster.call("PATCH", "/vms/alone", {"host": None})
-    (vmm,), (agent,) = pids(cluster, "alone"), pids(cluster, host)
+def lost_with_a_vm(cluster: Cluster, host: str, machine: Machine, has_lease: bool = True) -> Iterator[int]:
+    """Cuts a host off while a VM writes to a folder there. Yields its VMM, which only the BMC ends."""
+    cluster.ctl("volume", "create", host, "--size=16MiB")
+    restart = "on-failure" if has_lease else "never"
+    vmm = start(cluster, "alone", host, restart=restart, disks=[{"volume": host}])
+    (agent,) = pids(cluster, host)
     machine.cut_power = lambda: kill(vmm)
     os.kill(agent, signal.SIGKILL)
     yield vmm
@@ -49,21 +59,35 @@ def lost_with_a_vm(cluster: Cluster, host: str, machine: Machine) -> Iterator[in
     dev_up(cluster.folder)
 
 
-def await_failover(cluster: Cluster, host: str) -> None:
-    until("a failover", lambda: cluster.call("GET", "/vms/alone")["placement"]["host"] != host)
+def await_failover(cluster: Cluster, host: str, vm: str = "alone") -> None:
+    until("a failover", lambda: cluster.call("GET", f"/vms/{vm}")["placement"]["host"] != host, 180)
 
 
-def test_a_bmc_that_reports_a_running_host_as_off_still_gets_force_off(
+def test_a_vm_without_disks_fails_over_without_a_power_cut(cluster: Cluster, tmp_path: Path) -> None:
+    with attached(cluster, "host2", Bmc(Machine(), tmp_path)) as machine:
+        start(cluster, "diskless", "host2", restart="on-failure")
+        (agent,) = pids(cluster, "host2")
+        os.kill(agent, signal.SIGKILL)
+        await_failover(cluster, "host2", "diskless")
+        until("the event", lambda: "host.left_on" in events(cluster, "host2"))
+        assert machine.resets == []
+        cluster.ctl("vm", "delete", "diskless")
+        dev_up(cluster.folder)
+
+
+def test_a_guest_without_a_lease_gets_a_minute_and_then_force_off_although_the_bmc_reports_off(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     with (
         attached(cluster, "host1", Bmc(Machine(), tmp_path)) as machine,
-        lost_with_a_vm(cluster, "host1", machine) as vmm,
+        lost_with_a_vm(cluster, "host1", machine, has_lease=False) as vmm,
     ):
         machine.reports_off = True
         await_failover(cluster, "host1")
         assert not is_alive(vmm), "the VM runs twice"
         assert machine.resets == ["ForceOff"]
+        times_ms = events(cluster, "host1")
+        assert times_ms["host.switching_off"] - times_ms["host.down"] >= 60_000
 
 
 def test_power_on_is_repeated_and_sessions_are_closed(cluster: Cluster, tmp_path: Path) -> None:

@@ -352,6 +352,7 @@ impl Config {
                 .switchover_timeout_ms
                 .unwrap_or(default.switchover_timeout_ms),
             allow_plaintext: settings.allow_plaintext.unwrap_or(default.allow_plaintext),
+            start_delay_ms: default.start_delay_ms,
         })
     }
 

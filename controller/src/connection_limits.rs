@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use drover_pki::Room;
+use drover_pki::{PING_TIMEOUT, Room};
 
 /// Connections for a thousand agents and for administrators, possibly behind a single address.
 pub(crate) const CONNECTIONS: Room = Room {
@@ -16,6 +16,6 @@ pub(crate) const API_CONNECTIONS: Room = Room {
 };
 /// Detects clients that are gone without closing the connection.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const KEEPALIVE_TIMEOUT: Duration = PING_TIMEOUT;
 /// How long open calls may take when the process stops; long polls are cut off.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
@@ -34,6 +35,28 @@ fn main() -> ExitCode {
 /// openraft logs every entry, which does not help administrators.
 const LOG_DEFAULT: &str = "info,openraft=warn";
 
+/// Longest stop on a signal, which includes a hand-over, and after a failure.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const FAILURE_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Ends the process if its stop takes too long: a store on a hung disk never closes. The log is safe, as after a crash.
+#[allow(unsafe_code)]
+fn limit_stop(ended: &anyhow::Result<()>) {
+    let (limit, why) = match ended {
+        Ok(()) => (
+            STOP_TIMEOUT,
+            "the stop timed out: check the disk of data_dir".to_owned(),
+        ),
+        Err(error) => (FAILURE_STOP_TIMEOUT, format!("{error:#}")),
+    };
+    std::thread::spawn(move || {
+        std::thread::sleep(limit);
+        eprintln!("drover-controller: {why}");
+        // SAFETY: it has no preconditions. Unlike `exit` it runs no destructors of RocksDB, which is still in use.
+        unsafe { libc::_exit(libc::EXIT_FAILURE) }
+    });
+}
+
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
     drover_telemetry::init(LOG_DEFAULT)?;
     let config = Config::load(&arguments.config)?;
@@ -53,6 +76,9 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 _ = interrupt.recv() => Some(Ok(())),
                 restart = controller.interrupted() => restart.err().map(Err),
             };
+            if let Some(ended) = &ended {
+                limit_stop(ended);
+            }
             controller.stop().await;
             if let Some(ended) = ended {
                 return ended;

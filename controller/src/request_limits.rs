@@ -13,9 +13,9 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use drover_pki::{IdentityKind, VerifiedPeer, peer_identity};
+use drover_pki::{IdentityKind, VerifiedPeer, peer_identity, transfer_time};
 use drover_proto::{ApiError, Code};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -27,7 +27,7 @@ use crate::verified_peers::VerifiedPeers;
 /// Incomplete requests per caller, and their total size in bytes. A registration, the largest request, has up to 4 MiB.
 const MESSAGES_MAX: usize = 1024;
 const BYTES_MAX: usize = 16 << 20;
-/// Timeout for receiving a request.
+/// Longest pause within a request, and the time for all of it in addition to its [`transfer_time`].
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of a request that is too large anyway that are still read: a client that is cut off in the middle of it would not
 /// read why.
@@ -228,31 +228,28 @@ async fn read_message(
 ) -> Result<Bytes, Status> {
     let (mut data, mut length) = (Vec::new(), 0);
     let mut pieces = body.into_data_stream();
-    let whole = async {
-        while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(|error| Status::cancelled(error.to_string()))?;
-            length += piece.len();
-            if length > bytes_max + DISCARDED_BYTES_MAX {
-                break;
-            }
-            if length <= bytes_max {
-                message.add(piece.len())?;
-                data.extend_from_slice(&piece);
-            }
-        }
-        if length > bytes_max {
-            let message = format!("the request has more than {bytes_max} bytes, which is the most");
-            return Err(Status::out_of_range(message));
-        }
-        Ok::<_, Status>(())
-    };
+    let begun = Instant::now();
     let late = |_| {
-        Status::deadline_exceeded(format!(
-            "the request was not complete after {} s",
-            MESSAGE_TIMEOUT.as_secs()
-        ))
+        let seconds = begun.elapsed().as_secs();
+        Status::deadline_exceeded(format!("the request was not complete after {seconds} s"))
     };
-    timeout(MESSAGE_TIMEOUT, whole).await.map_err(late)??;
+    while length <= bytes_max + DISCARDED_BYTES_MAX {
+        let until = begun + MESSAGE_TIMEOUT + transfer_time(length.min(bytes_max));
+        let until = until.min(Instant::now() + MESSAGE_TIMEOUT);
+        let Some(piece) = timeout_at(until, pieces.next()).await.map_err(late)? else {
+            break;
+        };
+        let piece = piece.map_err(|error| Status::cancelled(error.to_string()))?;
+        length += piece.len();
+        if length <= bytes_max {
+            message.add(piece.len())?;
+            data.extend_from_slice(&piece);
+        }
+    }
+    if length > bytes_max {
+        let message = format!("the request has more than {bytes_max} bytes, which is the most");
+        return Err(Status::out_of_range(message));
+    }
     message.complete();
     Ok(data.into())
 }

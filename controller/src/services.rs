@@ -92,6 +92,8 @@ impl Services {
             memory.clone(),
             bmcs.clone(),
         );
+        let sso_roles = config.oidc.iter().flat_map(|oidc| oidc.roles.values().flatten());
+        api.set_sso_labels(sso_roles.filter_map(|role| role.vms.clone()));
         let folder = Arc::new(Mutex::new(folder));
         let mut tasks = reconcile::spawn(&consensus, &memory);
         tasks.spawn(note_memory(consensus.clone(), folder.clone()));

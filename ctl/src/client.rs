@@ -7,6 +7,9 @@
 //!             └─ no answer ───────────→ next one; nobody at all answers for NO_ANSWER_TIMEOUT: unreachable
 //! ```
 //!
+//! A controller that is only slow is still heard while the next ones are asked, for `LATE_ANSWER_TIMEOUT`. Time limits end when
+//! an answer begins, so a large one may take any time to arrive.
+//!
 //! A command that runs for hours waits longer, see [`Client::wait_out_outages`].
 //!
 //! A mutating request keeps its `request_id` over all attempts, so that an attempt whose answer got lost counts once.
@@ -20,22 +23,25 @@ pub mod streams;
 
 use std::error::Error;
 use std::fs::File;
+use std::future::poll_fn;
 use std::io::Read;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use drover_pki::tls_fault;
+use drover_pki::{tls_fault, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::rpc::{self, Method, Rpc};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, v1};
+use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Code as GrpcCode, Request, Response, Status};
+use tonic::{Code as GrpcCode, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use self::channels::{channels, endpoint_port};
@@ -51,6 +57,8 @@ pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nobody at all may answer.
 const NO_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much longer a call waits for a controller that has accepted the connection, if no other one answers.
+const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
 /// Between two rounds over the controllers.
 const ROUND_INTERVAL: Duration = Duration::from_millis(150);
 /// The largest answer taken: lists of some ten thousand VMs.
@@ -93,6 +101,28 @@ type Service = InterceptedService<Channel, Bearer>;
 
 /// One call to one controller. It is boxed so that the retry loop is not compiled for each method.
 type Attempt<T> = Pin<Box<dyn Future<Output = std::result::Result<Response<T>, Status>>>>;
+
+/// The unanswered attempts of a call: the index of the controller, the start, and the attempt.
+struct Pending<T>(Vec<(usize, Instant, Attempt<T>)>);
+
+impl<T> Pending<T> {
+    fn has(&self, index: usize) -> bool {
+        self.0.iter().any(|(asked, ..)| *asked == index)
+    }
+
+    /// Waits for the next attempt to end; forever if there is none.
+    async fn next(&mut self) -> (usize, std::result::Result<Response<T>, Status>) {
+        poll_fn(|context| {
+            for at in 0..self.0.len() {
+                if let Poll::Ready(answer) = self.0[at].2.as_mut().poll(context) {
+                    return Poll::Ready((self.0.remove(at).0, answer));
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
 
 /// Adds the token to every call, if there is one.
 #[derive(Clone)]
@@ -189,8 +219,20 @@ impl Client {
             *id = request_id()?;
         }
         let timeout = timeout + Duration::from_millis(u64::from(R::wait_ms(&request)));
+        let timeout = timeout + transfer_time(request.encoded_len());
         let ask = |service: Service| unary::<R>(service, request.clone());
-        self.call(policy, timeout, &ask).await
+        let mut repetitions = if policy.repeats_unanswered {
+            self.peers.len()
+        } else {
+            0
+        };
+        loop {
+            match read_answer(self.call(policy, timeout, &ask).await?).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) if repetitions > 0 && status.source().is_some() => repetitions -= 1,
+                Err(status) => return Err(streams::broken(&status)),
+            }
+        }
     }
 
     /// Asks the controllers in turn until one has an answer.
@@ -202,11 +244,21 @@ impl Client {
     ) -> Result<T> {
         let begun = Instant::now();
         let mut is_noted = false;
+        let mut pending = Pending(Vec::new());
+        let late_timeout = match policy.no_answer.is_zero() {
+            true => timeout,
+            false => timeout + LATE_ANSWER_TIMEOUT,
+        };
+        let timeout = if policy.repeats_unanswered {
+            timeout
+        } else {
+            late_timeout
+        };
         loop {
             let mut no_leader = None;
             let mut misses = Vec::new();
             for turn in 0..self.peers.len() {
-                match self.attempt(turn, timeout, ask).await {
+                match self.attempt(turn, timeout, ask, &mut pending).await {
                     Ok(answer) => return Ok(answer),
                     Err((_, CallError::Refused(fault))) => return Err(fault.into()),
                     Err((_, CallError::NoLeader(fault))) => no_leader = Some(fault),
@@ -221,8 +273,10 @@ impl Client {
             }
             let (usual, failure) = match no_leader {
                 Some(fault) => (policy.no_leader, CliError::from(fault)),
-                None => (policy.no_answer, unreachable(&misses)),
+                None if pending.0.is_empty() => (policy.no_answer, unreachable(&misses)),
+                None => (late_timeout, unreachable(&misses)),
             };
+            pending.0.retain(|(_, since, _)| since.elapsed() < late_timeout);
             let elapsed = begun.elapsed();
             if elapsed >= usual {
                 let outage = self.outage.as_ref().filter(|outage| elapsed < outage.limit);
@@ -237,26 +291,35 @@ impl Client {
         }
     }
 
-    /// One attempt, at the controller `turn` places after the preferred one.
+    /// One attempt, at the controller `turn` places after the preferred one, unless it has one pending. A late answer to an
+    /// earlier attempt counts as well.
     async fn attempt<T>(
         &self,
         turn: usize,
         timeout: Duration,
         ask: &dyn Fn(Service) -> Attempt<T>,
+        pending: &mut Pending<T>,
     ) -> std::result::Result<T, (&str, CallError)> {
         let index = (self.preferred.load(Ordering::Relaxed) + turn) % self.peers.len();
         let peer = &self.peers[index];
-        match tokio::time::timeout(timeout, ask(peer.service.clone())).await {
-            Ok(Ok(answer)) => {
-                self.preferred.store(index, Ordering::Relaxed);
-                Ok(answer.into_inner())
-            }
-            Ok(Err(status)) => Err((&peer.addr, classify(&peer.addr, &status))),
-            Err(_) => Err((
-                &peer.addr,
-                CallError::Unanswered(format!("no answer within {} s", timeout.as_secs())),
-            )),
+        let mut until = tokio::time::Instant::now();
+        if !pending.has(index) {
+            pending.0.push((index, Instant::now(), ask(peer.service.clone())));
+            until += timeout;
         }
+        while let Ok((from, answer)) = tokio::time::timeout_at(until, pending.next()).await {
+            let addr = &self.peers[from].addr;
+            match answer.map_err(|status| classify(addr, &status)) {
+                Ok(answer) => {
+                    self.preferred.store(from, Ordering::Relaxed);
+                    return Ok(answer.into_inner());
+                }
+                Err(CallError::NotReached(_) | CallError::Unanswered(_)) if from != index => {}
+                Err(error) => return Err((addr, error)),
+            }
+        }
+        let why = format!("no answer within {} s", timeout.as_secs());
+        Err((&peer.addr, CallError::Unanswered(why)))
     }
 
     /// Offers console input; `Ok(None)` when it is unknown whether it arrived. Tried once.
@@ -269,8 +332,11 @@ impl Client {
         let ask = |service: Service| unary::<rpc::WriteConsole>(service, request.clone());
         let mut last = ApiError::new(Code::NoLeader, "no controller answers");
         for turn in 0..self.peers.len() {
-            match self.attempt(turn, CALL_TIMEOUT, &ask).await {
-                Ok(answer) => return Ok(Some(answer.accepted)),
+            match self
+                .attempt(turn, CALL_TIMEOUT, &ask, &mut Pending(Vec::new()))
+                .await
+            {
+                Ok(answer) => return Ok(read_answer(answer).await.ok().map(|answer| answer.accepted)),
                 Err((_, CallError::Refused(fault))) => return Err(fault.into()),
                 Err((_, CallError::NoLeader(fault))) => last = fault,
                 Err((_, CallError::NotReached(why))) => last.message = why,
@@ -281,13 +347,21 @@ impl Client {
     }
 }
 
-fn unary<R: Rpc>(service: Service, request: R::Request) -> Attempt<R::Response> {
+/// Makes a call, up to the beginning of its answer.
+fn unary<R: Rpc>(service: Service, request: R::Request) -> Attempt<Streaming<R::Response>> {
     Box::pin(async move {
         let mut grpc = ready(service, R::METHOD).await?;
         let path = PathAndQuery::from_static(R::METHOD.path);
         let codec = ProstCodec::<R::Request, R::Response>::new();
-        grpc.unary(Request::new(request), path, codec).await
+        grpc.server_streaming(Request::new(request), path, codec).await
     })
+}
+
+/// Reads the rest of an answer.
+async fn read_answer<T>(mut body: Streaming<T>) -> std::result::Result<T, Status> {
+    let answer = body.message().await?;
+    body.trailers().await?;
+    answer.ok_or_else(|| Status::unknown("the answer is empty"))
 }
 
 /// A connection that can take a call of `method`.

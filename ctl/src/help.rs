@@ -80,6 +80,40 @@ mod tests {
         );
     }
 
+    /// Each way to type a subcommand, option or value of the command at `path`, including the hidden ones.
+    fn spellings(command: &clap::Command, path: &str) -> Vec<String> {
+        let mut words = Vec::new();
+        for option in command.get_arguments() {
+            let long = option
+                .get_long()
+                .into_iter()
+                .chain(option.get_all_aliases().unwrap_or_default());
+            let short = option.get_short().map(|name| format!("-{name}"));
+            for name in long.map(|name| format!("--{name}")).chain(short) {
+                if option.get_action().takes_values() {
+                    let values = option.get_possible_values();
+                    words.extend(values.iter().map(|value| format!("{name} {}", value.get_name())));
+                    words.push(format!("{name} VALUE"));
+                } else {
+                    words.push(name);
+                }
+            }
+        }
+        words.extend((1..=command.get_positionals().count()).map(|number| format!("ARGUMENT{number}")));
+        for below in command.get_subcommands() {
+            for name in below.get_all_aliases().chain([below.get_name()]) {
+                words.push(name.to_owned());
+                words.extend(spellings(below, name));
+            }
+        }
+        words.iter().map(|word| format!("{path} {word}")).collect()
+    }
+
+    #[test]
+    fn ctl_keeps_its_released_commands_and_options() {
+        drover_interfaces::assert_nothing_removed("ctl", spellings(&Cli::command(), "ctl"));
+    }
+
     #[test]
     fn the_groups_hold_every_command_once() {
         fn check<C: Subcommand>(groups: &[Group]) {

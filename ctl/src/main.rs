@@ -11,6 +11,7 @@ mod args;
 mod bar;
 mod client;
 mod commands;
+mod confirm;
 mod context;
 mod dev;
 mod download;

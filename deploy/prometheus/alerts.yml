@@ -9,71 +9,111 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+          runbook: docs/runbooks/alerts.md#drovernoleader
       - alert: DroverControllerMissing
         expr: up{job="drover"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "The controller {{ $labels.instance }} does not answer. Of three controllers only one may be missing."
+          runbook: docs/runbooks/alerts.md#drovercontrollermissing
       - alert: DroverClockSkew
         expr: abs(drover_controller_clock_skew_seconds) > 2
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "The clock of controller {{ $labels.instance }} is wrong by {{ $value | humanizeDuration }}: check its time synchronization."
+          runbook: docs/runbooks/alerts.md#droverclockskew
       - alert: DroverClockCorrected
         expr: max without (instance) (changes(drover_clock_corrections_seconds[15m])) > 0
         labels: { severity: warning }
         annotations:
           summary: The cluster's time was corrected, because most controllers' clocks differed from it; ctl events says by how much.
+          runbook: docs/runbooks/alerts.md#droverclockcorrected
       - alert: DroverHostDown
         expr: max without (instance) (drover_hosts{state="down"}) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} hosts are declared down."
+          runbook: docs/runbooks/alerts.md#droverhostdown
+      - alert: DroverHostOutage
+        expr: max without (instance) (drover_host_outages) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved."
+          runbook: docs/runbooks/alerts.md#droverhostoutage
+      - alert: DroverHostDataFolder
+        expr: max without (instance) (drover_host_problem) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Host {{ $labels.host }} reports {{ $labels.code }}, so placement avoids it; ctl host show says why."
+          runbook: docs/runbooks/alerts.md#droverhostdatafolder
+      - alert: DroverVmUnresponsive
+        expr: max without (instance) (drover_unresponsive_vms) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The VMMs of {{ $value }} VMs do not answer; ctl vm list says which."
+          runbook: docs/runbooks/alerts.md#drovervmunresponsive
+      - alert: DroverClusterShutDown
+        expr: max without (instance) (drover_cluster_shutdown) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster is still shut down, so no VM starts; ctl cluster start ends that."
+          runbook: docs/runbooks/alerts.md#droverclustershutdown
       - alert: DroverBmcUnusable
         expr: max without (instance) (drover_unusable_bmcs) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} BMCs could not switch their host off if it were lost; ctl events says which and why."
+          runbook: docs/runbooks/alerts.md#droverbmcunusable
       - alert: DroverVmFailed
         expr: max without (instance) (drover_vms{state="failed"}) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} VMs have failed; ctl vm list says why."
+          runbook: docs/runbooks/alerts.md#drovervmfailed
       - alert: DroverVmWaits
         expr: max without (instance) (drover_vms{state=~"pending|unknown"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} VMs should run and do not: no host can take them, or theirs is lost; ctl vm list says why."
+          runbook: docs/runbooks/alerts.md#drovervmwaits
       - alert: DroverDiskTrouble
         expr: max without (instance) (drover_troubled_disks) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} disks keep their guests waiting, or may have lost writes; ctl events says which."
+          runbook: docs/runbooks/alerts.md#droverdisktrouble
       - alert: DroverPoolNearlyFull
         expr: min without (instance) (drover_pool_free_bytes / drover_pool_size_bytes) < 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Pool {{ $labels.pool }} has {{ $value | humanizePercentage }} free. Guests that need more space will wait."
+          runbook: docs/runbooks/alerts.md#droverpoolnearlyfull
       - alert: DroverPoolUnusable
         expr: max without (instance) (drover_pool_unusable_hosts) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} hosts cannot use pool {{ $labels.pool }}; ctl host show says why."
+          runbook: docs/runbooks/alerts.md#droverpoolunusable
       - alert: DroverCertificateEnds
         expr: min without (instance) (drover_certificate_valid_until_seconds) - time() < 60 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.role }} {{ $labels.name }} ends in {{ $value | humanizeDuration }}: docs/guides/operations.md says how to renew it."
+          summary: "The certificate of {{ $labels.role }} {{ $labels.name }} ends in {{ $value | humanizeDuration }}: docs/guides/certificates.md says how to renew it."
+          runbook: docs/runbooks/alerts.md#drovercertificateends
       - alert: DroverMigrationStreamStalled
         expr: max without (instance) (drover_migration_stream_stalled_seconds) > 2
         labels: { severity: warning }
         annotations:
           summary: "Stream {{ $labels.stream }} of {{ $labels.migration }} ({{ $labels.vm }}) moves nothing; after 5 s the attempt ends as link_lost."
+          runbook: docs/runbooks/alerts.md#drovermigrationstreamstalled
       - alert: DroverMigrationsAborted
         # A series begins with its first migration, at 1, which increase() does not see. A controller that was not
         # scraped before may have had that migration long ago.
@@ -89,8 +129,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Migrations were aborted: {{ $labels.code }}."
+          runbook: docs/runbooks/alerts.md#drovermigrationsaborted
       - alert: DroverLongBlackout
         expr: histogram_quantile(0.99, sum by (cluster, le) (rate(drover_migration_blackout_seconds_bucket[1h]))) > 0.3
         labels: { severity: warning }
         annotations:
           summary: "One in a hundred migrations of the last hour stopped its guest for more than 300 ms."
+          runbook: docs/runbooks/alerts.md#droverlongblackout

@@ -38,6 +38,7 @@ tests:
           - exp_labels: { severity: critical, cluster: prod }
             exp_annotations:
               summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+              runbook: docs/runbooks/alerts.md#drovernoleader
 
   - name: Nothing is heard of any controller
     interval: 1m
@@ -50,6 +51,7 @@ tests:
           - exp_labels: { severity: critical }
             exp_annotations:
               summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+              runbook: docs/runbooks/alerts.md#drovernoleader
       - { alertname: DroverControllerMissing, eval_time: 0m }
       - alertname: DroverControllerMissing
         eval_time: 3m
@@ -57,6 +59,7 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, instance: c1, job: drover }
             exp_annotations:
               summary: The controller c1 does not answer. Of three controllers only one may be missing.
+              runbook: docs/runbooks/alerts.md#drovercontrollermissing
 
   - name: A host is lost, with VMs that wait for a person; the leader changes meanwhile, the alerts stay the same
     interval: 1m
@@ -72,7 +75,9 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: { severity: critical, cluster: prod, state: down }
-            exp_annotations: { summary: 1 hosts are declared down. }
+            exp_annotations:
+              summary: 1 hosts are declared down.
+              runbook: docs/runbooks/alerts.md#droverhostdown
       - { <<: *host_down, eval_time: 10m }
       - { alertname: DroverVmWaits, eval_time: 4m }
       - alertname: DroverVmWaits
@@ -81,11 +86,14 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, state: unknown }
             exp_annotations:
               summary: "3 VMs should run and do not: no host can take them, or theirs is lost; ctl vm list says why."
+              runbook: docs/runbooks/alerts.md#drovervmwaits
       - alertname: DroverVmFailed
         eval_time: 10m
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod, state: failed }
-            exp_annotations: { summary: 2 VMs have failed; ctl vm list says why. }
+            exp_annotations:
+              summary: 2 VMs have failed; ctl vm list says why.
+              runbook: docs/runbooks/alerts.md#drovervmfailed
 
   - name: Storage
     interval: 1m
@@ -101,6 +109,7 @@ tests:
           - exp_labels: { severity: critical, cluster: prod }
             exp_annotations:
               summary: 1 disks keep their guests waiting, or may have lost writes; ctl events says which.
+              runbook: docs/runbooks/alerts.md#droverdisktrouble
       - { alertname: DroverPoolNearlyFull, eval_time: 4m }
       - alertname: DroverPoolNearlyFull
         eval_time: 6m
@@ -108,6 +117,7 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, pool: default }
             exp_annotations:
               summary: Pool default has 9% free. Guests that need more space will wait.
+              runbook: docs/runbooks/alerts.md#droverpoolnearlyfull
       - { alertname: DroverPoolUnusable, eval_time: 0m }
       - alertname: DroverPoolUnusable
         eval_time: 6m
@@ -115,6 +125,7 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, pool: fast }
             exp_annotations:
               summary: 2 hosts cannot use pool fast; ctl host show says why.
+              runbook: docs/runbooks/alerts.md#droverpoolunusable
 
   - name: One clock is behind, and later the cluster's time is corrected
     interval: 1m
@@ -130,6 +141,7 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, instance: c2 }
             exp_annotations:
               summary: "The clock of controller c2 is wrong by 1m 30s: check its time synchronization."
+              runbook: docs/runbooks/alerts.md#droverclockskew
       - { alertname: DroverClockCorrected, eval_time: 10m }
       - alertname: DroverClockCorrected
         eval_time: 12m
@@ -137,7 +149,64 @@ tests:
           - exp_labels: { severity: warning, cluster: prod }
             exp_annotations:
               summary: The cluster's time was corrected, because most controllers' clocks differed from it; ctl events says by how much.
+              runbook: docs/runbooks/alerts.md#droverclockcorrected
       - { alertname: DroverClockCorrected, eval_time: 30m }
+
+  - name: A host loses a pool or an uplink
+    interval: 1m
+    input_series:
+      - { series: 'drover_host_outages{cluster="prod",instance="c1"}', values: "0 0 2 2" }
+    alert_rule_test:
+      - { alertname: DroverHostOutage, eval_time: 1m }
+      - alertname: DroverHostOutage
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod }
+            exp_annotations:
+              summary: 2 hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved.
+              runbook: docs/runbooks/alerts.md#droverhostoutage
+
+  - name: A data folder is full
+    interval: 1m
+    input_series:
+      - { series: 'drover_host_problem{cluster="prod",instance="c1",host="host1",code="data_folder_unusable"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: DroverHostDataFolder, eval_time: 30s }
+      - alertname: DroverHostDataFolder
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, host: host1, code: data_folder_unusable }
+            exp_annotations:
+              summary: Host host1 reports data_folder_unusable, so placement avoids it; ctl host show says why.
+              runbook: docs/runbooks/alerts.md#droverhostdatafolder
+
+  - name: A VMM hangs
+    interval: 1m
+    input_series:
+      - { series: 'drover_unresponsive_vms{cluster="prod",instance="c1"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: DroverVmUnresponsive, eval_time: 30s }
+      - alertname: DroverVmUnresponsive
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod }
+            exp_annotations:
+              summary: The VMMs of 1 VMs do not answer; ctl vm list says which.
+              runbook: docs/runbooks/alerts.md#drovervmunresponsive
+
+  - name: A cluster shutdown lasts
+    interval: 1m
+    input_series:
+      - { series: 'drover_cluster_shutdown{cluster="prod",instance="c1"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: DroverClusterShutDown, eval_time: 30s }
+      - alertname: DroverClusterShutDown
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod }
+            exp_annotations:
+              summary: The cluster is still shut down, so no VM starts; ctl cluster start ends that.
+              runbook: docs/runbooks/alerts.md#droverclustershutdown
 
   - name: A BMC fails its check
     interval: 1m
@@ -151,6 +220,7 @@ tests:
           - exp_labels: { severity: warning, cluster: prod }
             exp_annotations:
               summary: 1 BMCs could not switch their host off if it were lost; ctl events says which and why.
+              runbook: docs/runbooks/alerts.md#droverbmcunusable
 
   - name: A certificate ends within 60 days
     interval: 1m
@@ -162,7 +232,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod, role: host, name: host1 }
             exp_annotations:
-              summary: "The certificate of host host1 ends in 1d 0h 0m 0s: docs/guides/operations.md says how to renew it."
+              summary: "The certificate of host host1 ends in 1d 0h 0m 0s: docs/guides/certificates.md says how to renew it."
+              runbook: docs/runbooks/alerts.md#drovercertificateends
 
   - name: Migrations are aborted, for the first time and again, by two leaders
     interval: 1m
@@ -177,15 +248,21 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod, code: link_lost }
-            exp_annotations: { summary: "Migrations were aborted: link_lost." }
+            exp_annotations:
+              summary: "Migrations were aborted: link_lost."
+              runbook: docs/runbooks/alerts.md#drovermigrationsaborted
       - { alertname: DroverMigrationsAborted, eval_time: 45m }
       - alertname: DroverMigrationsAborted
         eval_time: 65m
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod, code: link_lost }
-            exp_annotations: { summary: "Migrations were aborted: link_lost." }
+            exp_annotations:
+              summary: "Migrations were aborted: link_lost."
+              runbook: docs/runbooks/alerts.md#drovermigrationsaborted
           - exp_labels: { severity: warning, cluster: prod, code: stalled }
-            exp_annotations: { summary: "Migrations were aborted: stalled." }
+            exp_annotations:
+              summary: "Migrations were aborted: stalled."
+              runbook: docs/runbooks/alerts.md#drovermigrationsaborted
 
   - name: A migration is slow
     interval: 1m
@@ -201,9 +278,11 @@ tests:
           - exp_labels: { severity: warning, cluster: prod, vm: db1, migration: m7, stream: "0" }
             exp_annotations:
               summary: Stream 0 of m7 (db1) moves nothing; after 5 s the attempt ends as link_lost.
+              runbook: docs/runbooks/alerts.md#drovermigrationstreamstalled
       - alertname: DroverLongBlackout
         eval_time: 65m
         exp_alerts:
           - exp_labels: { severity: warning, cluster: prod }
             exp_annotations:
               summary: One in a hundred migrations of the last hour stopped its guest for more than 300 ms.
+              runbook: docs/runbooks/alerts.md#droverlongblackout

@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 18] = [
+pub const SEEDED_BUGS: [&str; 24] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -29,6 +29,12 @@ pub const SEEDED_BUGS: [&str; 18] = [
     "off-while-stopping",
     "first-off-counts",
     "move-survives-start",
+    "slow-syncs-depose-leader",
+    "stale-leader-stays-ready",
+    "broken-host-attracts-vms",
+    "low-priority-takes-room",
+    "hung-vmm-ignored",
+    "shorter-lease-at-once",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

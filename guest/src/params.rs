@@ -41,6 +41,8 @@ pub enum Fault {
     Shutdown,
     /// A restart by the reset line of the keyboard controller.
     Reset,
+    /// Powers off once the power button has been pressed.
+    Button,
 }
 
 /// The load of a benchmark on a NIC.
@@ -161,7 +163,7 @@ impl fmt::Display for BadParam<'_> {
             Why::FewerThanCpus { cpus } => {
                 write!(f, "is fewer pages than the {cpus} processors need, one each")
             }
-            Why::WithoutFault => f.write_str("needs fault=triple, emulation, shutdown or reset"),
+            Why::WithoutFault => f.write_str("needs fault=triple, emulation, shutdown, reset or button"),
             Why::NotAnAddress => f.write_str("must be an IPv4 address such as 10.0.0.2"),
             Why::NetAndIp => f.write_str("net=echo or hot-plug and ip=ADDRESS need each other"),
             Why::GoesWith(word) => write!(f, "goes with {word} only"),
@@ -453,7 +455,8 @@ fn fault_kind(text: &str) -> Result<Fault, Why> {
         "emulation" => Ok(Fault::Emulation),
         "shutdown" => Ok(Fault::Shutdown),
         "reset" => Ok(Fault::Reset),
-        _ => Err(Why::NotOneOf("triple, emulation, shutdown, reset")),
+        "button" => Ok(Fault::Button),
+        _ => Err(Why::NotOneOf("triple, emulation, shutdown, reset, button")),
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{Credentials, IdentityKind, Incoming, PkiError, Room};
+use drover_pki::{Credentials, IdentityKind, Incoming, PING_TIMEOUT, PkiError, Room};
 use drover_proto::request_id;
 use drover_proto::v1::HostSpec;
 use drover_proto::v1::agent_server::AgentServer;
@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::console::Console;
 use crate::context::Context;
 use crate::controllers::ConnectError;
+use crate::health;
 use crate::host::owner::{self, Owner, OwnerError};
 use crate::host::pools;
 use crate::host::store::{Store, StoreError};
@@ -37,8 +38,6 @@ use crate::vmm_id::VmmId;
 const EVENTS_MAX: usize = 256;
 /// How often a silent controller is pinged, so that a connection to a guest ends if its controller is lost.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the answer may take.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Connection limits. Controllers use one connection for each stream to a guest's port.
 const CONNECTIONS: Room = Room {
     all: 8192,
@@ -175,7 +174,7 @@ impl Agent {
         let (mut agent, service) = Self::start_on(machine, config, credentials.clone(), data)?;
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .http2_keepalive_timeout(Some(PING_TIMEOUT))
             .max_concurrent_streams(STREAMS_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
             .trace_fn(request_span)
@@ -219,6 +218,7 @@ impl Agent {
         let service = Routes::new(AgentServer::new(Console::new(context.clone())));
         let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);
         let mut tasks = JoinSet::new();
+        tasks.spawn(health::watch(context.clone()));
         tasks.spawn(loops::heartbeat(context.clone()));
         tasks.spawn(certificate::keep_current(context.clone()));
         tasks.spawn(loops::register(context.clone(), spec));

@@ -7,7 +7,8 @@ use std::time::Duration;
 use drover_proto::lineage::LINEAGE_FIELD;
 use drover_proto::load::REPORT_INTERVAL_MAX;
 use drover_proto::v1::{
-    HeartbeatRequest, HeartbeatResponse, HostDesired, LoadReport, PoolStatus, Settings, WatchDesiredRequest,
+    HeartbeatRequest, HeartbeatResponse, HostDesired, LoadReport, PoolStatus, Reason, Settings,
+    WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Notify, watch};
@@ -40,6 +41,10 @@ const WATCH_WAIT_MS: u32 = 15_000;
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 /// Longest pause of a failed watch. It ends with the next answered heartbeat, so that leases are renewed first after an outage.
 const WATCH_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Bounds of the time for which a watch is left alone after a heartbeat has announced a change. It doubles with each repetition:
+/// a large desired state or a busy controller may need longer than from one heartbeat to the next.
+const WATCH_GRACE_MIN: Duration = Duration::from_secs(1);
+const WATCH_GRACE_MAX: Duration = Duration::from_secs(128);
 
 pub(crate) fn retry_interval(fault: &ApiError) -> Duration {
     match fault.code {
@@ -83,6 +88,16 @@ impl Contact<'_> {
         pools: impl Fn() -> Vec<PoolStatus>,
         grants: impl Fn(u64, HeartbeatResponse) -> Grants,
     ) {
+        self.heartbeat_with_problem(pools, || None, grants).await;
+    }
+
+    /// Like [`Self::heartbeat`], and also reports why the host should get no VMs.
+    pub(crate) async fn heartbeat_with_problem(
+        self,
+        pools: impl Fn() -> Vec<PoolStatus>,
+        problem: impl Fn() -> Option<Reason>,
+        grants: impl Fn(u64, HeartbeatResponse) -> Grants,
+    ) {
         let mut errors = ErrorLogger::new("heartbeat");
         let request = HeartbeatRequest {
             host: self.host.to_owned(),
@@ -93,6 +108,7 @@ impl Contact<'_> {
         let mut call = self.controllers.repeated_call("heartbeat", |mut client| {
             let request = HeartbeatRequest {
                 pools: pools(),
+                problem: problem(),
                 load: self.load.send_replace(None),
                 known_revocations: Some(self.controllers.known_revocations()),
                 ..request.clone()
@@ -131,6 +147,12 @@ impl Contact<'_> {
                     }
                     self.controllers.learn(&answer.controllers);
                     self.controllers.prefer(&answer.leader);
+                    // The lease may have changed since the registration.
+                    self.settings.send_if_modified(|settings| {
+                        settings.as_mut().is_some_and(|known| {
+                            std::mem::replace(&mut known.lease_ms, answer.lease_ms) != answer.lease_ms
+                        })
+                    });
                     let registered_level = self.registered_level.load(Ordering::Relaxed);
                     if answer.register || answer.feature_level > registered_level {
                         self.register_again.notify_one();
@@ -175,6 +197,7 @@ impl Contact<'_> {
         let mut errors = ErrorLogger::new("watch of the desired state");
         let mut grants = self.grants.subscribe();
         let mut current = self.controllers.current();
+        let mut grace = Duration::ZERO;
         loop {
             let request = WatchDesiredRequest {
                 host: self.host.to_owned(),
@@ -189,12 +212,25 @@ impl Contact<'_> {
                 async move { Ok(client.watch_desired(request).await?.into_inner()) }
             });
             let asked = *current.borrow();
-            let answer = tokio::select! {
-                answer = answer => answer,
-                // The controller that answers the watch may be outdated or no longer the right one: ask again.
-                () = revision_changed(&mut grants, known) => continue,
-                Ok(_) = current.wait_for(|now| *now != asked) => continue,
+            // The controller that answers the watch may be outdated or no longer the right one: ask again.
+            let next_grace = async {
+                if !grace.is_zero() {
+                    sleep(grace).await;
+                }
+                tokio::select! {
+                    () = revision_changed(&mut grants, known) => (grace * 2).clamp(WATCH_GRACE_MIN, WATCH_GRACE_MAX),
+                    Ok(_) = current.wait_for(|now| *now != asked) => grace,
+                }
             };
+            let answer = tokio::select! {
+                biased;
+                answer = answer => answer,
+                next = next_grace => {
+                    grace = next;
+                    continue;
+                }
+            };
+            grace = Duration::ZERO;
             self.log_outcome(&mut errors, answer.as_ref().map(|_| ()));
             match answer {
                 Ok(desired) if desired.revision == known.revision => {}

@@ -5,13 +5,14 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 
 use drover_pki::Credentials;
-use drover_proto::v1::{HostDesired, LoadReport, Settings};
+use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::config::Config;
 use crate::controllers::{ConnectError, Controllers};
 use crate::grants::Grants;
-use crate::host::store::Store;
+use crate::host::background::{BackgroundFile, in_place};
+use crate::host::store::{DESIRED_FILE, Epochs, Store, StoreError};
 use crate::machine::{Inspector, Machine, Processes, Storage};
 use crate::network::Networks;
 use crate::vmm_handle::VmmHandle;
@@ -28,8 +29,16 @@ pub struct Context {
     pub credentials: Arc<Credentials>,
     /// The controllers.
     pub controllers: Controllers,
-    /// Markers and folders of the VMMs.
+    /// Markers and folders of the VMMs. Locked for as long as a write hangs, so tasks use `change_store` and `epochs`.
     pub store: Mutex<Store>,
+    /// Orders the changes of the store, so that a hung disk blocks only one thread.
+    store_turn: tokio::sync::Mutex<()>,
+    /// The store's content after its last change.
+    pub(crate) epochs: watch::Sender<Epochs>,
+    /// Why the data folder is slow or unusable.
+    pub(crate) problem: watch::Sender<Option<Reason>>,
+    /// The stored copy of `desired`.
+    pub(crate) desired_file: BackgroundFile,
     /// The VMMs of this host.
     pub vmms: Mutex<BTreeMap<VmmId, Arc<VmmHandle>>>,
     /// The newest desired state, for a cluster that is restored: see [`crate::lineage`].
@@ -74,10 +83,16 @@ impl Context {
         desired: HostDesired,
         machine: Machine,
     ) -> Result<Self, ConnectError> {
+        let mut epochs = Epochs::default();
+        epochs.update(&store);
         Ok(Self {
             controllers: Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?,
             credentials,
             store: Mutex::new(store),
+            store_turn: tokio::sync::Mutex::default(),
+            epochs: watch::Sender::new(epochs),
+            problem: watch::Sender::default(),
+            desired_file: BackgroundFile::new(config.data_dir.join(DESIRED_FILE)),
             vmms: Mutex::default(),
             desired: Mutex::new(desired),
             settings: watch::Sender::new(None),
@@ -95,6 +110,22 @@ impl Context {
             boot_id: machine.hardware.boot_id,
             installation,
             config,
+        })
+    }
+
+    /// Changes the store without blocking other tasks. The calling task waits for as long as the disk hangs.
+    pub(crate) async fn change_store<T>(
+        &self,
+        change: impl FnOnce(&mut Store) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let _turn = self.store_turn.lock().await;
+        let path = self.config.data_dir.clone();
+        (self.storage.before_data_write().await).map_err(|source| StoreError::Io { path, source })?;
+        in_place(|| {
+            let mut store = self.store.lock().expect("the lock is never poisoned");
+            let outcome = change(&mut store);
+            self.epochs.send_modify(|epochs| epochs.update(&store));
+            outcome
         })
     }
 }

@@ -23,43 +23,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, PkiError, controller_dns, tls_fault};
+use drover_pki::{Credentials, Link, PING_TIMEOUT, PkiError, controller_dns, dial_watched, tls_fault};
 use drover_proto::v1::Revocations;
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::{ApiError, Code};
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{KeepAlive, TcpKeepIdle, TcpKeepInterval, TcpUserTimeout};
+use nix::sys::socket::sockopt::{KeepAlive, TcpKeepIdle, TcpKeepInterval};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::host::store::replace_private;
+use crate::host::background::BackgroundFile;
 use crate::lineage::{self, Registration};
 use crate::lineage_link::LineageLink;
 use crate::revocations;
 
-/// Time limit to connect. The controller's kernel answers, so a busy controller does not matter.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit of one attempt to send a report that controllers write to their log.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Largest answer. A desired state contains the cloud-init data of the host's VMs, which a cluster limits to 64 MiB.
 const DESIRED_BYTES_MAX: usize = 128 << 20;
-/// A connection is closed if sent data is not acknowledged for this long, ms.
-const TCP_USER_TIMEOUT_MS: u32 = 4_000;
+/// How long a controller's machine may be silent. Its kernel answers, so a busy controller does not matter.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// Bytes of one answer that may be in transit, and so ahead of the answer to a heartbeat: half a second at 1 Mbit/s.
+const ANSWER_WINDOW_BYTES: u32 = 64 << 10;
 /// Time between TCP keepalive probes on an idle connection, seconds.
 const TCP_KEEPALIVE_INTERVAL_S: u32 = 1;
-/// Interval and time limit of HTTP/2 pings, which detect a controller whose process hangs.
+/// Interval of HTTP/2 pings, which detect a controller whose process hangs.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a controller is not preferred after it failed to answer.
 const AVOID_FAILED: Duration = Duration::from_secs(10);
@@ -92,7 +91,9 @@ pub struct Controllers {
     all: RwLock<Vec<Arc<Controller>>>,
     credentials: Arc<Credentials>,
     /// Where learned addresses are stored, if they are.
-    folder: Option<PathBuf>,
+    learned_file: Option<BackgroundFile>,
+    /// The same for revocations.
+    revocations_file: Option<BackgroundFile>,
     current: watch::Sender<usize>,
     /// The cluster whose answers count.
     registration: Mutex<Registration>,
@@ -125,24 +126,23 @@ struct Attempt<A> {
 }
 
 async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await??;
-    stream.set_nodelay(true)?;
+    let stream = dial_watched(addr.to_string(), SILENCE_MAX).await?;
     setsockopt(&stream, TcpKeepIdle, &TCP_KEEPALIVE_INTERVAL_S)?;
     setsockopt(&stream, TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S)?;
     setsockopt(&stream, KeepAlive, &true)?;
-    setsockopt(&stream, TcpUserTimeout, &TCP_USER_TIMEOUT_MS)?;
     Ok(stream)
 }
 
-fn keep(folder: &Path, addrs: &[SocketAddr]) -> io::Result<()> {
-    replace_private(&folder.join(LEARNED_FILE), &serde_json::to_vec(addrs)?)
+fn keep(file: &BackgroundFile, addrs: &[SocketAddr]) -> io::Result<()> {
+    file.replace(serde_json::to_vec(addrs)?)
 }
 
 impl Controller {
     fn new(addr: SocketAddr, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
+            .initial_stream_window_size(ANSWER_WINDOW_BYTES)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let link = credentials.link(&endpoint, &controller_dns(None), move || connect(addr))?;
         Ok(Self {
@@ -173,7 +173,8 @@ impl Controllers {
         Ok(Self {
             all: RwLock::new(all?),
             credentials: credentials.clone(),
-            folder: None,
+            learned_file: None,
+            revocations_file: None,
             current: watch::Sender::new(0),
             registration: Mutex::default(),
             last_duration: Mutex::default(),
@@ -198,7 +199,8 @@ impl Controllers {
             .collect();
         addrs.extend(others);
         Ok(Self {
-            folder: Some(folder.to_owned()),
+            learned_file: Some(BackgroundFile::new(folder.join(LEARNED_FILE))),
+            revocations_file: Some(BackgroundFile::new(folder.join(revocations::FILE))),
             registration: Mutex::new(lineage::load(folder)),
             ..Self::new(&addrs, credentials)?
         })
@@ -211,8 +213,8 @@ impl Controllers {
 
     /// From now on these controllers are neither called nor served.
     pub(crate) fn learn_revocations(&self, reported: Revocations) {
-        if let Some(folder) = &self.folder {
-            revocations::store(folder, &reported);
+        if let Some(file) = &self.revocations_file {
+            revocations::store(file, &reported);
         }
         self.credentials.set_revocations(reported);
     }
@@ -263,8 +265,8 @@ impl Controllers {
             }
         }
         tracing::info!(controllers = ?addrs, "the cluster's controllers have changed");
-        if let Some(folder) = &self.folder
-            && let Err(error) = keep(folder, &addrs)
+        if let Some(file) = &self.learned_file
+            && let Err(error) = keep(file, &addrs)
         {
             tracing::error!(%error, "cannot store the controllers' addresses");
         }
@@ -480,6 +482,7 @@ where
 mod tests {
     use drover_pki::{ClusterCa, IdentityKind};
     use tokio::sync::oneshot;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -559,7 +562,8 @@ mod tests {
     async fn who_the_controllers_are_is_learned_from_them_and_outlives_the_agent() {
         let mut fleet = Fleet::new();
         let folder = tempfile::tempdir().unwrap();
-        fleet.controllers.folder = Some(folder.path().to_owned());
+        let path = folder.path().join(LEARNED_FILE);
+        fleet.controllers.learned_file = Some(BackgroundFile::new(path.clone()));
         let told = ["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4", "127.0.0.1:3"].map(str::to_owned);
         fleet.controllers.learn(&told);
         assert_eq!(fleet.controllers.members(), [1, 2, 3]);
@@ -581,6 +585,9 @@ mod tests {
         let files = ca.issue_to(dir.path(), IdentityKind::Host, "host1").unwrap();
         let credentials = Arc::new(Credentials::load(&files, "test").unwrap());
         let configured = [SocketAddr::from(([127, 0, 0, 1], 1))];
+        while !path.exists() {
+            tokio::task::yield_now().await;
+        }
         let again = Controllers::with_learned(folder.path(), &configured, &credentials).unwrap();
         let addrs: Vec<String> = (0..4).map(|index| again.at(index).addr.to_string()).collect();
         assert_eq!(

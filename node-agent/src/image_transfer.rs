@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use drover_proto::ApiError;
 use drover_proto::v1::{ImportImageRequest, StoreImageResponse};
+use drover_proto::{ApiError, Code};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
@@ -13,8 +13,10 @@ use crate::machine::Storage;
 
 /// Messages of up to 128 KiB that wait for the storage.
 const QUEUED_MAX: usize = 8;
-/// How long the controller may send nothing; it gives up earlier.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long the controller may send nothing while it waits for a slower host; it gives that host up earlier.
+const SILENCE_MAX: Duration = Duration::from_secs(660);
+/// How long the storage may accept nothing. All other hosts wait meanwhile.
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Stores an image; the first message names it.
 pub(crate) async fn store(
@@ -26,13 +28,22 @@ pub(crate) async fn store(
     let receiving = async move {
         while let Some(piece) = next(&mut requests).await {
             let is_last = piece.finished;
-            if queue.send(piece).await.is_err() || is_last {
+            let queued = timeout(STORAGE_TIMEOUT, queue.send(piece)).await;
+            if queued.map_err(|_| stalled())?.is_err() || is_last {
                 break;
             }
         }
+        Ok::<(), ApiError>(())
     };
-    let (stored, ()) = tokio::join!(storage.store_image(first, pieces), receiving);
+    let storing = async { Ok(storage.store_image(first, pieces).await) };
+    let (stored, ()) = tokio::try_join!(storing, receiving)?;
     Ok(StoreImageResponse { unchanged: stored? })
+}
+
+fn stalled() -> ApiError {
+    let seconds = STORAGE_TIMEOUT.as_secs();
+    let message = format!("the images folder accepted no data for {seconds} s; check its storage");
+    ApiError::new(Code::HostUnreachable, message)
 }
 
 async fn next(requests: &mut Streaming<ImportImageRequest>) -> Option<ImportImageRequest> {

@@ -30,6 +30,7 @@ pub mod controllers;
 mod error_logger;
 pub mod events;
 pub mod grants;
+mod health;
 pub mod host;
 mod image_transfer;
 pub mod inventory;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::context::Context;
-use crate::host::store::replace_private;
+use crate::host::store::{DESIRED_FILE, replace_private};
 use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
@@ -31,7 +31,6 @@ const RUNS_BYTES_MAX: usize = 3 << 20;
 /// A pool that takes longer to list is left to other hosts: the VMs here wait for the report.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const LINEAGE_FILE: &str = "cluster.json";
-const DESIRED_FILE: &str = "desired.pb";
 
 /// The cluster with which the host has registered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +81,7 @@ pub fn save(data_dir: &Path, registration: Registration) -> io::Result<()> {
     fs::File::open(data_dir)?.sync_all()
 }
 
-/// Remembers the newest desired state, also if it cannot be stored. A VM that has left it is kept while its VMM exists:
+/// Remembers the newest desired state, and stores it in the background. A VM that has left it is kept while its VMM exists:
 /// the controllers may be lost before that VMM is ended.
 pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Result<()> {
     let running = running(context);
@@ -98,12 +97,7 @@ pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Resu
         return Ok(());
     }
     *remembered = desired;
-    replace_private(
-        &context.config.data_dir.join(DESIRED_FILE),
-        &remembered.encode_to_vec(),
-    )
-    // Makes the next call write again.
-    .inspect_err(|_| remembered.revision = 1)
+    context.desired_file.replace(remembered.encode_to_vec())
 }
 
 /// The stored desired state; empty if it cannot be read.
@@ -183,7 +177,7 @@ fn runs(context: &Context) -> HostRuns {
         .lock()
         .expect("the lock is never poisoned")
         .clone();
-    let highest = context.store.lock().expect("the lock is never poisoned");
+    let highest = context.epochs.borrow().highest.clone();
     let epoch_of = |(vm, epoch): (&String, &u64)| VmRef {
         vm: vm.clone(),
         epoch: *epoch,
@@ -192,7 +186,6 @@ fn runs(context: &Context) -> HostRuns {
     let mut runs = HostRuns {
         vms: running(context).iter().map(|id| run_of(id, &desired)).collect(),
         highest: highest
-            .highest()
             .iter()
             .filter(|(_, epoch)| **epoch >= REPORTED_EPOCHS_MIN)
             .map(epoch_of)

@@ -20,6 +20,7 @@ use crate::context::Context;
 use crate::error_logger::ErrorLogger;
 use crate::events::Event;
 use crate::grants::Grants;
+use crate::host::background::in_place;
 use crate::lineage::{self, Registration};
 
 /// Time limit of one attempt to register, which controllers write to their log.
@@ -45,7 +46,11 @@ pub(crate) fn contact(context: &Context) -> Contact<'_> {
 /// Renews the lease forever.
 pub async fn heartbeat(context: Arc<Context>) {
     contact(&context)
-        .heartbeat(|| context.storage.pool_statuses(), Grants::new)
+        .heartbeat_with_problem(
+            || context.storage.pool_statuses(),
+            || context.problem.borrow().clone(),
+            Grants::new,
+        )
         .await;
 }
 
@@ -174,7 +179,7 @@ fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse
         return Err(ApiError::new(Code::Denied, message).field(LINEAGE_FIELD));
     }
     if registration != known
-        && let Err(error) = lineage::save(data_dir, registration)
+        && let Err(error) = in_place(|| lineage::save(data_dir, registration))
     {
         return Err(ApiError::new(
             Code::Internal,

@@ -10,6 +10,11 @@ use drover_node_agent::host::ceph;
 use drover_node_agent::{Agent, AgentError, Config, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
+/// On a small host, one slow system call must not hold up half of all tasks.
+const WORKER_THREADS_MIN: usize = 4;
+/// Every start and copy can leave a thread in hung storage, and the leases must still find one.
+const BLOCKING_THREADS_MAX: usize = 16_384;
+
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
 #[derive(Parser)]
 #[command(name = "drover-agent", version)]
@@ -59,12 +64,22 @@ fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::read(&args.config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
+        .worker_threads(
+            std::thread::available_parallelism()
+                .map_or(0, usize::from)
+                .max(WORKER_THREADS_MIN),
+        )
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .context("starting the runtime")?;
-    if let Some(seconds) = args.leave {
-        return runtime.block_on(leave(&config, Duration::from_secs(seconds)));
-    }
+    std::thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(drover_telemetry::write_forever)
+        .context("starting the log's thread")?;
     let outcome = runtime.block_on(async {
+        if let Some(seconds) = args.leave {
+            return leave(&config, Duration::from_secs(seconds)).await;
+        }
         let mut stop = signal(SignalKind::terminate()).context("SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
         let mut agent = start(config).await?;
@@ -75,7 +90,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         }
         Ok(())
     });
-    // Do not wait for tasks at a pause point.
+    // Do not wait for tasks at a pause point or in hung storage.
     runtime.shutdown_background();
     outcome
 }

@@ -6,10 +6,10 @@ use drover_pki::Credentials;
 use drover_proto::v1::Revocations;
 use prost::Message;
 
-use crate::host::store::replace_private;
+use crate::host::background::BackgroundFile;
 
 /// In the agent's folder.
-const FILE: &str = "revocations.pb";
+pub(crate) const FILE: &str = "revocations.pb";
 
 /// Applies the stored revocations. If the file is damaged, the first heartbeat brings them again.
 pub(crate) fn load(folder: &Path, credentials: &Credentials) {
@@ -22,8 +22,8 @@ pub(crate) fn load(folder: &Path, credentials: &Credentials) {
     }
 }
 
-pub(crate) fn store(folder: &Path, revocations: &Revocations) {
-    if let Err(error) = replace_private(&folder.join(FILE), &revocations.encode_to_vec()) {
+pub(crate) fn store(file: &BackgroundFile, revocations: &Revocations) {
+    if let Err(error) = file.replace(revocations.encode_to_vec()) {
         tracing::error!(%error, "cannot store the revoked certificates");
     }
 }

@@ -18,13 +18,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::v1::{HostDesired, Reason, VmmInfo};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use self::act::execute;
 use crate::context::Context;
 use crate::events::{Effect, Event, VmmEvent};
+use crate::host::background::WRITE_RETRY_INTERVAL;
+use crate::host::store::folder_of;
 use crate::lineage;
 use crate::machine::Exit;
 use crate::network::plan::Nic;
@@ -71,6 +73,8 @@ pub struct Supervisor {
     desired: Option<(HostDesired, u64)>,
     reported: BTreeSet<(String, u64)>,
     in_progress: BTreeSet<String>,
+    /// Forgotten VMMs whose folders are not cleared yet. Their ids must not be started meanwhile.
+    clearing: watch::Sender<BTreeSet<VmmId>>,
     /// Supervising tasks and actions; dropping the supervisor ends them.
     tasks: JoinSet<()>,
 }
@@ -91,6 +95,7 @@ impl Supervisor {
             desired: None,
             reported: BTreeSet::new(),
             in_progress: BTreeSet::new(),
+            clearing: watch::Sender::default(),
             tasks: JoinSet::new(),
         };
         for id in found {
@@ -100,7 +105,7 @@ impl Supervisor {
     }
 
     fn adopt(&mut self, id: VmmId) {
-        let vmm = self.handle_for(&id);
+        let vmm = self.handle_for(&id, false);
         if let Some(exit) = self.context.processes.adopt(&vmm) {
             tracing::warn!(vmm = %id, "adopted, has exited: {}", exit.reason.message);
             vmm.exited.store(true, Ordering::SeqCst);
@@ -113,15 +118,13 @@ impl Supervisor {
         }
     }
 
-    fn handle_for(&self, id: &VmmId) -> Arc<VmmHandle> {
-        let folder = self
-            .context
-            .store
-            .lock()
-            .expect("the lock is never poisoned")
-            .folder(id);
+    fn handle_for(&self, id: &VmmId, is_new: bool) -> Arc<VmmHandle> {
+        let folder = folder_of(&self.context.config.data_dir, id);
         let link = self.context.processes.link(&folder, None);
-        let vmm = VmmHandle::new(id.clone(), folder, link);
+        let vmm = match is_new {
+            true => VmmHandle::with_confirmation(id.clone(), folder, link, id.migration().is_none()),
+            false => VmmHandle::new(id.clone(), folder, link),
+        };
         self.context
             .vmms
             .lock()
@@ -193,6 +196,10 @@ impl Supervisor {
                 self.context.storage.set_ceph_pools(&desired.ceph_pools);
                 if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
+                }
+                for record in self.vmms.values() {
+                    let shown = vmm::run_of(&desired.vms, &record.vmm).map(|vm| vm.unresponsive);
+                    record.vmm.shown_unresponsive.send_replace(shown);
                 }
                 let fills = fill_orders(&desired)
                     .map(|volume| content_of(volume).content_id)
@@ -300,7 +307,9 @@ impl Supervisor {
     }
 
     fn observed(&self) -> Observed {
-        let store = self.context.store.lock().expect("the lock is never poisoned");
+        let clearing = self.clearing.borrow().clone();
+        let mut epochs = self.context.epochs.borrow().clone();
+        epochs.markers.extend(clearing);
         let grants = self.context.grants.borrow();
         let confirmed = self.desired.as_ref().is_some_and(|(desired, received_ns)| {
             grants.sent_ns >= *received_ns && (grants.confirm(desired) || grants.revision == 0)
@@ -313,8 +322,8 @@ impl Supervisor {
         Observed {
             host: self.context.config.name.clone(),
             vmms: self.vmms.values().map(observe).collect(),
-            markers: store.markers().clone(),
-            highest: store.highest().clone(),
+            markers: epochs.markers,
+            highest: epochs.highest,
             confirmed,
             reported: self.reported.clone(),
         }
@@ -334,7 +343,8 @@ impl Supervisor {
                 Action::Confirm if self.context.grants.borrow().sent_ns >= received_ns => {}
                 Action::Confirm => self.context.heartbeat_now.notify_one(),
                 Action::StartVmm { id, desired } => {
-                    let vmm = self.handle_for(&id);
+                    let vmm = self.handle_for(&id, true);
+                    vmm.shown_unresponsive.send_replace(Some(desired.unresponsive));
                     self.add_vmm(vmm.clone(), true);
                     self.supervise(vmm, Some(*desired));
                 }
@@ -350,19 +360,27 @@ impl Supervisor {
     }
 
     fn forget(&mut self, id: &VmmId) {
-        let mut store = self.context.store.lock().expect("the lock is never poisoned");
-        match store.end(id) {
-            Ok(()) => {
-                tracing::debug!(vmm = %id, "forgotten");
-                self.vmms.remove(id);
-                self.context
-                    .vmms
-                    .lock()
-                    .expect("the lock is never poisoned")
-                    .remove(id);
+        let (record, id) = (self.vmms.remove(id), id.clone());
+        let (context, clearing) = (self.context.clone(), self.clearing.clone());
+        context
+            .vmms
+            .lock()
+            .expect("the lock is never poisoned")
+            .remove(&id);
+        clearing.send_if_modified(|ids| ids.insert(id.clone()));
+        self.tasks.spawn(async move {
+            let mut has_failed = false;
+            while let Err(error) = context.change_store(|store| store.end(&id)).await {
+                if !std::mem::replace(&mut has_failed, true) {
+                    tracing::error!(vmm = %id, "cannot clear its folder: {error}; retrying");
+                }
+                sleep(WRITE_RETRY_INTERVAL).await;
             }
-            Err(error) => tracing::error!(vmm = %id, "cannot clear its folder: {error}; retrying"),
-        }
+            tracing::debug!(vmm = %id, "forgotten");
+            clearing.send_if_modified(|ids| ids.remove(&id));
+            // It may hold the VMM's lock.
+            drop(record);
+        });
     }
 
     /// Runs an action, unless its slot is occupied.

@@ -6,6 +6,7 @@
 //!                                                               ▼
 //!        ┌── watches its info ──► supervisor               concurrently, until
 //!        ├── forwards grants                               the process exits
+//!        ├── watchdog: reports or kills it if it hangs
 //!        ├── READY → CommitHandover → Grant
 //!        ├── reports: address, state, receipt, failure
 //!        └── progress, at most 4 times a second
@@ -18,9 +19,12 @@
 
 mod boot;
 mod devices;
+mod lifetime;
 mod moving_disks;
 mod setup;
+mod watchdog;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,24 +35,27 @@ use drover_proto::v1::{
     VmmInfo, VmmState, WatchInfoRequest,
 };
 use drover_proto::{ApiError, Code};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
 use self::moving_disks::{discard_copies, received_volumes, store_copies};
-use self::setup::start;
+use self::setup::no_longer_desired;
+use self::watchdog::Watchdog;
+pub(crate) use self::watchdog::run_of;
 use crate::clock::boottime_ns;
 use crate::context::Context;
 use crate::controllers::REPORT_TIMEOUT;
 use crate::events::{Event, VmmEvent};
 use crate::grants::{LeaseTerms, deadline_ns};
+use crate::host::background::within;
 use crate::host::store::{is_restored, note_granted, was_granted};
 use crate::machine::Exit;
 use crate::pause::pause_point;
 use crate::reports::{Report, Reported};
 use crate::snapshots;
-use crate::vmm_handle::{VmmHandle, call_vmm, wait_for_info};
+use crate::vmm_handle::{Liveness, VmmHandle, call_vmm, wait_for_info};
 
 /// How long a VMM may delay its answer to a watch, ms.
 const WATCH_WAIT_MS: u32 = 10_000;
@@ -71,6 +78,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const BLACKOUT_REPORT_DELAY: Duration = Duration::from_millis(50);
 /// Time limit of a progress report; after that it is outdated.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a guest waits for the file `granted`.
+const NOTE_GRANT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The feature level from which controllers accept reports of hung VMMs (`drover_state::levels::UNRESPONSIVE_VMMS`).
+const UNRESPONSIVE_VMMS_LEVEL: u32 = 3;
+/// Pause after such a report, in which the desired state can follow.
+const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Supervises the VMM until it exits. `fresh`: start it first, for this desired state.
 pub async fn supervise(
@@ -91,20 +104,22 @@ pub async fn supervise(
         }
     };
     let received = fresh.as_ref().map(received_volumes).unwrap_or_default();
-    if let Some(desired) = fresh
-        && let Err(fault) = start(&context, &vmm, &desired).await
-    {
-        tracing::error!(vmm = %vmm.id, "cannot start it: {fault}");
-        context.networks.detach(&vmm.id);
-        vmm.exited.store(true, Ordering::SeqCst);
-        let reason = fault.into();
-        notify(VmmEvent::Exited(Exit { reason, lock: None })).await;
-        return discard_copies(&context, &received).await;
-    }
+    let (is_fresh, exists, watchdog) = (fresh.is_some(), watch::Sender::new(false), Watchdog::default());
+    let mut process = pin!(lifetime::run(&context, &vmm, fresh, &exists));
+    let grants = async {
+        if is_fresh {
+            // Until then the start can be abandoned.
+            wait_for_info(&vmm, |_| true).await;
+        }
+        forward_grants(&context, &vmm).await;
+    };
     let tasks = async {
+        lifetime::wait_for_process(&exists).await;
         tokio::join!(
             watch_info_forever(&vmm, &notify),
-            forward_grants(&context, &vmm),
+            grants,
+            watchdog.run(&context, &vmm),
+            report_liveness(&context, &vmm, &watchdog),
             commit_when_ready(&context, &vmm, &notify),
             report(&context, &vmm),
             report_progress(&context, &vmm),
@@ -113,15 +128,67 @@ pub async fn supervise(
             snapshots::report_progress(&context, &vmm),
         )
     };
-    let exit = tokio::select! {
-        exit = context.processes.wait_for_exit(&vmm) => exit,
+    let (mut exit, is_abandoned) = tokio::select! {
+        exit = &mut process => (exit, false),
+        () = lifetime::wait_until_abandoned(&vmm), if is_fresh => {
+            tracing::warn!(vmm = %vmm.id, "its start was cancelled but does not end; abandoning it");
+            (Exit { reason: no_longer_desired().into(), lock: None }, true)
+        }
         _ = tasks => unreachable!("these tasks never end"),
     };
-    tracing::info!(vmm = %vmm.id, "exited: {}", exit.reason.message);
+    if watchdog.has_killed.load(Ordering::SeqCst) {
+        let code = if knows_hung_vmms(&context) {
+            Code::VmmUnresponsive
+        } else {
+            Code::VmmDied
+        };
+        exit.reason = ApiError::new(code, "the VMM did not answer and was killed").into();
+    }
     vmm.exited.store(true, Ordering::SeqCst);
     context.networks.detach(&vmm.id);
     notify(VmmEvent::Exited(exit)).await;
+    if is_abandoned {
+        tokio::select! {
+            _ = process => context.networks.detach(&vmm.id),
+            () = lifetime::kill_abandoned(&context, &vmm, &exists) => {}
+        }
+    }
     discard_copies(&context, &received).await;
+}
+
+/// Whether all controllers know the reports and the error code for hung VMMs.
+fn knows_hung_vmms(context: &Context) -> bool {
+    // The level is `u32::MAX` before the registration.
+    (UNRESPONSIVE_VMMS_LEVEL..u32::MAX).contains(&context.registered_level.load(Ordering::Relaxed))
+}
+
+/// Reports whether the VMM hangs, whenever the desired state says otherwise.
+async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog: &Watchdog) {
+    let (mut hangs, mut shown) = (watchdog.hangs.subscribe(), vmm.shown_unresponsive.subscribe());
+    loop {
+        let unresponsive = *hangs.borrow_and_update();
+        let is_current = unresponsive
+            .zip(*shown.borrow_and_update())
+            .is_none_or(|(hangs, shown)| hangs == shown);
+        if is_current {
+            tokio::select! {
+                _ = hangs.changed() => continue,
+                _ = shown.changed() => continue,
+            }
+        }
+        if knows_hung_vmms(context) {
+            let request = ReportVmRequest {
+                vm: vmm.id.vm.clone(),
+                epoch: vmm.id.epoch,
+                unresponsive,
+                ..ReportVmRequest::default()
+            };
+            if let Err(fault) = report_vm(context, request).await {
+                tracing::debug!(vmm = %vmm.id, "no controller accepted the report: {fault}");
+            }
+        }
+        sleep(LIVENESS_REPORT_INTERVAL).await;
+    }
 }
 
 /// Reports the devices of a running VMM.
@@ -224,12 +291,40 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
 }
 
 async fn grant(vmm: &VmmHandle, request: GrantRequest) -> Result<VmmInfo, ApiError> {
-    let needs_confirmation = vmm.id.migration().is_some() || is_restored(&vmm.folder);
-    if needs_confirmation && !was_granted(&vmm.folder) {
-        note_granted(&vmm.folder)
-            .map_err(|error| ApiError::new(Code::Internal, format!("cannot record the grant: {error}")))?;
+    vmm.grant_noted.get_or_init(|| note_first_grant(vmm)).await;
+    let lease_end_ns = request.deadline_boottime_ns;
+    vmm.liveness.send_if_modified(|liveness| {
+        let is_first = !matches!(liveness, Liveness::Awaited { .. });
+        if is_first {
+            *liveness = Liveness::Awaited { lease_end_ns };
+        }
+        is_first
+    });
+    let answer = call_vmm(vmm.client.clone().grant(request)).await;
+    // A refusal is an answer, too. These codes stand for a timeout or a broken connection.
+    let is_silence = |fault: &ApiError| {
+        matches!(
+            fault.code,
+            Code::HostUnreachable | Code::NoLeader | Code::Internal
+        )
+    };
+    if !answer.as_ref().is_err_and(is_silence) {
+        vmm.liveness.send_replace(Liveness::Answered);
     }
-    call_vmm(vmm.client.clone().grant(request)).await
+    answer
+}
+
+/// Writes the file `granted` of an incoming or restored VMM. A full or hung disk must not cost the guest its lease: the log
+/// has given it the epoch, which a later agent also learns from the VMM's state and from the desired state.
+async fn note_first_grant(vmm: &VmmHandle) {
+    let (is_incoming, folder) = (vmm.id.migration().is_some(), vmm.folder.clone());
+    let note = move || match (is_incoming || is_restored(&folder)) && !was_granted(&folder) {
+        true => note_granted(&folder),
+        false => Ok(()),
+    };
+    if let Some(Err(error)) = within(NOTE_GRANT_TIMEOUT, note).await {
+        tracing::warn!(vmm = %vmm.id, "cannot record its first grant: {error}");
+    }
 }
 
 /// From READY to running. The guest is paused meanwhile.
@@ -383,15 +478,14 @@ async fn send(context: &Context, vmm: &VmmHandle, report: &Report) -> Result<(),
         } => {
             let _guard = vmm.reporting.lock().await;
             let request = ReportVmRequest {
-                host: String::new(),
                 vm: vmm.id.vm.clone(),
                 epoch: vmm.id.epoch,
                 state: state.into(),
                 reason,
                 vmm: build_of(vmm),
                 lease_revision,
-                devices: None,
                 seq,
+                ..ReportVmRequest::default()
             };
             report_vm(context, request).await
         }

@@ -9,7 +9,7 @@ use drover_pki::Link;
 use drover_proto::v1::VmmInfo;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::{ApiError, Code};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::timeout;
 use tonic::{Response, Status};
 
@@ -20,6 +20,18 @@ use crate::vmm_id::VmmId;
 pub const VMM_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of a call that must succeed even on an overloaded host.
 const VMM_SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The state of the last grant that was sent to a VMM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Liveness {
+    /// This agent has sent none.
+    Unknown,
+    Answered,
+    /// Unanswered. The VMM's lease ends by this time at the latest, `CLOCK_BOOTTIME`.
+    Awaited {
+        lease_end_ns: u64,
+    },
+}
 
 /// Access to one VMM, shared by the agent's tasks.
 pub struct VmmHandle {
@@ -41,6 +53,12 @@ pub struct VmmHandle {
     pub exited: AtomicBool,
     /// Held while the VM's state is reported, so that reports arrive in order.
     pub reporting: Mutex<()>,
+    /// Set once the file `granted` was written if the VMM needs it, or that was given up.
+    pub(crate) grant_noted: OnceCell<()>,
+    /// Whether the VMM answers its grants.
+    pub(crate) liveness: watch::Sender<Liveness>,
+    /// Whether the cluster shows the VMM as unresponsive; `None` unless its run is desired.
+    pub(crate) shown_unresponsive: watch::Sender<Option<bool>>,
 }
 
 impl VmmHandle {
@@ -48,6 +66,16 @@ impl VmmHandle {
     pub fn new(id: VmmId, folder: PathBuf, link: Link) -> Arc<Self> {
         let needs_confirmation = id.migration().is_some() || is_restored(&folder);
         let epoch_confirmed = !needs_confirmation || was_granted(&folder);
+        Self::with_confirmation(id, folder, link, epoch_confirmed)
+    }
+
+    /// Like [`Self::new`], without reading the folder.
+    pub(crate) fn with_confirmation(
+        id: VmmId,
+        folder: PathBuf,
+        link: Link,
+        epoch_confirmed: bool,
+    ) -> Arc<Self> {
         Arc::new(Self {
             client: VmmClient::new(link),
             info: watch::Sender::new(None),
@@ -56,6 +84,9 @@ impl VmmHandle {
             cancelled: AtomicBool::new(false),
             exited: AtomicBool::new(false),
             reporting: Mutex::new(()),
+            grant_noted: OnceCell::new(),
+            liveness: watch::Sender::new(Liveness::Unknown),
+            shown_unresponsive: watch::Sender::new(None),
             id,
             folder,
         })

@@ -19,6 +19,8 @@ use tokio::time::{Sleep, sleep};
 use tokio_stream::Stream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
+use crate::liveness::minimize_delay;
+
 /// Pause before the next accept if the system is out of descriptors or memory, which would fail again at once.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Shortest time between two log entries about refused connections.
@@ -171,7 +173,7 @@ impl Stream for Incoming {
                         ));
                         continue;
                     };
-                    if let Err(error) = stream.set_nodelay(true) {
+                    if let Err(error) = minimize_delay(&stream) {
                         tracing::debug!(%peer, %error, "TCP_NODELAY");
                     }
                     return Poll::Ready(Some(Ok(Connection {

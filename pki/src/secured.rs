@@ -20,7 +20,7 @@ use tower::service_fn;
 
 use crate::credentials::HANDSHAKE_TIMEOUT;
 use crate::incoming::{Connection, Incoming};
-use crate::{Credentials, PkiError, WebCertificate, controller_dns};
+use crate::{Credentials, PING_TIMEOUT, PkiError, WebCertificate, controller_dns};
 
 impl Credentials {
     /// A channel to the peer with this DNS name ([`crate::controller_dns`], [`crate::host_dns`]). It connects on first use
@@ -64,7 +64,8 @@ where
         async move {
             let stream = connected.await?;
             let handshake = TlsConnector::from(client).connect(name, stream);
-            let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+            // A busy server gets as long as for a ping: another handshake would add to its load.
+            let stream = timeout(PING_TIMEOUT, handshake).await??;
             if let Some(credentials) = credentials {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 credentials.check_chain(chain).map_err(io::Error::other)?;
@@ -73,13 +74,6 @@ where
         }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
-}
-
-/// Connects to `ip:port`, without delay for small messages.
-pub async fn dial(addr: String) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(addr).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
 }
 
 /// The settings for a connection, by the DNS name that its client asks for.

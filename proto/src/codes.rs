@@ -203,6 +203,10 @@ codes! {
     DiskLocked = "disk_locked", Aborted;
     /// The host does not offer a network, or its agent cannot create the network interfaces for a NIC.
     NetworkUnavailable = "network_unavailable", Aborted;
+    /// The host no longer reaches a pool.
+    PoolLost = "pool_lost", Aborted;
+    /// The host has lost the uplink of a guest network.
+    NetworkLost = "network_lost", Aborted;
     /// A TAP device of the VM is missing, cannot be opened, or is open in another process.
     NicUnusable = "nic_unusable", Aborted;
     /// The migration was started with options that do not allow post-copy.
@@ -245,6 +249,18 @@ codes! {
     SnapshotFailed = "snapshot_failed", Aborted;
     /// The snapshot to restore is truncated, was modified, or was never completed.
     SnapshotDamaged = "snapshot_damaged", Aborted;
+    /// The cluster is shut down: no VM starts or migrates until the hosts have rebooted, or `ctl cluster start` is run.
+    ClusterShutdown = "cluster_shutdown", FailedPrecondition;
+    /// The VM waits for VMs of a higher priority, after a power cut or a cluster shutdown.
+    StartOrder = "start_order", FailedPrecondition;
+    /// The start of the VM did not complete in time, and was cancelled.
+    StartTimeout = "start_timeout", Aborted;
+    /// Writes to the agent's data folder take several seconds.
+    DataFolderSlow = "data_folder_slow", FailedPrecondition;
+    /// Writes to the agent's data folder fail or hang.
+    DataFolderUnusable = "data_folder_unusable", FailedPrecondition;
+    /// The VMM process exists, but does not answer its agent.
+    VmmUnresponsive = "vmm_unresponsive", Aborted;
 }
 
 impl Code {

@@ -10,6 +10,7 @@ pub mod dedicated_connection;
 mod desired;
 pub mod download;
 pub mod fd_passing;
+pub mod feature_hold;
 pub mod lineage;
 pub mod load;
 pub mod nbd;

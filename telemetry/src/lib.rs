@@ -11,10 +11,16 @@
 //!
 //! This crate does not collect metrics, and does not write or rotate files.
 
+mod relay;
+
 use std::env::{self, VarError};
+use std::io::{self, Write};
+use std::sync::OnceLock;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
+
+use self::relay::Relay;
 
 /// The variable with the filter.
 pub const FILTER: &str = "DROVER_LOG";
@@ -65,7 +71,7 @@ pub fn init(default_filter: &str) -> Result<(), LogError> {
     let format = format(text_of(FORMAT, env::var(FORMAT))?.as_deref())?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| Output)
         // An error message would also go to standard error, and panic if the disk is full; a daemon must not end because of
         // its log.
         .log_internal_errors(false)
@@ -75,6 +81,34 @@ pub fn init(default_filter: &str) -> Result<(), LogError> {
         Format::Json => log.json().try_init(),
     }
     .map_err(|_| LogError::Twice)
+}
+
+/// Set once a thread runs [`write_forever`].
+static RELAY: OnceLock<Relay> = OnceLock::new();
+
+/// Makes the calling thread write the log. From then on, a hung disk or journal does not block the threads that log.
+pub fn write_forever() {
+    let relay = RELAY.get_or_init(Relay::default);
+    loop {
+        relay.write_next(&mut io::stderr());
+    }
+}
+
+/// Standard error, directly or through the relay.
+struct Output;
+
+impl Write for Output {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match RELAY.get() {
+            Some(relay) => relay.add(line),
+            None => io::stderr().write_all(line)?,
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The value of a variable; `None` if it is unset or empty.

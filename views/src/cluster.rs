@@ -23,7 +23,7 @@ pub struct ClusterView {
     pub answered_by: String,
     /// Controllers of the cluster.
     pub members: Vec<MemberView>,
-    /// Settings with which the cluster was formed.
+    /// Settings of the cluster.
     pub settings: SettingsView,
     /// Placement policy.
     pub policy: PolicyView,
@@ -39,6 +39,83 @@ pub struct ClusterView {
     /// Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
     /// cluster is not recovering.
     pub awaited_hosts: Option<Vec<String>>,
+    /// Shutdown of the cluster; null in normal operation.
+    pub shutdown: Option<ClusterShutdownView>,
+    /// Feature level; null if the controller is too old to report it.
+    pub feature_level: Option<FeatureLevelView>,
+}
+
+/// The feature level, which decides the features that the cluster offers and the controller versions that can run it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct FeatureLevelView {
+    /// Level in use.
+    pub current: u32,
+    /// Highest level that all controllers support.
+    pub supported: u32,
+    /// Whether the level is kept from rising, so that an upgrade can be rolled back.
+    pub held: bool,
+}
+
+view_enum! {
+    /// Phase of a cluster shutdown.
+    ShutdownPhase from ShutdownPhase {
+        /// Guests are shutting down.
+        Stopping = "stopping",
+        /// No VM runs on a host that is up. The machines can be powered off.
+        Stopped = "stopped",
+        /// A value that this version does not know.
+        Unspecified = "unspecified",
+    }
+}
+
+/// A shutdown of the cluster. Until it ends, no VM starts, migrates or fails over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct ClusterShutdownView {
+    /// Current phase.
+    pub phase: ShutdownPhase,
+    /// Time at which the shutdown was requested, in Unix milliseconds.
+    pub started_ms: u64,
+    /// Caller who requested the shutdown.
+    pub requested_by: String,
+    /// Time that each guest has to shut down before its VM is stopped, in milliseconds.
+    pub force_after_ms: u64,
+    /// Names of the hosts that have rebooted since the shutdown began.
+    pub rebooted_hosts: Vec<String>,
+    /// Number of VMs that have not stopped yet on hosts that are up.
+    pub vms_running: u32,
+    /// Number of VMs on lost hosts, which cannot be shut down.
+    pub vms_unreachable: u32,
+}
+
+impl From<v1::ClusterShutdown> for ClusterShutdownView {
+    fn from(shutdown: v1::ClusterShutdown) -> Self {
+        Self {
+            phase: shutdown.phase().into(),
+            started_ms: shutdown.started_ms,
+            requested_by: shutdown.requested_by,
+            force_after_ms: shutdown.force_after_ms,
+            rebooted_hosts: shutdown.rebooted_hosts,
+            vms_running: shutdown.vms_running,
+            vms_unreachable: shutdown.vms_unreachable,
+        }
+    }
+}
+
+impl ClusterShutdownView {
+    /// The progress in a sentence.
+    pub fn line(&self) -> String {
+        let progress = match (self.phase, self.rebooted_hosts.as_slice()) {
+            (ShutdownPhase::Stopped, []) => "the machines can be powered off".to_owned(),
+            (ShutdownPhase::Stopped, hosts) => {
+                format!("waiting for hosts to reboot (back: {})", hosts.join(", "))
+            }
+            _ => format!("VMs still running: {}", self.vms_running),
+        };
+        match self.vms_unreachable {
+            0 => progress,
+            count => format!("{progress}; VMs on lost hosts that could not be shut down: {count}"),
+        }
+    }
 }
 
 /// The placement policy of the cluster.
@@ -120,6 +197,8 @@ pub struct SettingsView {
     pub switchover_timeout_ms: u64,
     /// Whether migrations may send pages unencrypted.
     pub allow_plaintext: bool,
+    /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in milliseconds.
+    pub start_delay_ms: u64,
 }
 
 impl From<v1::Cluster> for ClusterView {
@@ -142,6 +221,7 @@ impl From<v1::Cluster> for ClusterView {
                 stall_timeout_ms: settings.stall_timeout_ms,
                 switchover_timeout_ms: settings.switchover_timeout_ms,
                 allow_plaintext: settings.allow_plaintext,
+                start_delay_ms: settings.start_delay_ms,
             },
             policy: PolicyView {
                 failures_to_tolerate: policy.failures_to_tolerate,
@@ -153,6 +233,12 @@ impl From<v1::Cluster> for ClusterView {
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,
             awaited_hosts: cluster.recovery.map(|recovery| recovery.hosts),
+            shutdown: cluster.shutdown.map(ClusterShutdownView::from),
+            feature_level: some(cluster.supported_feature_level).map(|supported| FeatureLevelView {
+                current: cluster.feature_level,
+                supported,
+                held: cluster.feature_level_held,
+            }),
         }
     }
 }

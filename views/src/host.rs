@@ -18,6 +18,11 @@ pub struct HostView {
     pub name: String,
     /// Current state of the host.
     pub state: HostState,
+    /// Problem of the agent's data folder; null if there is none. With `data_folder_slow` the host gets only VMs that no
+    /// other host can take, with `data_folder_unusable` none.
+    pub problem: Option<ReasonView>,
+    /// Pool or guest network that the host has lost (`pool_lost`, `network_lost`); null if there is none.
+    pub outage: Option<ReasonView>,
     /// Labels of the host, such as `rack=a`, sorted by key.
     pub labels: Vec<String>,
     /// Number of VMs placed on the host.
@@ -133,6 +138,8 @@ impl From<v1::Host> for HostView {
         Self {
             name: spec.name,
             state,
+            problem: ReasonView::from_proto(host.problem),
+            outage: ReasonView::from_proto(host.outage),
             labels: host.labels,
             vms: host.vms,
             cpus: capacity.cpus,

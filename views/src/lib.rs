@@ -37,7 +37,10 @@ pub use access::{
 };
 pub use boot::{BootDevice, BootMode};
 pub use ceph_pool::CephPoolView;
-pub use cluster::{ClusterView, MemberRole, MemberView, PolicyView, SettingsView};
+pub use cluster::{
+    ClusterShutdownView, ClusterView, FeatureLevelView, MemberRole, MemberView, PolicyView, SettingsView,
+    ShutdownPhase,
+};
 pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
 pub use event::EventView;
 pub use forecast::{BandwidthSource, DryRunView, FindingView, ForecastView, NeededView, WindowView};
@@ -54,7 +57,7 @@ pub use openapi::require_all_keys;
 pub use options::{Compression, OptionsView};
 pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRuleKind, PlacementRuleView};
 pub use pool::ClusterPoolView;
-pub use reason::ReasonView;
+pub use reason::{ReasonView, impairs_guest};
 pub use revocation::RevocationView;
 pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};

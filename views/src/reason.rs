@@ -1,6 +1,6 @@
 //! Why something is as it is.
 
-use drover_proto::v1;
+use drover_proto::{Code, v1};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -11,6 +11,14 @@ pub struct ReasonView {
     pub code: String,
     /// Human-readable explanation. Its wording may change.
     pub message: String,
+}
+
+/// Whether a VM whose reason has this code does not work, even if its state is `running`.
+pub fn impairs_guest(code: &str) -> bool {
+    matches!(
+        Code::parse(code),
+        Some(Code::VmmUnresponsive | Code::PoolLost | Code::NetworkLost)
+    )
 }
 
 impl ReasonView {

@@ -163,6 +163,8 @@ pub struct SpecView {
     pub restart: RestartPolicy,
     /// Priority for placement when capacity is short.
     pub priority: Priority,
+    /// Whether the VM starts again if it was running when its host lost power or rebooted, whatever `restart` is.
+    pub autostart: bool,
     /// Name of the only host on which the VM starts; null if placement chooses the host.
     pub host: Option<String>,
     /// The rules of `placement_rules` as text, such as `together web`, `apart db (preferred)` or `on rack=a`.
@@ -206,6 +208,7 @@ impl From<v1::VmSpec> for SpecView {
             cpu_profile,
             restart: _,
             priority: _,
+            autostart,
             host,
             rules,
             labels,
@@ -248,6 +251,7 @@ impl From<v1::VmSpec> for SpecView {
             cpu_profile: some(cpu_profile).unwrap_or_else(|| "baseline".to_owned()),
             restart: restart.into(),
             priority: priority.into(),
+            autostart,
             host: some(host),
             rules: rules.iter().map(ToString::to_string).collect(),
             placement_rules: rules,
@@ -574,6 +578,7 @@ impl VmView {
             ("cpu profile", spec.cpu_profile.clone()),
             ("cpu features", list(&self.optional_cpu_features, " ")),
             ("restart", format!("{} ({} so far)", spec.restart, self.restarts)),
+            ("autostart", if spec.autostart { "yes" } else { "no" }.to_owned()),
             ("priority", spec.priority.to_string()),
             ("lease", lease.to_owned()),
             ("disks", list(&disks, ", ")),
@@ -608,8 +613,9 @@ impl VmView {
             [] => String::new(),
             rules => format!(", {}", rules.join(", ")),
         };
+        let autostart = if self.spec.autostart { ", autostart" } else { "" };
         format!(
-            "{}: {vcpus} vCPUs, {memory_mib} MiB, restart {restart}, priority {priority}{host}{rules}",
+            "{}: {vcpus} vCPUs, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}",
             self.name
         )
     }

@@ -100,6 +100,11 @@ fn run(path: &Path) -> anyhow::Result<()> {
     if let Some(sandbox_config) = config.sandbox {
         enter_sandbox(&sandbox_config, &config, folder)?;
     }
+    // The log is in the host's data folder. If that hangs, the lease must still be renewed.
+    std::thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(drover_telemetry::write_forever)
+        .context("no thread for the log")?;
     let machine = Machine::start_with(config, opened)?;
     server.serve(&machine)?;
     info!("over");

@@ -149,6 +149,9 @@ fn ctl(out: &Path, binaries: &Path, probe: &Path) -> Outcome<Tree> {
             &format!("usr/share/doc/drover/{page}"),
         )?;
     }
+    // Alerts name their runbooks by these paths.
+    let manual = tree.folder("usr/share/doc/drover")?;
+    ask(command("cp", &["-R"]).arg(source("docs")).arg(manual))?;
     Ok(tree)
 }
 

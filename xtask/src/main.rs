@@ -1,4 +1,4 @@
-//! What a developer types: `cargo xtask demo | test | sim | chaos | bench | fuzz | dist`.
+//! What a developer types: `cargo xtask demo | test | sim | chaos | bench | fuzz | dist | docs`.
 //!
 //! Every command begins with the set-up (`setup`): packages that are missing, whether `/dev/kvm` can be used. Then it builds
 //! (`artifacts`) and does its work. It depends on almost nothing, so that it starts within seconds on a fresh machine.
@@ -8,6 +8,7 @@ mod bench;
 mod chaos;
 mod demo;
 mod dist;
+mod docs;
 mod fuzz;
 mod setup;
 mod sim;
@@ -38,6 +39,7 @@ usage: cargo xtask <command>
   bench firmware       how long firmware takes to GRUB beside QEMU, and the blackout of a VM with a watched screen
   bench vmm|disk|net   a VMM's start and memory, its disk's requests, its NIC's frames, beside QEMU's
   fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default; --short: 5 seconds, unoptimised
+  docs                 the manual as a searchable site in target/docs/site, with mdBook; --check only checks its pages
   dist                 Debian packages, in target/dist or --out DIR; --binaries DIR packs programs that are built already,
                        --revision N numbers another build of the same version, --verify installs them on a minimal Debian 12 and 13";
 
@@ -71,6 +73,7 @@ fn main() -> ExitCode {
         ["chaos", rest @ ..] => chaos::run(rest),
         ["bench", rest @ ..] => bench::run(rest),
         ["dist", rest @ ..] => dist::run(rest),
+        ["docs", rest @ ..] => docs::run(rest),
         ["fuzz", rest @ ..] => fuzz::run(rest),
         _ => Err(USAGE.to_owned()),
     };

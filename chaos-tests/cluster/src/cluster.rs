@@ -351,6 +351,10 @@ impl Cluster {
     /// Starts an agent that is not running.
     pub fn start_agent(&mut self, index: usize) {
         let mut command = daemon_command(&self.binaries.join("drover-agent"), &self.hosts[index]);
+        let boot_id = self.hosts[index].dir.join("boot_id");
+        if boot_id.exists() {
+            crate::process::replace_boot_id(&mut command, &boot_id);
+        }
         if !self.uses_kvm {
             command.env("DROVER_WITHOUT_KVM", "1");
         }
@@ -359,6 +363,13 @@ impl Cluster {
             self.launch(command, CONTROLLERS + index)
                 .expect("an agent starts"),
         );
+    }
+
+    /// Starts the agent of a killed host with a new boot id.
+    pub fn boot_host(&mut self, index: usize) {
+        let boot_id = fs::read("/proc/sys/kernel/random/uuid").expect("the kernel makes UUIDs");
+        fs::write(self.hosts[index].dir.join("boot_id"), boot_id).expect("the host's folder is writable");
+        self.start_agent(index);
     }
 
     /// Starts all agents anew, with this `LD_LIBRARY_PATH`.
@@ -430,6 +441,23 @@ impl Cluster {
             .launch(command, CONTROLLERS + index)
             .expect("an agent starts");
         (daemon, log)
+    }
+
+    /// The folder with a controller's `log` and `data`.
+    pub fn controller_dir(&self, index: usize) -> &Path {
+        &self.controllers[index].dir
+    }
+
+    /// Starts `drover-agent --leave` as if the host shared its machine with the controller of the same number, and systemd
+    /// were on its way to `target`.
+    pub fn start_leave(&self, index: usize, seconds: u32, target: &str) -> Daemon {
+        let jobs = self.hosts[index].dir.join("jobs");
+        fs::write(&jobs, format!("7 {target} start waiting\n")).expect("the host's folder is writable");
+        let mut command = daemon_command(&self.binaries.join("drover-agent"), &self.hosts[index]);
+        command
+            .args(["--leave", &seconds.to_string()])
+            .env("DROVER_SYSTEMD_JOBS", jobs);
+        self.launch(command, index).expect("an agent starts")
     }
 
     /// Removes the data folder of a controller that does not run.

@@ -7,12 +7,15 @@
 //! ```
 #![allow(unsafe_code)]
 
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
+use std::ptr;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
@@ -27,6 +30,26 @@ pub fn enter_namespace(command: &mut Command, namespace: File) {
     // SAFETY: between fork and exec the closure makes one system call and touches no memory but its own descriptor.
     unsafe {
         command.pre_exec(move || setns(namespace.as_fd(), CloneFlags::CLONE_NEWNET).map_err(io::Error::from));
+    }
+}
+
+/// Lets `command` read the content of `file` as the kernel's boot id, in a mount namespace of its own.
+pub(crate) fn replace_boot_id(command: &mut Command, file: &Path) {
+    let file = CString::new(file.as_os_str().as_bytes()).expect("a path has no NUL");
+    // SAFETY: between fork and exec the closure makes three system calls, with strings that outlive them.
+    unsafe {
+        command.pre_exec(move || {
+            unshare(CloneFlags::CLONE_NEWNS)?;
+            for (source, target, flags) in [
+                (c"none", c"/", libc::MS_REC | libc::MS_SLAVE),
+                (&*file, c"/proc/sys/kernel/random/boot_id", libc::MS_BIND),
+            ] {
+                if libc::mount(source.as_ptr(), target.as_ptr(), ptr::null(), flags, ptr::null()) != 0 {
+                    return Err(io::Error::last_os_error());
+                }
+            }
+            Ok(())
+        });
     }
 }
 

@@ -1,5 +1,5 @@
 //! The BMCs of the hosts. They may act late and answer late, also after their caller has given up. Some report "off"
-//! for a running host until they get a command, like one that was restarted.
+//! for a running host until they get a command, like one that was restarted. One without power does not answer.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -55,6 +55,9 @@ impl Client {
         let latency = || random::millis(1, *lock(&LATENCY_MS));
         let (server, (answer, answered)) = (self.0.clone(), oneshot::channel());
         kernel::after(latency(), move || {
+            if !server.is_plugged_in() {
+                return kernel::after(CALL_TIMEOUT, move || drop(answer));
+            }
             let result = act(&server);
             // Nobody needs the answer if the caller has given up.
             kernel::after(latency(), move || drop(answer.send(result)));
@@ -92,7 +95,7 @@ impl Bmc for Client {
             note!("the BMC of {}: {to:?}", server.name);
             *lock(&server.bmc_has_lost_track) = false;
             let off = (to == Reset::ForceOff).then(|| {
-                checks::note_given_up(server.name, "was switched off by its BMC");
+                checks::check_switch_off(server.name);
                 server.power_off()
             });
             let earlier = std::mem::replace(&mut *lock(&server.switched_off), off);

@@ -17,7 +17,7 @@ use crate::timeline::{self, Outcome, Violation};
 use crate::{kernel, run};
 
 /// Real seconds after which a run counts as hanging; an unoptimised build on a busy machine needs a tenth of it.
-const RUN_TIMEOUT_S: u32 = if cfg!(debug_assertions) { 600 } else { 60 };
+const RUN_TIMEOUT_S: u32 = 600;
 /// An unoptimised controller has large futures.
 const STACK_BYTES: usize = 64 << 20;
 

@@ -1,4 +1,4 @@
-//! The machines of a run: three controllers, five hosts, and the administrator's.
+//! The machines of a run: three controllers, the hosts, and the administrator's.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,9 +15,10 @@ use tokio::time::sleep;
 use crate::controller::{Controller, PORT};
 use crate::disk::Disk;
 use crate::host::Host;
-use crate::identities::{CLUSTER_ID, CONTROLLERS, HOSTS, Identities};
-use crate::kernel::{self, MachineId, lock, random};
+use crate::identities::{CLUSTER_ID, CONTROLLERS, Identities};
+use crate::kernel::{self, MachineId, ProcessId, lock, random};
 use crate::server::Server;
+use crate::shape::Shape;
 
 /// Clocks run at most this much fast or slow. The default margin of a lease allows 10 % between two machines.
 const DRIFT_PPM_MAX: u64 = 30_000;
@@ -77,27 +78,32 @@ fn machine(name: &str, ip: Ipv4Addr, drift_ppm: u64) -> MachineId {
 pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf) {
     let made = AtomicU32::new(0);
     let (folders, drift_ppm) = (Folders { parent, made }, random::one_of([0, 100, DRIFT_PPM_MAX]));
+    let shape = Shape::choose();
     let members: Vec<_> = (1..=3)
         .zip(CONTROLLERS)
-        .map(|(number, name)| (name, Ipv4Addr::new(10, 0, 0, number)))
+        .map(|(number, name)| (name, shape.controller_ip(number)))
         .collect();
     let addrs: Vec<_> = members
         .iter()
         .map(|(_, ip)| SocketAddr::from((*ip, PORT)))
         .collect();
-    let server = |(number, name): (u8, &'static str)| {
-        let machine = machine(name, Ipv4Addr::new(10, 0, 1, number), drift_ppm);
+    let server = |((number, &name), &memory_mib): ((u8, &&'static str), &u64)| {
+        let machine = machine(name, Shape::host_ip(number), drift_ppm);
         let host = Host::new(
             machine,
             name,
-            CLUSTER_ID,
+            memory_mib,
             folders.make(),
             addrs.clone(),
             identities.of(name),
         );
         Server::new(name, machine, host)
     };
-    let servers = (1..).zip(HOSTS).map(server).collect();
+    let servers = (1..)
+        .zip(&identities.hosts)
+        .zip(&shape.hosts_mib)
+        .map(server)
+        .collect();
     let cluster = CLUSTER.get_or_init(|| Cluster {
         identities,
         admin,
@@ -119,7 +125,8 @@ impl Cluster {
         (machine(name, ip, self.drift_ppm), self.folders.make())
     }
 
-    /// Starts the controller `name`, one of `members`, on a new machine. It `only_joins`, or may form a cluster.
+    /// Starts the controller `name`, one of `members`, on the host with its address or on a new machine.
+    /// It `only_joins`, or may form a cluster.
     pub fn add_controller(
         &self,
         name: &'static str,
@@ -130,7 +137,14 @@ impl Cluster {
             .iter()
             .position(|(member, _)| *member == name)
             .expect("it is a member");
-        let (machine, folder) = self.new_machine(name, members[at].1);
+        let server = self
+            .servers
+            .iter()
+            .find(|server| server.machine.ip() == members[at].1);
+        let (machine, folder) = match server {
+            Some(server) => (server.machine, self.folders.make()),
+            None => self.new_machine(name, members[at].1),
+        };
         let credentials = self.identities.of(name);
         let files = credentials.files();
         let addr = |ip: Ipv4Addr| SocketAddr::from((ip, PORT));
@@ -144,7 +158,18 @@ impl Cluster {
             "raft": {"snapshot_every": self.log.0, "entries_kept": self.log.1},
         });
         let config: Config = serde_json::from_value(config).expect("the configuration has the right form");
-        let controller = Controller::new(name, machine, Disk::new(self.sync_time), config, credentials);
+        let down = Controller::install(
+            name,
+            machine,
+            server.is_some(),
+            Disk::new(self.sync_time),
+            config,
+            credentials,
+        );
+        let controller = down.controller();
+        if let Some(server) = server {
+            server.install(down);
+        }
         lock(&self.controllers).push(controller.clone());
         controller
     }
@@ -166,11 +191,11 @@ impl Cluster {
             .clone()
     }
 
-    /// The controller on `machine`.
-    pub fn controller_on(&self, machine: MachineId) -> Option<Arc<Controller>> {
+    /// The controller that runs as `process`.
+    pub fn controller_in(&self, process: ProcessId) -> Option<Arc<Controller>> {
         lock(&self.controllers)
             .iter()
-            .find(|controller| controller.machine == machine)
+            .find(|controller| controller.process() == Some(process))
             .cloned()
     }
 
@@ -193,6 +218,16 @@ impl Cluster {
     /// The host of this name.
     pub fn server(&self, name: &str) -> Option<&Arc<Server>> {
         self.servers.iter().find(|server| server.name == name)
+    }
+
+    /// The host on `machine`.
+    pub fn server_on(&self, machine: MachineId) -> Option<&Arc<Server>> {
+        self.servers.iter().find(|server| server.machine == machine)
+    }
+
+    /// One of the hosts, at random.
+    pub fn any_server(&self) -> &Arc<Server> {
+        random::pick(&self.servers).expect("there are hosts")
     }
 
     /// The administrator switches on the hosts that the cluster has left off, or that lost controllers have switched off.

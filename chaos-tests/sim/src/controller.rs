@@ -29,6 +29,8 @@ pub struct Controller {
     pub machine: MachineId,
     /// Its disk.
     pub disk: Disk,
+    /// Whether the machine is also a host.
+    pub shares_machine: bool,
     credentials: Arc<Credentials>,
     config: Mutex<Config>,
     life: Mutex<Life>,
@@ -40,6 +42,8 @@ struct Life {
     kept_down: u32,
     /// It is no member any more, or soon.
     may_exit: bool,
+    /// The cluster may not know it, or its address, yet.
+    is_joining: bool,
     process: Option<(ProcessId, Arc<Notify>)>,
     consensus: Option<Consensus>,
 }
@@ -49,8 +53,8 @@ struct Life {
 pub struct Down(Arc<Controller>);
 
 impl Down {
-    /// Lets the controller start, and returns it.
-    pub fn controller(self) -> Arc<Controller> {
+    /// The controller.
+    pub fn controller(&self) -> Arc<Controller> {
         self.0.clone()
     }
 }
@@ -63,24 +67,25 @@ impl Drop for Down {
 }
 
 impl Controller {
-    /// Starts a controller with an empty disk.
-    pub fn new(
+    /// A controller with an empty disk. It starts when the result is dropped.
+    pub fn install(
         name: &'static str,
         machine: MachineId,
+        shares_machine: bool,
         disk: Disk,
         config: Config,
         credentials: Arc<Credentials>,
-    ) -> Arc<Self> {
+    ) -> Down {
         let controller = Arc::new(Self {
             name,
             machine,
             disk,
+            shares_machine,
             credentials,
             config: Mutex::new(config),
             life: Mutex::default(),
         });
-        controller.start();
-        controller
+        controller.keep_down()
     }
 
     /// Where it listens.
@@ -110,6 +115,17 @@ impl Controller {
         lock(&self.life).may_exit = true;
     }
 
+    /// Sets whether the administrator is still adding or moving it.
+    pub fn set_joining(&self, is_joining: bool) {
+        lock(&self.life).is_joining = is_joining;
+    }
+
+    /// Whether it serves, and is neither joining nor leaving.
+    pub fn is_member(&self) -> bool {
+        let life = lock(&self.life);
+        life.consensus.is_some() && life.kept_down == 0 && !life.is_joining && !life.may_exit
+    }
+
     /// Asks it to stop, as SIGTERM does.
     pub fn terminate(self: &Arc<Self>) -> Down {
         if let Some((_, signal)) = &lock(&self.life).process {
@@ -124,9 +140,11 @@ impl Controller {
         self.keep_down()
     }
 
-    /// Cuts the power of its machine.
+    /// Kills it, and cuts the power of its machine unless that is also a host.
     pub fn power_off(self: &Arc<Self>) -> Down {
-        self.machine.power_off();
+        if !self.shares_machine {
+            self.machine.power_off();
+        }
         self.kill()
     }
 
@@ -151,13 +169,13 @@ impl Controller {
         if life.kept_down > 0 || life.process.is_some() {
             return;
         }
-        let (process, signal) = (self.machine.start("controller"), Arc::new(Notify::new()));
+        let (process, signal) = (self.machine.start(self.name), Arc::new(Notify::new()));
         life.process = Some((process, signal.clone()));
         let controller = self.clone();
         process.spawn(async move {
             if let Err(error) = controller.main(&signal).await {
-                let what = format!("{} exits: {error:#}", controller.machine.name());
-                if !controller.disk.has_failed() && !lock(&controller.life).may_exit {
+                let what = format!("{} exits: {error:#}", controller.name);
+                if !controller.disk.is_broken() && !lock(&controller.life).may_exit {
                     violation("controller-runs", what);
                 }
                 note!("{what}");

@@ -46,7 +46,12 @@ struct Medium {
     crashes: u64,
     /// How long a sync takes at most without a fault.
     usual: Duration,
-    slow_by: Duration,
+    /// How long a sync takes during a fault.
+    slow: Option<Range<Duration>>,
+    /// How long the last sync that has begun takes.
+    takes: Duration,
+    /// Faults that keep syncs from returning.
+    hangs: u32,
     is_full: bool,
     has_failed: bool,
     trap: Option<Trap>,
@@ -111,9 +116,31 @@ impl Disk {
         }
     }
 
-    /// Each sync takes up to this much longer.
-    pub fn set_slow(&self, by: Duration) {
-        lock(&self.0).slow_by = by;
+    /// Sets how long each sync takes; `None`: as usual.
+    pub fn set_slow(&self, slow: Option<Range<Duration>>) {
+        lock(&self.0).slow = slow;
+    }
+
+    /// Begins or ends a fault in which no sync returns.
+    pub fn set_hung(&self, is_hung: bool) {
+        let mut medium = lock(&self.0);
+        medium.hangs = if is_hung {
+            medium.hangs + 1
+        } else {
+            medium.hangs - 1
+        };
+        self.begin_sync(&mut medium);
+    }
+
+    /// How long a sync takes at most now, unless the disk hangs.
+    pub fn sync_time(&self) -> Duration {
+        let medium = lock(&self.0);
+        let next = medium.slow.as_ref().map_or(medium.usual, |slow| slow.end);
+        if medium.is_syncing {
+            next.max(medium.takes)
+        } else {
+            next
+        }
     }
 
     /// Whether syncs fail.
@@ -121,9 +148,10 @@ impl Disk {
         lock(&self.0).is_full = is_full;
     }
 
-    /// Whether a sync has failed since the store was opened.
-    pub fn has_failed(&self) -> bool {
-        lock(&self.0).has_failed
+    /// Whether it is full or hangs, or a sync has failed since the store was opened.
+    pub fn is_broken(&self) -> bool {
+        let medium = lock(&self.0);
+        medium.has_failed || medium.is_full || medium.hangs > 0
     }
 
     /// Calls `crash` in the middle of the next sync of a write of this kind.
@@ -134,13 +162,14 @@ impl Disk {
 
     /// Begins a sync of all writes, unless one is under way or nobody waits.
     fn begin_sync(&self, medium: &mut Medium) {
-        if medium.is_syncing || medium.unsynced.iter().all(|write| write.done.is_none()) {
+        if medium.is_syncing || medium.hangs > 0 || medium.unsynced.iter().all(|write| write.done.is_none()) {
             return;
         }
         medium.is_syncing = true;
         let (disk, crashes, count) = (self.clone(), medium.crashes, medium.unsynced.len());
-        let takes = random::part_of(medium.usual + medium.slow_by);
-        kernel::after(takes, move || disk.end_sync(crashes, count));
+        let Range { start, end } = medium.slow.clone().unwrap_or(Duration::ZERO..medium.usual);
+        medium.takes = start + random::part_of(end - start);
+        kernel::after(medium.takes, move || disk.end_sync(crashes, count));
     }
 
     fn end_sync(&self, crashes: u64, count: usize) {
@@ -207,6 +236,12 @@ impl LogStore for Store {
         self.write(Kind::Vote, Some(done), move |store, done| {
             store.save_vote(&vote, done)
         });
+    }
+
+    fn save_vote_lazily(&self, vote: &[u8]) -> Result<(), StorageError> {
+        let vote = vote.to_vec();
+        self.write(Kind::Vote, None, move |store, done| store.save_vote(&vote, done));
+        Ok(())
     }
 
     fn committed(&self) -> Result<Option<Vec<u8>>, StorageError> {

@@ -10,12 +10,15 @@ use crate::kernel::{self, net};
 
 /// The cluster's id.
 pub const CLUSTER_ID: &str = "sim";
-/// The hosts.
-pub const HOSTS: [&str; 5] = ["h1", "h2", "h3", "h4", "h5"];
+/// Hosts of the largest cluster.
+pub const HOSTS_MAX: u8 = 52;
 /// The first three controllers, and one that may join.
 pub const CONTROLLERS: [&str; 4] = ["c1", "c2", "c3", "c4"];
 /// The user.
 pub const ADMIN: &str = "admin";
+/// A user with a token, and the label of the only VMs that it may change.
+pub const TEAM_USER: &str = "team";
+pub const TEAM_LABEL: &str = "team=a";
 
 /// Certificates of all who take part.
 pub struct Identities {
@@ -23,6 +26,8 @@ pub struct Identities {
     pub ca: ClusterCa,
     /// A request of a machine that joins.
     pub signing_request: SigningRequest,
+    /// The names of the hosts.
+    pub hosts: Vec<&'static str>,
     credentials: BTreeMap<&'static str, Credentials>,
 }
 
@@ -37,11 +42,14 @@ impl Identities {
 
     fn issue_now(folder: &Path) -> Result<Self, PkiError> {
         let ca = ClusterCa::create(CLUSTER_ID)?;
-        let hosts = HOSTS.map(|name| (IdentityKind::Host, name));
+        let hosts: Vec<_> = (1..=HOSTS_MAX)
+            .map(|number| &*format!("h{number}").leak())
+            .collect();
         let controllers = CONTROLLERS.map(|name| (IdentityKind::Controller, name));
         let mut credentials = BTreeMap::new();
         for (kind, name) in hosts
-            .into_iter()
+            .iter()
+            .map(|name| (IdentityKind::Host, *name))
             .chain(controllers)
             .chain([(IdentityKind::User, ADMIN)])
         {
@@ -51,6 +59,7 @@ impl Identities {
         Ok(Self {
             ca,
             signing_request: SigningRequest::new()?,
+            hosts,
             credentials,
         })
     }

@@ -19,10 +19,12 @@ mod faults;
 mod host;
 mod identities;
 mod kernel;
+mod levels;
 mod logs;
 mod run;
 mod search;
 mod server;
+mod shape;
 mod storage;
 mod timeline;
 mod users;
@@ -55,7 +57,7 @@ struct Arguments {
     /// The first seed
     #[arg(long, value_name = "S", default_value_t = 1)]
     first: u64,
-    /// Continue after a violation
+    /// Continue after a violation, and sum the violations up by rule
     #[arg(long)]
     keep_going: bool,
     /// Run each seed twice, and compare the traces
@@ -64,7 +66,7 @@ struct Arguments {
     /// With --seed: also print the logs of controllers and agents (warn, info, debug)
     #[arg(long, value_name = "LEVEL", requires = "seed")]
     logs: Option<Level>,
-    /// Print how often each kind of fault struck and each command was accepted
+    /// Print how often each kind of fault struck, each command was accepted and each deadline was met
     #[arg(long)]
     counts: bool,
     /// Seeds that run at the same time [default: one for each processor]

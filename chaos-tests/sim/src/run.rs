@@ -1,14 +1,19 @@
-//! One run: the cluster starts, users work while faults strike, the faults heal, and the cluster must come to rest.
+//! One run: the cluster starts, users work while faults strike, and the cluster must cope with the permanent ones.
+//! After their repair it must come to rest.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use drover_state::levels::FEATURE_LEVEL;
+
 use crate::cluster::{self, cluster, until};
-use crate::identities::{HOSTS, Identities};
+use crate::faults::Faults;
+use crate::identities::Identities;
 use crate::kernel::{self, net, random};
+use crate::levels::{self, Levels};
 use crate::timeline::{self, note, violation};
-use crate::{checks, faults, storage, users};
+use crate::{checks, storage, users};
 
 /// How long a new cluster may take until all hosts have registered.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,6 +29,7 @@ pub fn run(seed: u64, identities: &'static Identities, folder: PathBuf) -> ! {
     storage::set_locking(random::chance(40));
     let admin = kernel::add_machine("admin", Ipv4Addr::new(10, 0, 8, 1));
     cluster::start(identities, admin, folder);
+    checks::watch();
     admin.start("users").spawn(direct());
     loop {
         if let Some(process) = kernel::step() {
@@ -33,19 +39,33 @@ pub fn run(seed: u64, identities: &'static Identities, folder: PathBuf) -> ! {
 }
 
 async fn direct() {
-    let is_ready = |state: &drover_state::State| {
-        Some(
-            state.hosts().count() == HOSTS.len()
-                && state.feature_level() == drover_state::levels::FEATURE_LEVEL,
-        )
-    };
+    let levels = Levels::choose();
+    levels::raise(levels.first).await;
+    let is_ready = |state: &drover_state::State| Some(state.host_count() == cluster().servers.len());
     if !until(START_TIMEOUT, || cluster().look(is_ready) == Some(true)).await {
         violation("operation-ends", "the cluster does not form".to_owned());
     }
     users::populate().await;
+    if levels.with_faults < FEATURE_LEVEL {
+        levels::raise(levels.with_faults).await;
+        // Some runs end before the upgrade.
+        kernel::after(random::millis(0, STORM_MS.1 * 2), || {
+            levels::support(FEATURE_LEVEL)
+        });
+    }
     let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
-    tokio::join!(faults::inject(end), users::work(end));
+    let mut faults = Faults::new();
+    // The administrator's procedures wait for all machines.
+    tokio::join!(
+        faults.inject(end, users::has_finished_procedures),
+        users::work(end)
+    );
+    note!("only permanent faults are left");
+    faults.kill_host();
+    checks::await_recovery().await;
+    faults.repair().await;
     note!("all faults have healed");
+    tokio::spawn(users::end_shutdowns());
     checks::settle().await;
     timeline::end(None);
 }

@@ -16,6 +16,8 @@ use crate::users;
 
 /// In so many seeds the cluster must accept each kind of command at least once; otherwise its generator is useless.
 const SEEDS_FOR_ALL_COMMANDS: u64 = 1_000;
+/// Seeds that the summary names for each broken rule.
+const SEEDS_SHOWN: usize = 10;
 const FOLDER_PREFIX: &str = "drover-sim-";
 
 /// The sums of all runs.
@@ -25,7 +27,10 @@ struct Totals {
     simulated: Duration,
     faults: BTreeMap<String, u64>,
     accepted: BTreeMap<String, u64>,
+    met: BTreeMap<String, u64>,
     violations: u64,
+    /// The seeds that have broken each rule.
+    broken: BTreeMap<String, Vec<u64>>,
 }
 
 impl Totals {
@@ -35,6 +40,7 @@ impl Totals {
         for (sums, counts) in [
             (&mut self.faults, &outcome.faults),
             (&mut self.accepted, &outcome.accepted),
+            (&mut self.met, &outcome.met),
         ] {
             for (name, count) in counts {
                 *sums.entry(name.clone()).or_default() += count;
@@ -46,7 +52,11 @@ impl Totals {
         self.violations += 1;
         let bug = Some(seeded_bug()).filter(|bug| !bug.is_empty());
         let bug = bug.map_or(String::new(), |bug| format!("DROVER_SEEDED_BUG={bug} "));
-        print_line(&violation.timeline);
+        let seeds = self.broken.entry(violation.rule.clone()).or_default();
+        seeds.push(seed);
+        if seeds.len() == 1 {
+            print_line(&violation.timeline);
+        }
         print_line(&format!(
             "seed {seed} breaks the rule {}: {}",
             violation.rule, violation.what
@@ -162,8 +172,15 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
         }
     }
     totals.check_commands();
+    for (rule, seeds) in totals.broken.iter().filter(|_| arguments.keep_going) {
+        let first = &seeds[..seeds.len().min(SEEDS_SHOWN)];
+        print_line(&format!(
+            "{:8} violations of {rule}, first in the seeds {first:?}",
+            seeds.len()
+        ));
+    }
     if arguments.counts {
-        let counts = totals.faults.iter().chain(&totals.accepted);
+        let counts = totals.faults.iter().chain(&totals.accepted).chain(&totals.met);
         counts.for_each(|(name, count)| print_line(&format!("{count:8} {name}")));
     }
     let (simulated_s, faults) = (

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use crate::controller::{Controller, Down};
 use crate::host::Host;
 use crate::kernel::{MachineId, lock};
 
@@ -18,21 +19,35 @@ pub struct Server {
     pub switched_off: Mutex<Option<Off>>,
     /// Set while its BMC reports "off" whatever the power is.
     pub bmc_has_lost_track: Mutex<bool>,
-    kept_off: Mutex<u32>,
-    was_troubled: AtomicBool,
+    power: Mutex<Power>,
     was_copied: AtomicBool,
+}
+
+#[derive(Default)]
+struct Power {
+    /// Number of [`Off`] guards, and of those that include the BMC.
+    kept_off: u32,
+    unplugged: u32,
+    /// The controller that shares the machine, and its guard while the machine is off.
+    controller: Option<Arc<Controller>>,
+    down: Option<Down>,
 }
 
 /// Keeps a machine off until it is dropped.
 #[must_use]
-pub struct Off(Arc<Server>);
+pub struct Off {
+    server: Arc<Server>,
+    includes_bmc: bool,
+}
 
 impl Drop for Off {
     fn drop(&mut self) {
-        let mut kept_off = lock(&self.0.kept_off);
-        *kept_off -= 1;
-        if *kept_off == 0 {
-            lock(&self.0.host).power_on();
+        let mut power = lock(&self.server.power);
+        power.kept_off -= 1;
+        power.unplugged -= u32::from(self.includes_bmc);
+        if power.kept_off == 0 {
+            lock(&self.server.host).power_on();
+            power.down = None;
         }
     }
 }
@@ -47,40 +62,54 @@ impl Server {
             host: Mutex::new(host),
             switched_off: Mutex::default(),
             bmc_has_lost_track: Mutex::default(),
-            kept_off: Mutex::default(),
-            was_troubled: AtomicBool::new(false),
+            power: Mutex::default(),
             was_copied: AtomicBool::new(false),
         })
     }
 
-    /// Cuts its power.
+    /// Lets the controller run whenever this machine has power.
+    pub fn install(&self, controller: Down) {
+        let mut power = lock(&self.power);
+        power.controller = Some(controller.controller());
+        power.down = (power.kept_off > 0).then_some(controller);
+    }
+
+    /// Cuts its power; its BMC continues.
     pub fn power_off(self: &Arc<Self>) -> Off {
-        let mut kept_off = lock(&self.kept_off);
-        if *kept_off == 0 {
+        self.keep_off(false)
+    }
+
+    /// Cuts its power and that of its BMC.
+    pub fn unplug(self: &Arc<Self>) -> Off {
+        self.keep_off(true)
+    }
+
+    fn keep_off(self: &Arc<Self>, includes_bmc: bool) -> Off {
+        let mut power = lock(&self.power);
+        if power.kept_off == 0 {
             lock(&self.host).power_off();
+            power.down = power.controller.as_ref().map(Controller::kill);
         }
-        *kept_off += 1;
-        Off(self.clone())
+        power.kept_off += 1;
+        power.unplugged += u32::from(includes_bmc);
+        Off {
+            server: self.clone(),
+            includes_bmc,
+        }
     }
 
     /// Whether it has power.
     pub fn is_on(&self) -> bool {
-        *lock(&self.kept_off) == 0
+        lock(&self.power).kept_off == 0
     }
 
-    /// A fault gives the cluster a reason to give this host up.
-    pub fn note_trouble(&self) {
-        self.was_troubled.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether any fault of the run has.
-    pub fn was_troubled(&self) -> bool {
-        self.was_troubled.load(Ordering::Relaxed)
+    /// Whether its BMC has power.
+    pub fn is_plugged_in(&self) -> bool {
+        lock(&self.power).unplugged == 0
     }
 
     /// Two machines have this host's name and disk.
     pub fn note_copy(&self) {
-        self.note_trouble();
         self.was_copied.store(true, Ordering::Relaxed);
     }
 

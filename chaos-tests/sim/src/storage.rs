@@ -19,7 +19,7 @@ use drover_proto::v1::{LookAtExportResponse, PoolStatus};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::DiskConfig;
 
-use crate::kernel::random;
+use crate::kernel::{MachineId, random};
 use crate::timeline::violation;
 
 /// The names of the pools, which every host has.
@@ -36,6 +36,8 @@ struct Storage {
     locking: bool,
     slow: bool,
     full: bool,
+    /// Machines that have lost a pool.
+    cut_off: BTreeMap<MachineId, bool>,
     /// By content, the VMMs that have locked it, and whether they write.
     locks: BTreeMap<String, BTreeMap<u32, bool>>,
     /// By volume, the highest fencing token.
@@ -57,6 +59,7 @@ fn storage() -> MutexGuard<'static, Storage> {
         locking: false,
         slow: false,
         full: false,
+        cut_off: BTreeMap::new(),
         locks: BTreeMap::new(),
         tokens: BTreeMap::new(),
         writers: BTreeMap::new(),
@@ -79,6 +82,20 @@ pub fn set_slow(on: bool) {
 /// Sets whether the pool is full.
 pub fn set_full(on: bool) {
     storage().full = on;
+}
+
+/// Sets whether `machine` has lost the first pool.
+pub fn set_cut_off(machine: MachineId, on: bool) {
+    storage().cut_off.insert(machine, on);
+}
+
+/// Fails if `machine` cannot flush one of these contents.
+pub fn check_flush(machine: MachineId, contents: &[String]) -> Result<(), ApiError> {
+    let is_cut_off = storage().cut_off.get(&machine) == Some(&true);
+    let lost = contents
+        .iter()
+        .find(|content| is_cut_off && content.starts_with(POOLS[0]));
+    lost.map_or(Ok(()), |content| Err(unusable(content, "cannot be flushed")))
 }
 
 /// The pools' folders, by name. The first call creates them in `parent`, with the mark of the cluster.

@@ -37,6 +37,8 @@ pub struct Outcome {
     pub faults: BTreeMap<String, u64>,
     /// Users' commands that the cluster accepted, by method.
     pub accepted: BTreeMap<String, u64>,
+    /// Deadlines that the cluster has met, by rule.
+    pub met: BTreeMap<String, u64>,
     /// Why the run failed.
     pub violation: Option<Violation>,
 }
@@ -111,6 +113,11 @@ pub fn fault(kind: &str, what: &str) {
 /// Counts an accepted command.
 pub fn accepted(method: &str) {
     with(|timeline| *timeline.outcome.accepted.entry(method.to_owned()).or_default() += 1);
+}
+
+/// Counts a deadline that the cluster has met.
+pub fn met(rule: &str) {
+    with(|timeline| *timeline.outcome.met.entry(rule.to_owned()).or_default() += 1);
 }
 
 /// Ends the run as failed.

@@ -75,6 +75,8 @@ pub(crate) struct Shared {
     ids_prefix: String,
     /// Where others reach `api_listen`, once it is open.
     api_addr: OnceLock<SocketAddr>,
+    /// The VM labels in `oidc.roles`.
+    sso_labels: OnceLock<Vec<String>>,
     admission: Admission,
 }
 
@@ -102,6 +104,7 @@ impl Api {
                 ids: AtomicU64::new(0),
                 ids_prefix,
                 api_addr: OnceLock::new(),
+                sso_labels: OnceLock::new(),
                 admission: Admission::default(),
                 overload: Overload::default(),
                 pacing: Pacing::default(),

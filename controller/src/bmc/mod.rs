@@ -21,10 +21,11 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{EndSwitchOff, EndSwitchOn, OrderSwitchOff};
 use drover_proto::{ApiError, Code};
+use drover_state::fencing::{POWER_CUT_DELAY_MS, PowerCut, power_cut};
 use drover_state::levels::{BMC_CHECKS, SWITCH_ONS};
 use drover_state::{PowerChange, PowerOrder, State};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::checks::{check, check_regularly};
 pub use self::driver::{Bmc, BmcError, Bmcs, Power, Reset};
@@ -32,6 +33,9 @@ use self::evidence::Evidence;
 pub use self::redfish::{Redfish, RedfishBmcs};
 use self::switch::POLL_INTERVAL;
 use crate::consensus::Consensus;
+
+/// How often a delayed switch-off checks whether it is due, and still needed.
+const DELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never returns.
 pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
@@ -96,7 +100,6 @@ async fn execute_off(
     since_ms: u64,
 ) -> Result<(), ApiError> {
     let host = &order.login.host;
-    tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
     let was_ordered = consensus.read(|state| {
         state
             .host(host)
@@ -104,7 +107,7 @@ async fn execute_off(
             .is_some_and(|bmc| bmc.ordered)
     });
     let result = match switch_off(consensus, bmcs, order, since_ms).await {
-        Err(fault) if fault.code != Code::BmcFailed => return Err(fault),
+        Err(fault) if !matches!(fault.code, Code::BmcFailed | Code::Cancelled) => return Err(fault),
         result => result,
     };
     // Below this level the state does not record that the host must be switched on again.
@@ -127,18 +130,34 @@ async fn execute_off(
 /// Returns the power state from before, once the host is off.
 ///
 /// # Errors
-/// `bmc_failed`: the power state is unknown. Others: the order is not valid now, or this controller does not lead.
+/// `bmc_failed`: the power state is unknown. `cancelled`: no VM needs it any more. Others: the order is not valid now,
+/// or this controller does not lead.
 async fn switch_off(
     consensus: &Consensus,
     bmcs: &dyn Bmcs,
     order: &PowerOrder,
     since_ms: u64,
 ) -> Result<Power, ApiError> {
+    let host = &order.login.host;
+    let delayed_until = Instant::now() + Duration::from_millis(POWER_CUT_DELAY_MS);
+    let is_due = || {
+        let cut = consensus.read(|state| power_cut(state, host, since_ms));
+        cut.map(|cut| cut == PowerCut::Prompt || Instant::now() >= delayed_until)
+    };
     let bmc = open(bmcs, order)?;
     // The host may be about to return, or other hosts about to be lost.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    let before = switch::first_reading(&*bmc).await?;
+    // The first reading precedes the delay, so that no VM waits through it for a BMC that has died with its host.
+    is_due()?;
+    let mut before = switch::first_reading(&*bmc).await?;
+    if !is_due()? {
+        while !is_due()? {
+            sleep(DELAY_CHECK_INTERVAL).await;
+        }
+        before = switch::first_reading(&*bmc).await?;
+    }
+    tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
     let entry = Kind::OrderSwitchOff(OrderSwitchOff {
         host: order.login.host.clone(),
         since_ms,

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::driver::{Bmc, BmcError, Power, Reset};
 use super::evidence::{CACHE_TIME, Evidence};
 
-/// How long a BMC may take to answer at all. Highly available VMs wait meanwhile.
+/// How long a BMC may take to answer at all. VMs that their storage does not fence wait meanwhile.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take from the first command until the BMC reports "off".
 const OFF_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, controller_dns, dial};
+use drover_pki::{Credentials, Link, PING_TIMEOUT, controller_dns, dial_watched};
 use tonic::transport::Endpoint;
 
 use super::types::Address;
 
-/// Least time that a peer has to accept a connection, and to answer a ping.
+/// Least time that a peer has to accept a connection, and to acknowledge data.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Closes a dead connection early, so that a repaired network is used at once and not after TCP's retransmission
 /// backoff.
@@ -46,10 +46,10 @@ fn connect(credentials: &Arc<Credentials>, node: &Address, answer_timeout: Durat
         .map_err(|error| error.to_string())?
         .connect_timeout(answer_timeout)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(answer_timeout)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
     let addr = node.addr.clone();
-    let dial = move || dial(addr.clone());
+    let dial = move || dial_watched(addr.clone(), answer_timeout);
     credentials
         .link(&endpoint, &controller_dns(Some(&node.name)), dial)
         .map_err(|error| error.to_string())

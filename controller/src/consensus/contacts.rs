@@ -1,43 +1,65 @@
 //! What the leader knows about its peers from their responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::compare::Digests;
+use drover_proto::v1::AppendEntriesResponse;
+
 use super::levels::Levels;
-use super::log_time::LogTime;
 
 /// The time of each peer's last response, and what it said.
+#[derive(Default)]
 pub(crate) struct PeerContacts {
-    answered: Mutex<BTreeMap<u64, Instant>>,
+    peers: Mutex<BTreeMap<u64, Contact>>,
     /// Their feature levels.
     pub(crate) levels: Levels,
-    /// The log time, and their clocks.
-    pub(crate) time: Arc<LogTime>,
-    /// The digests of their states.
-    pub(crate) digests: Arc<Digests>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Contact {
+    answered: Option<Instant>,
+    disk_hangs: bool,
+    stamp: u64,
 }
 
 impl PeerContacts {
-    pub(crate) fn new(time: Arc<LogTime>, digests: Arc<Digests>) -> Self {
-        Self {
-            answered: Mutex::default(),
-            levels: Levels::default(),
-            time,
-            digests,
-        }
-    }
-
     /// `peer` has answered just now.
     pub(crate) fn answered(&self, peer: u64) {
-        let mut answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
-        answered.insert(peer, Instant::now());
+        self.peers().entry(peer).or_default().answered = Some(Instant::now());
+    }
+
+    /// Records what `peer` says about itself.
+    pub(crate) fn note(&self, peer: u64, answer: &AppendEntriesResponse) {
+        self.levels
+            .note_certificate(peer, answer.certificate.clone().unwrap_or_default());
+        self.levels
+            .note(peer, answer.feature_level, answer.certificate_until_s);
+        let mut peers = self.peers();
+        let contact = peers.entry(peer).or_default();
+        (contact.disk_hangs, contact.stamp) = (answer.disk_hangs, answer.stamp);
     }
 
     /// Whether `peer` answered within the last `window`.
+    pub(crate) fn hears(&self, peer: u64, window: Duration) -> bool {
+        self.of(peer).answered.is_some_and(|at| at.elapsed() < window)
+    }
+
+    /// Whether `peer` answered within the last `window`, and can store entries.
     pub(crate) fn within(&self, peer: u64, window: Duration) -> bool {
-        let answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
-        answered.get(&peer).is_some_and(|at| at.elapsed() < window)
+        self.hears(peer, window) && !self.of(peer).disk_hangs
+    }
+
+    /// The peer's clock in its last response: see `freshness`.
+    pub(crate) fn stamp(&self, peer: u64) -> u64 {
+        self.of(peer).stamp
+    }
+
+    fn of(&self, peer: u64) -> Contact {
+        self.peers().get(&peer).copied().unwrap_or_default()
+    }
+
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Contact>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

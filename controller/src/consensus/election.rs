@@ -2,7 +2,7 @@
 //! depose a healthy leader when it returns, and two simultaneous candidates would cost seconds.
 //!
 //! ```text
-//!   leader timeout ──> pre-vote ── majority ──> election (openraft)
+//!   leader timeout ──> pre-vote ── majority ──> election (`campaign`)
 //!         ^               │ refused: a leader is alive, another asked first, or the log is behind
 //!         └── backoff ────┘
 //! ```
@@ -20,15 +20,16 @@ use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 use drover_storage::LogStore;
-use openraft::ServerState;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::campaign::Campaign;
 use super::fatal_error::FatalError;
 use super::log::last_log_id;
 use super::peer::{Peer, is_quorum, peers_of};
 use super::peer_calls::{PeerCalls, PreVoteOutcome};
-use super::types::Raft;
+use super::state_machine::Shared;
+use super::types::{Raft, Vote};
 
 /// Backoff after a failed pre-vote, up to three times as long: much longer than a pre-vote, so that one of two
 /// candidates is alone.
@@ -151,14 +152,15 @@ impl Election {
 pub(crate) async fn run(
     election: Arc<Election>,
     raft: Raft,
+    shared: Arc<Shared>,
     mut peer_calls: PeerCalls,
     store: Weak<dyn LogStore>,
     jitter: Duration,
     fatal_error: FatalError,
 ) {
-    let mut metrics = raft.metrics();
+    let (mut metrics, mut failures) = (raft.metrics(), 0);
     loop {
-        let (me, term, state, stored, voters, is_over) = {
+        let (me, term, stored, voters, is_over) = {
             let metrics = metrics.borrow_and_update();
             let membership = metrics.membership_config.membership();
             let voters: Vec<Peer> = peers_of(membership)
@@ -167,7 +169,6 @@ pub(crate) async fn run(
             (
                 metrics.id,
                 metrics.current_term,
-                metrics.state,
                 metrics.membership_config.clone(),
                 voters,
                 metrics.running_state.is_err(),
@@ -177,23 +178,30 @@ pub(crate) async fn run(
             return;
         }
         let now = Instant::now();
-        if state == ServerState::Leader && !election.resigns() {
+        let leads = shared.vote.get().leader() == Some(me);
+        if leads && !election.resigns() {
             election.on_leader_message(now);
         }
         let is_voter = voters.iter().any(|peer| peer.id == me);
         let (alone, time_to_election) = (is_voter && voters.len() == 1, election.time_to_stand(now));
-        let pause = match state {
+        let pause = match leads {
             // A leader needs no timeout.
-            ServerState::Leader => election.leader_timeout / 2,
+            true => election.leader_timeout / 2,
             _ if alone || time_to_election.is_zero() => Duration::ZERO,
             // Add jitter, so that members do not start at the same time.
             _ => time_to_election + random_below(jitter),
         };
         if !pause.is_zero() {
+            failures = 0;
             tokio::select! {
                 () = sleep(pause) => {}
                 () = election.called.notified() => {}
             }
+            continue;
+        }
+        if shared.disk.pending_for().is_some() {
+            // A member whose disk hangs must not collect promises.
+            sleep(PRE_VOTE_BACKOFF).await;
             continue;
         }
         let Some(last) = store.upgrade().map(|store| last_log_id(&*store)) else {
@@ -211,8 +219,8 @@ pub(crate) async fn run(
             sleep(election.leader_timeout).await;
             continue;
         }
-        let wins = match last {
-            Ok(_) if alone => true,
+        let supporters = match last {
+            Ok(_) if alone => Some(Vec::new()),
             Ok(last) if election.promise(me, now) => {
                 let others = voters.iter().filter(|peer| peer.id != me);
                 let suffices =
@@ -220,26 +228,35 @@ pub(crate) async fn run(
                 let answer = peer_calls
                     .pre_vote(me, term, last, others, suffices, PRE_VOTE_TIMEOUT)
                     .await;
-                if answer == PreVoteOutcome::Removed {
-                    fatal_error.raise(removed_from_cluster());
-                    return;
+                match answer {
+                    PreVoteOutcome::Removed => return fatal_error.raise(removed_from_cluster()),
+                    PreVoteOutcome::Wins(agree) => Some(agree),
+                    PreVoteOutcome::Loses => None,
                 }
-                answer == PreVoteOutcome::Wins
             }
-            _ => false,
+            _ => None,
         };
-        if !wins {
+        let (Some(supporters), Ok(last)) = (supporters, last) else {
             election.withdraw(me);
             sleep(PRE_VOTE_BACKOFF + random_below(2 * PRE_VOTE_BACKOFF)).await;
             continue;
-        }
-        if raft.trigger().elect().await.is_err() {
-            return;
-        }
-        let decided = metrics
-            .wait_for(|metrics| metrics.state == ServerState::Leader || metrics.running_state.is_err());
-        // On a timeout start over: a vote may have been lost.
-        let _ = timeout(election.leader_timeout, decided).await;
+        };
+        let campaign = Campaign {
+            raft: &raft,
+            shared: &shared,
+            vote: Vote::new(term + 1, me),
+            last,
+            supporters: voters
+                .into_iter()
+                .filter(|peer| supporters.contains(&peer.id))
+                .collect(),
+            failures,
+            leader_timeout: election.leader_timeout,
+        };
+        campaign
+            .run(&mut peer_calls, || alone || election.promise(me, Instant::now()))
+            .await;
+        failures += 1;
     }
 }
 

@@ -1,71 +1,131 @@
 //! How old this member's state may be.
 //!
-//! Each message of the leader names its commit index. Once a follower has applied that index, its state is as new as that
-//! message. So a follower that hears the leader but is far behind counts as outdated, like one that is cut off.
+//! The leader's state is as new as the last confirmation of its lead. Each of its messages names that age and its applied
+//! index. A follower takes the age over once it has applied that index. So a follower that hears the leader but cannot
+//! write or apply counts as outdated, like one that is cut off or hears only a deposed leader.
+//!
+//! A message may wait for long, for example in the socket of a paused process. So the follower does not count from its
+//! arrival, but from a stamp of its own clock that the leader echoes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use drover_proto::v1::StateAge;
 use drover_proto::{ApiError, Code};
 
-use super::Consensus;
-
 /// A state is outdated after this time or this many election timeouts, whichever is longer: elections must not refuse reads.
-const AGE_LIMIT: Duration = Duration::from_secs(10);
-const ELECTIONS: u64 = 5;
+/// The promise is 10 s; the difference allows for slow clocks.
+const AGE_LIMIT: Duration = Duration::from_secs(9);
+const ELECTIONS: u32 = 5;
+
+/// Seeded bug: a member that openraft calls the leader counts as current, and a hung write ends no member.
+pub(crate) fn ignores_hung_disk() -> bool {
+    drover_failpoints::seeded_bug("stale-leader-stays-ready")
+}
 
 /// The last time at which the state was current.
-#[derive(Default)]
-pub(crate) struct Freshness(Mutex<Known>);
+pub(crate) struct Freshness {
+    started: Instant,
+    /// The stamp of `started`. It is random, so that the stamps of an earlier process are invalid.
+    first_stamp: u64,
+    known: Mutex<Known>,
+}
 
 #[derive(Default)]
 struct Known {
-    current_at: Option<Instant>,
-    /// The oldest commit index that may not be applied yet, and when it arrived.
+    /// When the state was certainly current.
+    current: Progress,
+    /// When the last message arrived whose index is applied.
+    heard: Progress,
+    leader_index: u64,
+}
+
+/// A time that counts once an index is applied.
+#[derive(Default)]
+struct Progress {
+    reached: Option<Instant>,
+    /// The oldest index that may not be applied yet, and its time.
     awaited: Option<(u64, Instant)>,
 }
 
-impl Freshness {
-    /// The leader has named its commit index.
-    pub(crate) fn on_commit(&self, commit: u64, applied: u64, now: Instant) {
-        self.after(applied).awaited.get_or_insert((commit, now));
+impl Progress {
+    fn note(&mut self, index: u64, applied: u64, at: Instant) {
+        self.after(applied);
+        self.awaited.get_or_insert((index, at));
     }
 
-    /// This member leads, and a majority answers.
-    pub(crate) fn on_quorum(&self, now: Instant) {
-        self.lock().current_at = Some(now);
-    }
-
-    fn after(&self, applied: u64) -> MutexGuard<'_, Known> {
-        let mut known = self.lock();
-        let reached = known.awaited.take_if(|(commit, _)| *commit <= applied);
-        known.current_at = known.current_at.max(reached.map(|(_, at)| at));
-        known
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn after(&mut self, applied: u64) -> Option<Instant> {
+        let reached = self.awaited.take_if(|(index, _)| *index <= applied);
+        self.reached = self.reached.max(reached.map(|(_, at)| at));
+        self.reached
     }
 }
 
-impl Consensus {
-    /// When this member's state was last known to be current; `None`: not since its start.
-    pub(crate) fn current_at(&self) -> Option<Instant> {
-        // The watchdog ends a leadership without a majority.
-        if self.inner.leading.borrow().is_some() {
-            return Some(Instant::now());
+impl Freshness {
+    pub(crate) fn new(started: Instant) -> Self {
+        Self {
+            started,
+            first_stamp: getrandom::u64().expect("the kernel has random numbers since it booted"),
+            known: Mutex::default(),
         }
-        self.read_at(|applied, _| self.inner.freshness.after(applied).current_at)
     }
 
-    /// Refuses to rely on an outdated state.
-    ///
-    /// # Errors
-    /// `no_leader`, with the age of the state.
-    pub(crate) fn check_fresh(&self) -> Result<(), ApiError> {
-        let elections = Duration::from_millis(self.inner.tuning.election_max_ms.saturating_mul(ELECTIONS));
-        let since = match self.current_at().map(|at| at.elapsed()) {
-            Some(age) if age <= AGE_LIMIT.max(elections) => return Ok(()),
+    /// This member's clock, for a response to the leader.
+    pub(crate) fn stamp(&self, now: Instant) -> u64 {
+        self.first_stamp.wrapping_add(millis(now - self.started))
+    }
+
+    /// The age of this member's state, for the peer that has sent `stamp`.
+    pub(crate) fn report(&self, applied: u64, stamp: u64, now: Instant) -> StateAge {
+        StateAge {
+            index: applied,
+            age_ms: self.age(applied, now).map(millis),
+            stamp,
+        }
+    }
+
+    /// A leader's message has arrived. Older versions name only their commit index.
+    pub(crate) fn on_message(&self, age: Option<StateAge>, commit: Option<u64>, applied: u64, now: Instant) {
+        let Some(index) = commit.max(age.map(|age| age.index)) else {
+            return;
+        };
+        let mut known = self.lock();
+        known.leader_index = known.leader_index.max(index);
+        known.heard.note(index, applied, now);
+        if let Some(at) = age.map_or(Some(now), |age| self.time_of(age, now)) {
+            known.current.note(index, applied, at);
+        }
+    }
+
+    fn time_of(&self, age: StateAge, now: Instant) -> Option<Instant> {
+        let since_start = Duration::from_millis(age.stamp.wrapping_sub(self.first_stamp));
+        let stamped = self.started.checked_add(since_start).filter(|at| *at <= now)?;
+        stamped.checked_sub(Duration::from_millis(age.age_ms?))
+    }
+
+    /// This member is the established leader, and a quorum has confirmed that since `asked`.
+    pub(crate) fn on_quorum(&self, committed: u64, applied: u64, asked: Instant) {
+        self.lock().current.note(committed, applied, asked);
+    }
+
+    /// The highest index that a leader has called committed.
+    pub(crate) fn leader_index(&self) -> u64 {
+        self.lock().leader_index
+    }
+
+    /// The arrival of the leader's last message that this member has caught up with.
+    pub(crate) fn heard_at(&self, applied: u64) -> Option<Instant> {
+        self.lock().heard.after(applied)
+    }
+
+    fn age(&self, applied: u64, now: Instant) -> Option<Duration> {
+        self.lock().current.after(applied).map(|at| now - at)
+    }
+
+    /// Refuses an outdated state.
+    pub(crate) fn check(&self, applied: u64, election_timeout: Duration) -> Result<(), ApiError> {
+        let since = match self.age(applied, Instant::now()) {
+            Some(age) if age <= AGE_LIMIT.max(election_timeout.saturating_mul(ELECTIONS)) => return Ok(()),
             Some(age) => format!("for {} s", age.as_secs()),
             None => "since its start".to_owned(),
         };
@@ -74,21 +134,44 @@ impl Consensus {
         );
         Err(ApiError::new(Code::NoLeader, message))
     }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const SECOND: Duration = Duration::from_secs(1);
+
     #[test]
     fn a_follower_is_as_new_as_the_message_whose_index_it_has_applied() {
-        let (freshness, begun) = (Freshness::default(), Instant::now());
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        freshness.on_commit(100, 5, at(0));
-        freshness.on_commit(200, 50, at(1));
-        assert_eq!(freshness.after(99).current_at, None);
-        freshness.on_commit(300, 100, at(2));
-        assert_eq!(freshness.after(299).current_at, Some(at(0)));
-        assert_eq!(freshness.after(300).current_at, Some(at(2)));
+        let begun = Instant::now();
+        let (freshness, at) = (Freshness::new(begun), |seconds: u32| begun + seconds * SECOND);
+        freshness.on_message(None, Some(100), 5, at(0));
+        freshness.on_message(None, Some(200), 50, at(1));
+        assert_eq!(freshness.age(99, at(1)), None);
+        freshness.on_message(None, Some(300), 100, at(2));
+        assert_eq!(freshness.age(299, at(3)), Some(3 * SECOND));
+        assert_eq!(freshness.age(300, at(3)), Some(SECOND));
+    }
+
+    #[test]
+    fn the_age_includes_that_of_the_leader_and_the_delay_of_its_message() {
+        let begun = Instant::now();
+        let at = |seconds: u32| begun + seconds * SECOND;
+        let [leader, follower, restarted] = [begun; 3].map(Freshness::new);
+        leader.on_quorum(7, 7, at(1));
+        let message = leader.report(7, follower.stamp(at(4)), at(4));
+        follower.on_message(Some(message), Some(7), 7, at(20));
+        assert_eq!(follower.age(7, at(20)), Some(19 * SECOND));
+        restarted.on_message(Some(message), Some(7), 7, at(20));
+        assert_eq!(restarted.age(7, at(20)), None);
     }
 }

@@ -1,28 +1,30 @@
 //! Forms the cluster, and tells the reconcilers when this member is the leader.
 //!
 //! ```text
-//! None ── openraft: leader ──▶ confirming ── linearizable round, InitCluster applied ──▶ Some(term)
-//!   ▲                              │                                                        │
-//!   └──────────────────── openraft: not the leader, or another term ────────────────────────┘
+//! None ── elected ──▶ establishing ── its whole log is applied, a quorum confirms, the cluster exists ──▶ Some(term)
+//!   ▲                      │                                                                                 │
+//!   └──────────────────────┴────────────── a higher vote, or it resigns ─────────────────────────────────────┘
 //! ```
 //!
-//! InitCluster changes nothing in an existing cluster. It is the first entry of a new leadership: after it is applied,
-//! all earlier entries are, too, including those that a leader had logged but not applied before it restarted within
-//! its term. Only then is the leadership published.
+//! The whole log includes commands that this member proposed in an earlier term, and those that it had logged but not
+//! applied before it restarted within its term. None of them may take effect after it has granted a lease.
 
-use std::time::Duration;
+use std::sync::Weak;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::{ApiError, Code, v1};
+use drover_storage::LogStore;
 use openraft::ServerState;
 use openraft::error::{InitializeError, RaftError};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::confirmation::LeadContext;
+use super::log::last_log_id;
 use super::peer::{Peer, first_membership};
 use super::proposer::Proposer;
-use super::read_index::ReadIndex;
-use super::types::{Membership, Metrics, Raft};
+use super::types::{Membership, Metrics, Raft, Vote};
 
 /// Interval after a failed step, which has its own timeout.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,11 +74,46 @@ impl Bootstrap {
             Err(error) => Err(stopped(&error)),
         }
     }
+}
 
-    /// Confirms the leadership; returns when the state is current and belongs to this cluster.
-    async fn establish(&self, read_index: &ReadIndex, proposer: &Proposer) {
+/// The term in which this member leads, according to openraft.
+pub(crate) fn leading_term(metrics: &Metrics) -> Option<u64> {
+    (metrics.state == ServerState::Leader && metrics.running_state.is_ok()).then_some(metrics.current_term)
+}
+
+/// Publishes the term in which this member leads, once it is established.
+pub(crate) struct Leadership {
+    pub(crate) bootstrap: Bootstrap,
+    pub(crate) context: LeadContext,
+    pub(crate) proposer: Proposer,
+    pub(crate) store: Weak<dyn LogStore>,
+    pub(crate) publish: watch::Sender<Option<u64>>,
+}
+
+impl Leadership {
+    pub(crate) async fn run(self) {
+        let (highest, me) = (&self.context.shared.vote, &self.bootstrap.me);
         loop {
-            match self.try_establish(read_index, proposer).await {
+            let elected = highest.until(|known| known.leader() == Some(me.id)).await;
+            let ended = || highest.until(|known| *known != elected);
+            tokio::select! {
+                biased;
+                _ = ended() => continue,
+                () = self.establish(elected.vote) => {}
+            }
+            let term = Some(elected.vote.leader_id.term);
+            tracing::info!(?term, name = me.name, "leading");
+            self.publish.send_replace(term);
+            ended().await;
+            self.publish.send_replace(None);
+            tracing::info!(name = me.name, "no longer leading");
+        }
+    }
+
+    /// Returns when the state is current and belongs to this cluster.
+    async fn establish(&self, vote: Vote) {
+        loop {
+            match self.try_establish(vote).await {
                 Ok(()) => return,
                 Err(fault) if fault.code == Code::NoLeader => {
                     tracing::debug!("leadership not confirmed yet: {fault}")
@@ -87,56 +124,32 @@ impl Bootstrap {
         }
     }
 
-    async fn try_establish(&self, read_index: &ReadIndex, proposer: &Proposer) -> Result<(), ApiError> {
-        read_index.linearize().await?;
-        proposer.on_leading();
-        let command = v1::Command {
-            caller: "leader".to_owned(),
-            kind: Some(Kind::InitCluster(self.init.clone())),
-            ..Default::default()
-        };
-        proposer.propose(command).await.map(drop)
-    }
-}
-
-/// The term in which this member leads, according to openraft.
-pub(crate) fn leading_term(metrics: &Metrics) -> Option<u64> {
-    (metrics.state == ServerState::Leader && metrics.running_state.is_ok()).then_some(metrics.current_term)
-}
-
-/// Publishes the term in which this member leads, once it is confirmed. Ends with openraft.
-pub(crate) async fn watch(
-    bootstrap: Bootstrap,
-    raft: Raft,
-    read_index: ReadIndex,
-    proposer: Proposer,
-    publish: watch::Sender<Option<u64>>,
-) {
-    let mut metrics = raft.metrics();
-    loop {
-        let term = leading_term(&metrics.borrow_and_update());
-        if *publish.borrow() != term {
-            publish.send_if_modified(|published| published.take().is_some());
-            if term.is_some() {
-                let changed = metrics.wait_for(|metrics| leading_term(metrics) != term);
-                tokio::select! {
-                    () = bootstrap.establish(&read_index, &proposer) => {
-                        tracing::info!(?term, name = bootstrap.me.name, "leading");
-                        publish.send_replace(term);
-                    }
-                    changed = changed => {
-                        if changed.is_err() {
-                            return;
-                        }
-                        continue;
-                    }
-                }
-            } else {
-                tracing::info!(name = bootstrap.me.name, "no longer leading");
-            }
+    async fn try_establish(&self, vote: Vote) -> Result<(), ApiError> {
+        let (
+            LeadContext {
+                raft, shared, rounds, ..
+            },
+            init,
+        ) = (&self.context, &self.bootstrap.init);
+        let stopped = || ApiError::new(Code::NoLeader, "this controller has stopped");
+        self.proposer.flush().await?;
+        // openraft handles calls in order, so its first entry and those commands are in the store after this one.
+        raft.with_raft_state(|_| ()).await.map_err(|_| stopped())?;
+        let last = self.store.upgrade().and_then(|store| last_log_id(&*store).ok()?);
+        let last = last.ok_or_else(stopped)?.index;
+        shared.reach(last).await;
+        let asked = Instant::now();
+        rounds.confirm(vote).await;
+        shared.read(|state| shared.time.on_leading(state));
+        if shared.read(|state| state.cluster_id() != init.cluster_id) {
+            let command = v1::Command {
+                caller: "leader".to_owned(),
+                kind: Some(Kind::InitCluster(init.clone())),
+                ..Default::default()
+            };
+            self.proposer.propose(command).await?;
         }
-        if metrics.changed().await.is_err() {
-            return;
-        }
+        shared.freshness.on_quorum(last, shared.applied_index(), asked);
+        Ok(())
     }
 }

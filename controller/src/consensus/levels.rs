@@ -10,7 +10,8 @@ use std::sync::{Mutex, PoisonError};
 
 use drover_proto::v1::CertificateInfo;
 use drover_proto::v1::Command;
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, feature_hold};
+use drover_state::State;
 use drover_state::levels::FEATURE_LEVEL;
 use prost::Message;
 
@@ -50,7 +51,7 @@ impl Levels {
     fn level_of(&self, id: u64, me: u64) -> u32 {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if id == me {
-            FEATURE_LEVEL
+            own_level()
         } else {
             reported.get(&id).map_or(0, |(level, _)| *level)
         }
@@ -77,6 +78,29 @@ impl Levels {
         );
         Err(ApiError::new(Code::ProtocolVersion, message))
     }
+}
+
+/// The level that this member supports. Tests can lower it.
+fn own_level() -> u32 {
+    let limit = drover_failpoints::resource_limit("FEATURE_LEVEL").and_then(|limit| limit.try_into().ok());
+    FEATURE_LEVEL.min(limit.unwrap_or(u32::MAX))
+}
+
+/// Whether an administrator keeps the level from rising.
+pub(crate) fn is_held(state: &State) -> bool {
+    state.user(feature_hold::USER).is_some()
+}
+
+/// Refuses an entry above a held level, because it would stop a controller that is rolled back.
+pub(crate) fn check_not_held(state: &State, needed: u32) -> Result<(), ApiError> {
+    if needed <= state.feature_level() || !is_held(state) {
+        return Ok(());
+    }
+    let message = format!(
+        "this needs feature level {needed}, but the cluster is held at level {}. Use `ctl cluster set --feature-level auto`; after that the controllers cannot be rolled back",
+        state.feature_level()
+    );
+    Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
 /// Decodes the command of an entry; if this version does not know all of it, the feature level that it needs at least.

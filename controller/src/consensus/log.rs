@@ -6,15 +6,17 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use drover_proto::v1;
-use drover_storage::{LogStore, OnDurable};
+use drover_storage::LogStore;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
 };
 use prost::Message;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
+use super::disk::Disk;
 use super::formation::Formation;
+use super::highest_vote::HighestVote;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire;
 
@@ -32,19 +34,8 @@ pub(crate) struct Log {
     store: Arc<dyn LogStore>,
     formation: Formation,
     snapshot: watch::Receiver<SavedSnapshot>,
-}
-
-/// Starts a write and waits until it is durable, without blocking the worker.
-pub(crate) async fn durable(write: impl FnOnce(OnDurable)) -> Result<(), drover_storage::StorageError> {
-    let (done, durable) = oneshot::channel();
-    // The receiver is gone only if openraft dropped the call, and then nobody needs the result.
-    write(Box::new(move |result| drop(done.send(result))));
-    durable.await.unwrap_or_else(|_| {
-        Err(drover_storage::StorageError::Io {
-            doing: "writing the store",
-            problem: "the store was closed".to_owned(),
-        })
-    })
+    disk: Arc<Disk>,
+    highest: Arc<HighestVote>,
 }
 
 pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
@@ -56,11 +47,15 @@ impl Log {
         store: Arc<dyn LogStore>,
         formation: Formation,
         snapshot: watch::Receiver<SavedSnapshot>,
+        disk: Arc<Disk>,
+        highest: Arc<HighestVote>,
     ) -> Self {
         Self {
             store,
             formation,
             snapshot,
+            disk,
+            highest,
         }
     }
 
@@ -70,6 +65,7 @@ impl Log {
             self.stored_vote()?.unwrap_or_default(),
             self.get_log_state().await?,
         );
+        self.highest.note(wire::vote_from_proto(&vote));
         if vote.term != 0 || log.last_log_id.is_some() {
             self.formation.settle(vote.formation);
         }
@@ -179,14 +175,20 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Stored<()> {
+        self.highest.note(*vote);
+        // That the chosen candidate has won is no promise, so it needs no sync of its own.
+        let stored = self.read_vote().await?;
+        let only_commits = vote.committed && stored.is_some_and(|stored| stored.leader_id == vote.leader_id);
         let vote = v1::RaftVote {
             formation: self.formation.id(),
             ..wire::vote_to_proto(vote)
         };
         let bytes = vote.encode_to_vec();
-        durable(|done| self.store.save_vote(&bytes, done))
-            .await
-            .map_err(|error| IoError::write_vote(any_error(error)).into())
+        let saved = match only_commits {
+            true => self.store.save_vote_lazily(&bytes),
+            false => self.disk.durable(|done| self.store.save_vote(&bytes, done)).await,
+        };
+        saved.map_err(|error| IoError::write_vote(any_error(error)).into())
     }
 
     async fn read_vote(&mut self) -> Stored<Option<Vote>> {
@@ -194,6 +196,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Stored<()> {
+        self.disk.on_committed(committed.index().unwrap_or(0));
         let bytes = committed.map(|id| wire::log_id_to_proto(&id).encode_to_vec());
         let saved = self.store.save_committed(bytes.as_deref());
         saved.map_err(|error| IoError::write(any_error(error)).into())
@@ -217,14 +220,17 @@ impl RaftLogStorage<TypeConfig> for Log {
             bytes: wire::entry_to_proto(&entry).encode_to_vec(),
         };
         let entries: Vec<_> = entries.into_iter().map(encode).collect();
-        let flushed: OnDurable =
-            Box::new(move |result| callback.log_io_completed(result.map_err(io::Error::other)));
-        self.store.append(&entries, flushed);
+        // openraft waits for the callback before it does anything else.
+        let flushed = self.disk.durable(|done| self.store.append(&entries, done)).await;
+        callback.log_io_completed(flushed.map_err(io::Error::other));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Stored<()> {
-        let done = durable(|done| self.store.truncate(log_id.index, done)).await;
+        let done = self
+            .disk
+            .durable(|done| self.store.truncate(log_id.index, done))
+            .await;
         done.map_err(|error| IoError::write_logs(any_error(error)).into())
     }
 
@@ -234,7 +240,10 @@ impl RaftLogStorage<TypeConfig> for Log {
             self.covered(log_id.index).await?;
         }
         let mark = wire::log_id_to_proto(&log_id).encode_to_vec();
-        let done = durable(|done| self.store.purge(log_id.index, &mark, done)).await;
+        let done = self
+            .disk
+            .durable(|done| self.store.purge(log_id.index, &mark, done))
+            .await;
         done.map_err(|error| IoError::write_logs(any_error(error)).into())
     }
 }

@@ -22,7 +22,7 @@ use drover_state::{State, known_answer};
 use openraft::ChangeMembers;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::contacts::PeerContacts;
 use super::lead::leading_term;
@@ -107,7 +107,11 @@ impl Members {
     }
 
     async fn change(&self, change: ChangeMembers<u64, Address>) -> Result<(), ApiError> {
-        let outcome = timeout(CHANGE_TIMEOUT, self.raft.change_membership(change, false)).await;
+        let outcome = self
+            .shared
+            .disk
+            .timeout(CHANGE_TIMEOUT, self.raft.change_membership(change, false))
+            .await;
         let unknown = |why: &str| {
             let message = format!("{why}: check `ctl cluster status` and try again");
             ApiError::new(Code::NoLeader, message)
@@ -150,7 +154,8 @@ impl Members {
     ) -> Result<JoinResponse, ApiError> {
         let metrics = self.metrics();
         if leading_term(&metrics).is_none() {
-            let leader = leader_of(&metrics).map(|Peer { id, name, addr }| RaftNode { id, name, addr });
+            let leader = leader_of(&metrics, metrics.current_leader)
+                .map(|Peer { id, name, addr }| RaftNode { id, name, addr });
             return Ok(JoinResponse {
                 leader,
                 ..JoinResponse::default()

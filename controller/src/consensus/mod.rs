@@ -11,13 +11,18 @@
 //!
 //! See docs/internals/consensus.md.
 
+mod campaign;
 mod channels;
 mod compare;
+mod confirmation;
 mod contacts;
+mod disk;
+mod disk_monitor;
 mod election;
 mod fatal_error;
 mod formation;
 mod freshness;
+mod highest_vote;
 mod lead;
 mod levels;
 mod log;
@@ -48,23 +53,24 @@ use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::level_of;
 use drover_state::{State, Topic};
 use drover_storage::LogStore;
-use openraft::{ServerState, SnapshotPolicy};
+use openraft::SnapshotPolicy;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::fatal_error::is_transient;
 pub(crate) use self::formation::{Formation, name_formation};
+pub(crate) use self::levels::is_held;
 pub use self::peer::Peer;
 pub use self::service::RaftService;
 pub(crate) use self::service::only_controllers;
 pub(crate) use self::wire::NOT_A_MEMBER;
 
 use self::compare::{Digests, own_program};
+use self::confirmation::{Confirmer, LeadContext, Rounds};
 use self::contacts::PeerContacts;
 use self::election::Election;
 use self::fatal_error::FatalError;
-use self::freshness::Freshness;
 use self::log::Log;
 use self::members::Members;
 use self::network::{Network, SNAPSHOT_PIECE_BYTES};
@@ -177,7 +183,6 @@ struct Inner {
     fatal_error: FatalError,
     store: Weak<dyn LogStore>,
     election: Arc<Election>,
-    freshness: Arc<Freshness>,
     newcomer: Arc<Newcomer>,
     formation: Formation,
     credentials: Arc<Credentials>,
@@ -199,32 +204,71 @@ impl Consensus {
         let fatal_error = FatalError::default();
         let digests = Arc::new(Digests::new(own_program(), fatal_error.clone()));
         let compare_every = member.tuning.snapshot_every;
-        let machine = StateMachine::open(member.store.clone(), digests.clone(), compare_every)
+        let machine = StateMachine::open(member.store.clone(), digests, compare_every)
             .map_err(|error| broken("cannot load the snapshot", &error))?;
         let shared = machine.shared();
         check_cluster(&shared, &member.cluster_id)?;
-        let contacts = Arc::new(PeerContacts::new(shared.time.clone(), digests));
+        let contacts = Arc::new(PeerContacts::default());
         let window = Duration::from_millis(member.tuning.election_max_ms);
         let formation = Formation::default();
         let calls = || PeerCalls::new(member.credentials.clone(), window, formation.clone());
         let (peer_calls, asking) = (calls(), calls());
         let credentials = member.credentials.clone();
-        let network = Network::new(member.credentials, window, contacts.clone(), formation.clone());
-        let mut log = Log::new(member.store.clone(), formation.clone(), machine.saved_snapshot());
+        let network = || {
+            Network::new(
+                credentials.clone(),
+                window,
+                contacts.clone(),
+                formation.clone(),
+                shared.clone(),
+            )
+        };
+        let mut log = Log::new(
+            member.store.clone(),
+            formation.clone(),
+            machine.saved_snapshot(),
+            shared.disk.clone(),
+            shared.vote.clone(),
+        );
         log.recover()
             .await
             .map_err(|error| broken("cannot open the log", &error))?;
-        let raft = Raft::new(member.me.id, config, network, log.clone(), machine)
+        let raft = Raft::new(member.me.id, config, network(), log.clone(), machine)
             .await
             .map_err(|error| broken("cannot open the log", &error))?;
 
         let mut tasks = JoinSet::new();
-        let (read_index, serve_reads) =
-            ReadIndex::new(raft.clone(), Duration::from_millis(member.tuning.heartbeat_ms));
+        let (publish, leading) = watch::channel(None);
+        let (rounds, store) = (Arc::new(Rounds::default()), Arc::downgrade(&member.store));
+        let heartbeat = Duration::from_millis(member.tuning.heartbeat_ms);
+        let context = LeadContext {
+            me: member.me.id,
+            raft: raft.clone(),
+            shared: shared.clone(),
+            rounds: rounds.clone(),
+            leading: leading.clone(),
+        };
+        let confirmer = Confirmer {
+            context: context.clone(),
+            network: network(),
+            heartbeat,
+            window,
+        };
+        tasks.spawn(confirmer.run());
+        tasks.spawn(disk_monitor::probe(
+            shared.clone(),
+            store.clone(),
+            fatal_error.clone(),
+        ));
+        tasks.spawn(disk_monitor::end_if_hung(
+            shared.clone(),
+            raft.clone(),
+            fatal_error.clone(),
+        ));
+        let (read_index, serve_reads) = ReadIndex::new(context.clone(), heartbeat);
         tasks.spawn(serve_reads);
         let (proposer, serve_proposals) = Proposer::new(raft.clone(), shared.clone());
         tasks.spawn(serve_proposals);
-        let (publish, leading) = watch::channel(None);
         let bootstrap = lead::Bootstrap {
             me: member.me.clone(),
             members: member.members.clone(),
@@ -260,27 +304,27 @@ impl Consensus {
                 fatal_error.clone(),
             ));
         }
-        tasks.spawn(lead::watch(
+        let leadership = lead::Leadership {
             bootstrap,
-            raft.clone(),
-            read_index.clone(),
-            proposer.clone(),
+            context,
+            proposer: proposer.clone(),
+            store: store.clone(),
             publish,
-        ));
+        };
+        tasks.spawn(leadership.run());
         let election = Arc::new(Election::new(leader_timeout(&member.tuning), Instant::now()));
-        let store = Arc::downgrade(&member.store);
         let stand = election::run(
             election.clone(),
             raft.clone(),
+            shared.clone(),
             peer_calls,
             store.clone(),
             jitter(&member.tuning),
             fatal_error.clone(),
         );
         tasks.spawn(stand);
-        let freshness = Arc::new(Freshness::default());
         let watchdog = Watchdog {
-            freshness: freshness.clone(),
+            shared: shared.clone(),
             raft: raft.clone(),
             election: election.clone(),
             contacts: contacts.clone(),
@@ -299,6 +343,9 @@ impl Consensus {
         };
         tasks.spawn(members::run(members_now.clone(), leading.clone()));
         let resignation = Resignation {
+            shared: shared.clone(),
+            rounds,
+            proposer: proposer.clone(),
             raft: raft.clone(),
             election: election.clone(),
             contacts: contacts.clone(),
@@ -309,7 +356,7 @@ impl Consensus {
             in_progress: false.into(),
         };
         let (publish, leader_id) = watch::channel(None);
-        tasks.spawn(follow_leader(raft.clone(), publish));
+        tasks.spawn(follow_leader(shared.clone(), publish));
         let inner = Inner {
             leader_id,
             members_now,
@@ -328,7 +375,6 @@ impl Consensus {
             fatal_error,
             store,
             election,
-            freshness,
             newcomer,
             formation,
             tasks: Mutex::new(tasks),
@@ -343,10 +389,11 @@ impl Consensus {
     /// # Errors
     /// `no_leader` if this member does not lead (the message names the leader), or if no majority answers in time: then
     /// the outcome is unknown, and the same `request_id` may be sent again. `protocol_version` if a member is too old
-    /// for the command. Otherwise the refusal of `apply`.
+    /// for the command, or the feature level is held below it. Otherwise the refusal of `apply`.
     pub async fn propose(&self, mut command: v1::Command) -> Result<v1::CommandResponse, ApiError> {
         let level = command.kind.as_ref().map_or(0, level_of);
         if level > self.read(State::feature_level) {
+            self.read(|state| levels::check_not_held(state, level))?;
             let levels = &self.inner.contacts.levels;
             levels.check_supported(level, &self.peers(), self.inner.me.id)?;
         }
@@ -445,6 +492,11 @@ impl Consensus {
         self.inner.contacts.levels.common(&self.peers(), self.inner.me.id)
     }
 
+    /// Whether an administrator keeps the feature level from rising.
+    pub fn holds_feature_level(&self) -> bool {
+        self.read(is_held)
+    }
+
     /// The members according to the log, or to the configuration before the cluster is formed.
     pub fn peers(&self) -> Vec<Peer> {
         let metrics = self.inner.raft.metrics();
@@ -463,8 +515,33 @@ impl Consensus {
     /// # Errors
     /// `no_leader` if this member does not lead, or could not confirm it in time.
     pub async fn linearize(&self) -> Result<(), ApiError> {
-        self.inner.resignation.refuse_while_resigning()?;
         self.inner.read_index.linearize().await
+    }
+
+    /// Refuses to rely on a state that may be more than 10 s old.
+    ///
+    /// # Errors
+    /// `no_leader`, with the age of the state.
+    pub fn check_fresh(&self) -> Result<(), ApiError> {
+        let Inner {
+            shared, tuning, raft, ..
+        } = &*self.inner;
+        if freshness::ignores_hung_disk() && lead::leading_term(&raft.metrics().borrow()).is_some() {
+            return Ok(());
+        }
+        shared.freshness.check(
+            shared.applied_index(),
+            Duration::from_millis(tuning.election_max_ms),
+        )
+    }
+
+    /// When this member last had all that its leader had told it; `None` while its state is outdated.
+    pub(crate) fn current_at(&self) -> Option<Instant> {
+        self.check_fresh().ok()?;
+        if self.inner.leading.borrow().is_some() {
+            return Some(Instant::now());
+        }
+        self.read_at(|applied, _| self.inner.shared.freshness.heard_at(applied))
     }
 
     /// Reads the applied state of this member. `look` gets an immutable version, and blocks nobody.
@@ -500,7 +577,7 @@ impl Consensus {
 
     /// Whether this member believes to be the leader. [`Self::linearize`] confirms it.
     pub fn is_leader(&self) -> bool {
-        lead::leading_term(&self.inner.raft.metrics().borrow()).is_some()
+        self.inner.shared.vote.get().leader() == Some(self.inner.me.id)
     }
 
     /// The term in which this member leads, or `None`. Set only after the cluster is formed and this member has applied
@@ -511,7 +588,8 @@ impl Consensus {
 
     /// The leader, if known.
     pub fn leader(&self) -> Option<Peer> {
-        leader_of(&self.inner.raft.metrics().borrow())
+        let leader = self.inner.shared.vote.get().leader();
+        leader_of(&self.inner.raft.metrics().borrow(), leader)
     }
 
     /// The id of [`Self::leader`], to wait for its changes.
@@ -532,9 +610,9 @@ impl Consensus {
     /// The status for `GetCluster`.
     pub fn status(&self) -> Status {
         let metrics = self.inner.raft.metrics().borrow().clone();
-        let applied = metrics.last_applied.map_or(0, |last| last.index);
+        let applied = self.inner.shared.applied_index();
         let purged = metrics.purged.map_or(0, |purged| purged.index);
-        let leader = leader_of(&metrics);
+        let leader = self.leader();
         let member = |peer: Peer| v1::Member {
             role: self.role(&metrics, &peer).to_owned(),
             matched: self.matched(&metrics, peer.id),
@@ -571,14 +649,14 @@ impl Consensus {
     }
 
     fn role(&self, metrics: &Metrics, peer: &Peer) -> &'static str {
-        let leading = metrics.state == ServerState::Leader;
+        let leading = self.is_leader();
         let window = Duration::from_millis(self.inner.tuning.election_max_ms);
         let votes = metrics
             .membership_config
             .membership()
             .voter_ids()
             .any(|id| id == peer.id);
-        match metrics.current_leader == Some(peer.id) {
+        match self.inner.shared.vote.get().leader() == Some(peer.id) {
             true => "leader",
             false if leading && !self.inner.contacts.within(peer.id, window) => "unreachable",
             false if votes || metrics.membership_config.membership().nodes().next().is_none() => "follower",
@@ -612,7 +690,6 @@ impl Consensus {
             members: self.inner.members_now.clone(),
             fatal_error: self.inner.fatal_error.clone(),
             election: self.inner.election.clone(),
-            freshness: self.inner.freshness.clone(),
             digests: self.inner.shared.digests.clone(),
             store: self.inner.store.clone(),
             newcomer: self.inner.newcomer.clone(),
@@ -639,30 +716,30 @@ impl Consensus {
     /// Leaves the group and closes the store, which can then be opened again.
     pub async fn shutdown(&self) {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let limit = match self.inner.shared.disk.hangs() {
+            true => Duration::ZERO,
+            false => RELEASE_TIMEOUT,
+        };
         tasks.shutdown().await;
-        if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!("Raft did not stop cleanly: {error}");
-        }
         let released = async {
+            if let Err(error) = self.inner.raft.shutdown().await {
+                tracing::warn!("Raft did not stop cleanly: {error}");
+            }
             while self.inner.store.strong_count() > 0 {
                 sleep(RELEASE_POLL).await;
             }
         };
-        if timeout(RELEASE_TIMEOUT, released).await.is_err() {
+        if timeout(limit, released).await.is_err() {
             tracing::warn!("the store is still in use after the shutdown");
         }
     }
 }
 
-/// Publishes the leader's id. Raft's metrics change too often for thousands of waiting calls.
-async fn follow_leader(raft: Raft, publish: watch::Sender<Option<u64>>) {
-    let (mut metrics, mut known) = (raft.metrics(), None);
-    while let Ok(leader) = metrics
-        .wait_for(|now| now.current_leader != known)
-        .await
-        .map(|now| now.current_leader)
-    {
-        known = leader;
+/// Publishes the leader's id.
+async fn follow_leader(shared: Arc<Shared>, publish: watch::Sender<Option<u64>>) {
+    let mut leader = None;
+    loop {
+        leader = shared.vote.until(|known| known.leader() != leader).await.leader();
         publish.send_replace(leader);
     }
 }
@@ -673,8 +750,7 @@ fn leader_timeout(tuning: &Tuning) -> Duration {
 }
 
 /// openraft's lease: for this long after a leader's message members refuse votes. Our own [`Election`] refuses them
-/// until the leader's timeout, unless it resigns. The lease is also the timeout of a vote, which a slow disk must write
-/// first.
+/// until the leader's timeout, unless it resigns. The lease is also the timeout of a vote: see `campaign`.
 fn lease_ms(tuning: &Tuning) -> u64 {
     (tuning.election_min_ms * 2 / 3).max(tuning.heartbeat_ms + 2)
 }

@@ -3,13 +3,13 @@
 //! openraft retries and has its own timeouts, so nothing is retried here. Each response is recorded, to show in the
 //! cluster's status which peers are reachable.
 //!
-//! openraft gives up on an append after one heartbeat interval, which is too short for a large one on a slow link. So a
-//! large append continues in a task, and openraft's retries wait for that task instead of sending the entries again.
+//! openraft gives up on an append after one heartbeat interval, which is too short for a slow disk or link. So an
+//! append continues in a task, and openraft's retries wait for that task instead of sending the entries again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_pki::{Credentials, Link};
+use drover_pki::{Credentials, Link, transfer_time};
 use drover_proto::ApiError;
 use drover_proto::v1::{self, raft_client::RaftClient};
 use openraft::error::{
@@ -28,7 +28,9 @@ use tonic::{Code, Request, Response, Status};
 
 use super::channels::Channels;
 use super::contacts::PeerContacts;
+use super::disk::waits_for_syncs;
 use super::formation::{FORMATION_FIELD, Formation};
+use super::state_machine::Shared;
 use super::types::{Address, LogId, TypeConfig, Vote};
 use super::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
@@ -36,15 +38,13 @@ use super::wire::{self, MESSAGE_BYTES_MAX, WireError};
 pub(crate) const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
 /// Interval before openraft calls an unreachable peer again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// An append of more bytes outlives openraft's timeout.
-const LARGE_APPEND_BYTES: usize = 32 << 10;
-/// A large append is given up if it is slower than this: 2 Mbit/s.
-const BYTES_PER_MS_MIN: u64 = 256;
 
 /// Creates the clients for openraft.
 pub(crate) struct Network {
     contacts: Arc<PeerContacts>,
-    // openraft creates a client for every linearizable read, so they share connections.
+    shared: Arc<Shared>,
+    answer_timeout: Duration,
+    // A client is created for every vote and confirmation, so they share connections.
     channels: Channels,
     formation: Formation,
 }
@@ -55,8 +55,11 @@ impl Network {
         answer_timeout: Duration,
         contacts: Arc<PeerContacts>,
         formation: Formation,
+        shared: Arc<Shared>,
     ) -> Self {
         Self {
+            shared,
+            answer_timeout,
             contacts,
             formation,
             channels: Channels::new(credentials, answer_timeout),
@@ -79,7 +82,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             client,
             contacts: self.contacts.clone(),
             formation: self.formation.clone(),
-            large_append: None,
+            shared: self.shared.clone(),
+            answer_timeout: self.answer_timeout,
+            open_append: None,
         }
     }
 }
@@ -91,11 +96,13 @@ pub(crate) struct PeerClient {
     client: Result<RaftClient<Link>, String>,
     contacts: Arc<PeerContacts>,
     formation: Formation,
-    large_append: Option<LargeAppend>,
+    shared: Arc<Shared>,
+    answer_timeout: Duration,
+    open_append: Option<OpenAppend>,
 }
 
-/// A large append that is on its way.
-struct LargeAppend {
+/// An append that is on its way.
+struct OpenAppend {
     vote: Vote,
     prev: Option<LogId>,
     last: LogId,
@@ -103,7 +110,7 @@ struct LargeAppend {
     call: JoinSet<Result<Response<v1::AppendEntriesResponse>, Status>>,
 }
 
-impl LargeAppend {
+impl OpenAppend {
     /// Whether `rpc` begins with the same entries.
     fn is_retried_by(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id)
@@ -113,6 +120,17 @@ impl LargeAppend {
 
 type Rpc<T, E> = Result<T, RPCError<u64, Address, E>>;
 
+async fn send(
+    mut client: RaftClient<Link>,
+    mut request: Request<v1::AppendEntriesRequest>,
+    limit: Duration,
+) -> Result<Response<v1::AppendEntriesResponse>, Status> {
+    // The request's own timeout does not include connecting.
+    request.set_timeout(limit);
+    let answer = timeout(limit, client.append_entries(request)).await;
+    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the link or the disk is too slow")))
+}
+
 impl PeerClient {
     fn bounded<T>(&self, message: T, option: &RPCOption) -> Request<T> {
         let mut request = self.formation.call_to(self.id, message);
@@ -120,34 +138,75 @@ impl PeerClient {
         request
     }
 
-    /// Sends `rpc`, or waits for the large append that it repeats. Also returns the last entry that was sent.
+    /// Adds what the leader says about itself.
+    fn with_reports(&self, message: v1::AppendEntriesRequest) -> Request<v1::AppendEntriesRequest> {
+        let (shared, stamp) = (&self.shared, self.contacts.stamp(self.id));
+        let message = v1::AppendEntriesRequest {
+            digest: shared.digests.agreed(),
+            clocks: Some(shared.time.report()),
+            state_age: Some(
+                shared
+                    .freshness
+                    .report(shared.applied_index(), stamp, Instant::now()),
+            ),
+            ..message
+        };
+        self.formation.call_to(self.id, message)
+    }
+
+    fn note_reports(&self, answer: &v1::AppendEntriesResponse) {
+        self.contacts.note(self.id, answer);
+        self.shared.digests.note_peer(self.id, answer.digest);
+    }
+
+    /// Sends a message without entries. Only such a fast call is good for comparing clocks.
+    async fn heartbeat(
+        &self,
+        message: v1::AppendEntriesRequest,
+        limit: Duration,
+    ) -> Rpc<v1::AppendEntriesResponse, RaftError<u64>> {
+        let (client, sent) = (self.client()?, Instant::now());
+        let answer = self.answered(send(client, self.with_reports(message), limit).await)?;
+        self.shared.time.on_response(self.id, answer.clocks, sent);
+        Ok(answer)
+    }
+
+    /// `None` unless the peer confirms the lead under `vote`. Otherwise whether it could take over from a leader whose
+    /// write has been pending for `stall`.
+    pub(crate) async fn check_lead(&self, vote: Vote, stall: Option<Duration>) -> Option<bool> {
+        let stalled_ms = stall.map_or(0, |stall| stall.as_millis().try_into().unwrap_or(u64::MAX));
+        let message = v1::AppendEntriesRequest {
+            vote: Some(wire::vote_to_proto(&vote)),
+            lead_check: Some(v1::LeadCheck { stalled_ms }).filter(|_| !waits_for_syncs()),
+            ..Default::default()
+        };
+        let answer = self.heartbeat(message, self.answer_timeout).await.ok()?;
+        self.note_reports(&answer);
+        let confirms = matches!(
+            wire::append_response_from_proto(&answer),
+            Ok(AppendEntriesResponse::Success)
+        );
+        confirms.then_some(stall.is_some() && !answer.cannot_take_over)
+    }
+
+    /// Sends `rpc`, or waits for the open append that it repeats. Also returns the last entry that was sent.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Rpc<(v1::AppendEntriesResponse, Option<LogId>), RaftError<u64>> {
-        let large = match &mut self.large_append {
-            Some(large) if large.is_retried_by(rpc) => large,
+        let open = match &mut self.open_append {
+            Some(open) if open.is_retried_by(rpc) => open,
             _ => {
-                let mut message = wire::append_to_proto(rpc);
-                message.digest = self.contacts.digests.agreed();
-                let (mut client, bytes) = (self.client()?, message.encoded_len());
+                let message = wire::append_to_proto(rpc);
                 let last = rpc.entries.last().map(|entry| entry.log_id);
-                let Some(last) = last.filter(|_| bytes > LARGE_APPEND_BYTES) else {
-                    // Only a fast call is good for comparing clocks.
-                    message.clocks = Some(self.contacts.time.report());
-                    let sent = Instant::now();
-                    let answer = self.answered(client.append_entries(self.bounded(message, option)).await)?;
-                    self.contacts.time.on_response(self.id, answer.clocks, sent);
-                    return Ok((answer, last));
+                let Some(last) = last.filter(|_| !waits_for_syncs()) else {
+                    return Ok((self.heartbeat(message, option.hard_ttl()).await?, last));
                 };
-                let limit = option.hard_ttl() + Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN);
-                let (request, mut call) = (self.formation.call_to(self.id, message), JoinSet::new());
-                call.spawn(async move {
-                    let answer = timeout(limit, client.append_entries(request)).await;
-                    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the link is too slow")))
-                });
-                self.large_append.insert(LargeAppend {
+                let limit = self.answer_timeout + transfer_time(message.encoded_len());
+                let mut call = JoinSet::new();
+                call.spawn(send(self.client()?, self.with_reports(message), limit));
+                self.open_append.insert(OpenAppend {
                     vote: rpc.vote,
                     prev: rpc.prev_log_id,
                     last,
@@ -155,8 +214,8 @@ impl PeerClient {
                 })
             }
         };
-        let (last, ended) = (large.last, large.call.join_next().await);
-        self.large_append = None;
+        let (last, ended) = (open.last, open.call.join_next().await);
+        self.open_append = None;
         let answer = ended.and_then(Result::ok);
         let answer = answer.unwrap_or_else(|| Err(Status::cancelled("this controller is shutting down")));
         Ok((self.answered(answer)?, Some(last)))
@@ -208,13 +267,8 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<u64>, RaftError<u64>> {
-        let (mut answer, sent) = self.append(&rpc, &option).await?;
-        let certificate = answer.certificate.take().unwrap_or_default();
-        self.contacts.levels.note_certificate(self.id, certificate);
-        self.contacts
-            .levels
-            .note(self.id, answer.feature_level, answer.certificate_until_s);
-        self.contacts.digests.note_peer(self.id, answer.digest);
+        let (answer, sent) = self.append(&rpc, &option).await?;
+        self.note_reports(&answer);
         match wire::append_response_from_proto(&answer) {
             // The log has grown since the entries were sent.
             Ok(AppendEntriesResponse::Success) if sent != rpc.entries.last().map(|entry| entry.log_id) => {

@@ -46,9 +46,9 @@ pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(u64) -> bool) -
     configs.all(|voters| voters.iter().filter(|id| agrees(**id)).count() * 2 > voters.len())
 }
 
-/// The leader, if known.
-pub(crate) fn leader_of(metrics: &Metrics) -> Option<Peer> {
-    let id = metrics.current_leader?;
+/// The member `leader`, if known.
+pub(crate) fn leader_of(metrics: &Metrics, leader: Option<u64>) -> Option<Peer> {
+    let id = leader?;
     let address = metrics.membership_config.membership().get_node(&id)?;
     Some(Peer::new(id, address))
 }

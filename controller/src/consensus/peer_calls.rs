@@ -6,6 +6,8 @@ use std::time::Duration;
 use drover_pki::{Credentials, Link};
 use drover_proto::v1::raft_client::RaftClient;
 use drover_proto::{ApiError, v1};
+use futures_util::future::try_join_all;
+use openraft::raft::VoteRequest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
@@ -24,9 +26,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const AFTER_REFUSAL: Duration = Duration::from_millis(200);
 
 /// The outcome of a pre-vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PreVoteOutcome {
-    Wins,
+    /// With the peers that agree.
+    Wins(Vec<u64>),
     Loses,
     /// The others do not know this member any more.
     Removed,
@@ -103,10 +106,29 @@ impl PeerCalls {
             }
         }
         match (suffices(&agree), strange * 2 > all) {
-            (true, _) => PreVoteOutcome::Wins,
+            (true, _) => PreVoteOutcome::Wins(agree),
             (_, true) => PreVoteOutcome::Removed,
             _ => PreVoteOutcome::Loses,
         }
+    }
+
+    /// Asks `peers` to write `vote`, when awaited. Ends when all have, or one has not.
+    pub(crate) fn request_votes(
+        &mut self,
+        vote: Vote,
+        last: Option<LogId>,
+        peers: &[Peer],
+    ) -> impl Future<Output = ()> + use<> {
+        let message = wire::vote_request_to_proto(&VoteRequest::new(vote, last));
+        let mut calls = Vec::new();
+        for peer in peers {
+            let (client, request) = (self.client(peer), self.formation.call_to(peer.id, message));
+            calls.push(async move {
+                let answer = client.ok_or(())?.vote(request).await.map_err(drop)?;
+                answer.get_ref().granted.then_some(()).ok_or(())
+            });
+        }
+        async { drop(try_join_all(calls).await) }
     }
 
     /// Asks `peer` to admit this controller with the data folder `installation`.

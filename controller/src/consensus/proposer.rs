@@ -19,7 +19,6 @@ use openraft::error::ClientWriteError;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::peer::not_leader;
 use super::state_machine::Shared;
@@ -43,6 +42,8 @@ type Outcome = Result<v1::CommandResponse, ApiError>;
 struct Waiting {
     command: v1::Command,
     answer: oneshot::Sender<Outcome>,
+    /// It gets no entry: see [`Proposer::flush`].
+    is_flush: bool,
 }
 
 /// The handle of the task that writes entries.
@@ -60,9 +61,9 @@ impl Proposer {
         (Self { waiting, shared }, task)
     }
 
-    /// Determines the log time, after a majority has confirmed that this member leads.
-    pub(crate) fn on_leading(&self) {
-        self.shared.read(|state| self.shared.time.on_leading(state));
+    /// Returns when all earlier commands have been passed to openraft or dropped.
+    pub(crate) async fn flush(&self) -> Result<(), ApiError> {
+        self.enqueue(None).await.map(drop)
     }
 
     /// See [`super::Consensus::propose`].
@@ -72,19 +73,29 @@ impl Proposer {
             let message = format!("the request has {bytes} bytes, at most {ENTRY_BYTES_MAX} are allowed");
             return Err(ApiError::new(Code::InvalidArgument, message));
         }
+        self.enqueue(Some(command)).await
+    }
+
+    async fn enqueue(&self, command: Option<v1::Command>) -> Outcome {
         let stopped = || ApiError::new(Code::NoLeader, "this controller is shutting down");
         let (answer, answered) = oneshot::channel();
         let written = async {
-            let waiting = Waiting { command, answer };
+            let waiting = Waiting {
+                is_flush: command.is_none(),
+                command: command.unwrap_or_default(),
+                answer,
+            };
             self.waiting.send(waiting).await.map_err(|_| stopped())?;
             answered.await.map_err(|_| stopped())?
         };
-        in_time(written).await.and_then(drover_state::into_result)
+        in_time(&self.shared, written)
+            .await
+            .and_then(drover_state::into_result)
     }
 }
 
-async fn in_time(written: impl Future<Output = Outcome>) -> Outcome {
-    timeout(PROPOSE_TIMEOUT, written).await.unwrap_or_else(|_| {
+async fn in_time(shared: &Shared, written: impl Future<Output = Outcome>) -> Outcome {
+    shared.disk.timeout(PROPOSE_TIMEOUT, written).await.unwrap_or_else(|_| {
         let message = format!(
             "no majority of the controllers answered within {} s, so the outcome is unknown; repeat the request with the same id",
             PROPOSE_TIMEOUT.as_secs()
@@ -104,6 +115,7 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
                 }
                 // Skip callers that have timed out: they were told that the outcome is unknown.
                 waiting.retain(|one| !one.answer.is_closed());
+                let flushes = waiting.extract_if(.., |one| one.is_flush).map(|one| one.answer).collect::<Vec<_>>();
                 let shares = shared.read(State::feature_level) >= BATCHES;
                 for together in entries_of(std::mem::take(&mut waiting), shares) {
                     // In order, so that timestamps in the log never go back.
@@ -111,16 +123,20 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
                     match raft.client_write_ff(Proposal(command)).await {
                         Ok(written) => {
                             let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
+                            let shared = shared.clone();
                             entries.spawn(async move {
                                 if drover_failpoints::seeded_bug("proposals-wait-forever") {
                                     return send_answers(answers, written.await);
                                 }
                                 // openraft never answers for an entry that a snapshot replaces, and its place must be freed.
-                                send_answers(answers, in_time(written).await);
+                                send_answers(answers, in_time(&shared, written).await);
                             });
                         }
                         Err(error) => send_answers(answers, Err(stopped(&error))),
                     }
+                }
+                for flush in flushes {
+                    let _ = flush.send(Ok(v1::CommandResponse::default()));
                 }
             }
         }
@@ -204,6 +220,7 @@ mod tests {
                 ..v1::Command::default()
             },
             answer: oneshot::channel().0,
+            is_flush: false,
         }
     }
 

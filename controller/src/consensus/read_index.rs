@@ -9,21 +9,18 @@
 use std::time::Duration;
 
 use drover_proto::{ApiError, Code};
-use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::timeout;
 
-use super::peer::not_leader;
-use super::types::Raft;
+use super::confirmation::LeadContext;
+use super::peer::{leader_of, not_leader};
 
 /// Callers that can wait for one round.
 const WAITING_MAX: usize = 4096;
 /// Least timeout of a round including retries.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// openraft waits for one heartbeat interval, which a busy machine may miss a few times.
+/// A failed call is repeated after one heartbeat interval.
 const ROUND_HEARTBEATS: u32 = 4;
-/// Interval between the retries.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 type Caller = oneshot::Sender<Result<(), ApiError>>;
 
@@ -35,12 +32,15 @@ pub(crate) struct ReadIndex {
 
 impl ReadIndex {
     /// The handle, and the task to spawn.
-    pub(crate) fn new(raft: Raft, heartbeat: Duration) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn new(
+        context: LeadContext,
+        heartbeat: Duration,
+    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (callers, waiting) = mpsc::channel(WAITING_MAX);
         let timeout = ROUND_TIMEOUT_MIN.max(heartbeat * ROUND_HEARTBEATS);
         (
             Self { callers },
-            serve(waiting, move || confirm(raft.clone(), timeout)),
+            serve(waiting, move || context.clone().confirm(timeout)),
         )
     }
 
@@ -68,30 +68,32 @@ async fn serve<F: Future<Output = Result<(), ApiError>>>(
     }
 }
 
-async fn confirm(raft: Raft, timeout: Duration) -> Result<(), ApiError> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        let failed = match timeout_at(deadline, raft.ensure_linearizable()).await {
-            Ok(Ok(_)) => return Ok(()),
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
-                return Err(not_leader(to.leader_node.as_ref()));
-            }
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(missing)))) => {
-                format!("only {:?} of {} answered", missing.got, missing.cluster)
-            }
-            Ok(Err(RaftError::Fatal(error))) => {
-                return Err(ApiError::new(
-                    Code::NoLeader,
-                    format!("this controller has stopped: {error}"),
-                ));
-            }
-            Err(_) => "the state machine is behind".to_owned(),
+impl LeadContext {
+    async fn confirm(mut self, limit: Duration) -> Result<(), ApiError> {
+        let (elected, mut missing) = (self.shared.vote.get(), "its first entry is not committed");
+        let confirmed = async {
+            // Only then does its commit index cover the entries of earlier leaders.
+            let term = Some(elected.vote.leader_id.term);
+            self.leading.wait_for(|leading| *leading == term).await.ok()?;
+            let committed = self.shared.disk.committed();
+            missing = "no majority of the controllers answered";
+            self.rounds.confirm(elected.vote).await;
+            missing = "the state machine is behind";
+            self.shared.reach(committed).await;
+            Some(())
         };
-        if Instant::now() + RETRY_INTERVAL >= deadline {
-            let message = format!("this controller could not confirm its leadership: {failed}; try again");
-            return Err(ApiError::new(Code::NoLeader, message));
-        }
-        sleep(RETRY_INTERVAL).await;
+        let confirmed = tokio::select! {
+            biased;
+            known = self.shared.vote.until(|known| *known != elected || known.leader() != Some(self.me)) => {
+                let leader = leader_of(&self.raft.metrics().borrow(), known.leader());
+                return Err(not_leader(leader.map(|leader| leader.address()).as_ref()));
+            }
+            confirmed = timeout(limit, confirmed) => confirmed,
+        };
+        confirmed.ok().flatten().ok_or_else(|| {
+            let message = format!("this controller could not confirm its leadership: {missing}; try again");
+            ApiError::new(Code::NoLeader, message)
+        })
     }
 }
 

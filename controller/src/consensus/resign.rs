@@ -13,16 +13,17 @@ use std::time::{Duration, Instant};
 
 use drover_pki::Credentials;
 use drover_proto::{ApiError, Code};
-use openraft::ServerState;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::confirmation::Rounds;
 use super::contacts::PeerContacts;
 use super::election::Election;
 use super::formation::Formation;
-use super::lead::leading_term;
 use super::peer::{Peer, peers_of};
 use super::peer_calls::PeerCalls;
-use super::types::Raft;
+use super::proposer::Proposer;
+use super::state_machine::Shared;
+use super::types::{Metrics, Raft};
 
 /// The delay of a last heartbeat.
 const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(20);
@@ -32,6 +33,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Hands the leadership over.
 pub(crate) struct Resignation {
     pub(crate) raft: Raft,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) rounds: Arc<Rounds>,
+    pub(crate) proposer: Proposer,
     pub(crate) election: Arc<Election>,
     pub(crate) contacts: Arc<PeerContacts>,
     pub(crate) credentials: Arc<Credentials>,
@@ -49,20 +53,21 @@ struct ResignationGuard<'a>(&'a Resignation);
 impl<'a> ResignationGuard<'a> {
     fn begin(resignation: &'a Resignation) -> Option<Self> {
         let was = resignation.in_progress.swap(true, Ordering::SeqCst);
-        (!was).then_some(Self(resignation))
+        (!was).then(|| Self(resignation))
     }
 }
 
 impl Drop for ResignationGuard<'_> {
     fn drop(&mut self) {
         self.0.raft.runtime_config().heartbeat(true);
+        self.0.rounds.paused.store(false, Ordering::SeqCst);
         self.0.election.resign(Instant::now(), false);
         self.0.in_progress.store(false, Ordering::SeqCst);
     }
 }
 
 impl Resignation {
-    /// Refuses requests during a hand-over.
+    /// Refuses proposals during a hand-over.
     pub(crate) fn refuse_while_resigning(&self) -> Result<(), ApiError> {
         if self.in_progress.load(Ordering::SeqCst) {
             return Err(ApiError::new(
@@ -79,7 +84,9 @@ impl Resignation {
     /// No other member took over, so this one continues to lead.
     pub(crate) async fn hand_over(&self, within: Duration) -> Result<(), ApiError> {
         let mut metrics = self.raft.metrics();
-        if leading_term(&metrics.borrow()).is_none() {
+        if self.shared.vote.get().leader() != Some(metrics.borrow().id)
+            || metrics.borrow().running_state.is_err()
+        {
             return Ok(());
         }
         let nobody = || {
@@ -111,19 +118,30 @@ impl Resignation {
                 "the leadership is already being handed over",
             ));
         };
-        let applied = metrics.wait_for(|now| now.last_applied.map(|last| last.index) == now.last_log_index);
-        let _ = timeout(APPLY_TIMEOUT, applied).await;
+        let applied = async {
+            // The metrics do not show an entry that is being written.
+            let is_applied = |now: &Metrics| {
+                now.last_applied.map(|last| last.index) == now.last_log_index
+                    && self.shared.disk.pending_for().is_none()
+            };
+            self.proposer.flush().await.is_ok()
+                && self.raft.with_raft_state(|_| ()).await.is_ok()
+                && metrics.wait_for(is_applied).await.is_ok()
+        };
+        let _ = self.shared.disk.timeout(APPLY_TIMEOUT, applied).await;
+        self.rounds.paused.store(true, Ordering::SeqCst);
         self.raft.runtime_config().heartbeat(false);
         sleep(self.lease + HEARTBEAT_DELAY_MAX).await;
         self.election.resign(Instant::now(), true);
         let vote = metrics.borrow().vote;
         let mut peer_calls = PeerCalls::new(self.credentials.clone(), self.window, self.formation.clone());
         peer_calls.resign(&vote, successor, &others).await;
-        let follows = metrics.wait_for(|now| {
-            now.state != ServerState::Leader && now.current_leader.is_some_and(|id| id != now.id)
-        });
-        match timeout(within, follows).await {
-            Ok(Ok(_)) => Ok(()),
+        let follows = self
+            .shared
+            .vote
+            .until(|known| known.leader().is_some_and(|id| id != now.id));
+        match self.shared.disk.timeout(within, follows).await {
+            Ok(_) => Ok(()),
             _ => Err(nobody()),
         }
     }

@@ -1,7 +1,7 @@
 //! The `Raft` service for the other members of this cluster.
 
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_pki::{Credentials, Identity, IdentityKind, peer_identity};
 use drover_proto::v1::raft_server::{Raft as RaftRpc, RaftServer};
@@ -12,10 +12,10 @@ use openraft::raft::{AppendEntriesResponse, VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status};
 
 use super::compare::Digests;
+use super::disk::waits_for_syncs;
 use super::election::Election;
 use super::fatal_error::FatalError;
 use super::formation::{Formation, target_of};
-use super::freshness::Freshness;
 use super::log::last_log_id;
 use super::members::Members;
 use super::newcomer::Newcomer;
@@ -34,7 +34,6 @@ pub(crate) struct ServiceContext {
     pub(crate) members: Members,
     pub(crate) fatal_error: FatalError,
     pub(crate) election: Arc<Election>,
-    pub(crate) freshness: Arc<Freshness>,
     pub(crate) digests: Arc<Digests>,
     pub(crate) store: Weak<dyn LogStore>,
     pub(crate) newcomer: Arc<Newcomer>,
@@ -144,7 +143,8 @@ impl RaftRpc for RaftService {
         self.admit_leader(&request)?;
         let mut request = request.into_inner();
         let agreed = request.digest.take();
-        let (time, clocks) = (&self.0.members.shared.time, request.clocks);
+        let shared = &self.0.members.shared;
+        let (clocks, lead_check, age) = (request.clocks, request.lead_check, request.state_age);
         let request = wire::append_from_proto(request).map_err(|error| {
             if matches!(error, WireError::Newer(_)) {
                 let fault = ApiError::new(Code::ProtocolVersion, error.to_string());
@@ -152,20 +152,38 @@ impl RaftRpc for RaftService {
             }
             invalid_message(&error)
         })?;
-        let (commit, arrived) = (request.leader_commit, Instant::now());
-        let answer = self.0.raft.append_entries(request).await.map_err(stopped)?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            self.0.election.on_leader_message(Instant::now());
-            self.0.digests.check(agreed);
-            time.on_message(clocks);
-            if let Some(commit) = commit {
-                let applied = self.0.members.shared.read_at(|applied, _| applied);
-                self.0.freshness.on_commit(commit.index, applied, arrived);
+        let (vote, highest) = (request.vote, shared.vote.note(request.vote));
+        if vote == highest {
+            // On arrival, because this member's disk says nothing about the leader.
+            if !waits_for_syncs() || shared.disk.pending_for().is_none() {
+                self.0.election.on_leader_message(Instant::now());
             }
+            self.0.digests.check(agreed);
+            shared.time.on_message(clocks);
+            let commit = request.leader_commit.map(|commit| commit.index);
+            shared
+                .freshness
+                .on_message(age, commit, shared.applied_index(), Instant::now());
+        }
+        let answer = match lead_check {
+            Some(_) if vote == highest => AppendEntriesResponse::Success,
+            Some(_) => AppendEntriesResponse::HigherVote(highest),
+            None => {
+                // A call that waits here ends with its timeout. In openraft's unbounded queue it would stay.
+                shared.disk.idle().await;
+                self.0.raft.append_entries(request).await.map_err(stopped)?
+            }
+        };
+        let stall = Duration::from_millis(lead_check.unwrap_or_default().stalled_ms);
+        if !stall.is_zero() {
+            shared.disk.probe_wanted.notify_one();
         }
         Ok(Response::new(v1::AppendEntriesResponse {
+            stamp: shared.freshness.stamp(Instant::now()),
+            disk_hangs: shared.disk.hangs(),
+            cannot_take_over: !stall.is_zero() && !shared.disk.outpaces(stall),
             digest: self.0.digests.mine(),
-            clocks: Some(time.report()),
+            clocks: Some(shared.time.report()),
             certificate: Some(Arc::unwrap_or_clone(self.0.credentials.certificate())),
             certificate_until_s: self.0.credentials.valid_until().own_s,
             ..wire::append_response_to_proto(&answer)
@@ -177,6 +195,11 @@ impl RaftRpc for RaftService {
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
         let request = self.candidate(&request)?;
+        if self.0.members.shared.disk.hangs() {
+            return Err(
+                ApiError::new(Code::NoLeader, "this controller's disk hangs, so it cannot vote").into(),
+            );
+        }
         let store = self
             .0
             .store
@@ -271,6 +294,7 @@ impl RaftRpc for RaftService {
             );
             return Err(ApiError::new(Code::InvalidArgument, why).field("offset").into());
         }
+        self.0.members.shared.disk.idle().await;
         match self.0.raft.install_snapshot(request).await {
             Ok(answer) => {
                 self.0.election.on_leader_message(Instant::now());

@@ -5,7 +5,7 @@
 
 use std::io::Cursor;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1;
 use drover_proto::v1::command::Kind;
@@ -20,7 +20,10 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use super::compare::Digests;
-use super::log::{SavedSnapshot, any_error, durable};
+use super::disk::Disk;
+use super::freshness::Freshness;
+use super::highest_vote::HighestVote;
+use super::log::{SavedSnapshot, any_error};
 use super::log_time::LogTime;
 use super::types::{Answer, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wakeups::Wakeups;
@@ -42,7 +45,7 @@ struct Applied {
     membership: StoredMembership,
 }
 
-/// The applied state: openraft writes it, everyone else reads it.
+/// The applied state and this member's progress: openraft writes them, everyone else reads them.
 pub(crate) struct Shared {
     /// The newest version. The lock is held only to copy or replace the pointer.
     applied: RwLock<Arc<Applied>>,
@@ -52,6 +55,9 @@ pub(crate) struct Shared {
     pub(crate) digests: Arc<Digests>,
     /// The time for new entries.
     pub(crate) time: Arc<LogTime>,
+    pub(crate) freshness: Freshness,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) vote: Arc<HighestVote>,
 }
 
 impl Shared {
@@ -62,6 +68,16 @@ impl Shared {
     pub(crate) fn read_at<R>(&self, look: impl FnOnce(u64, &State) -> R) -> R {
         let applied = self.applied();
         look(applied.last.map_or(0, |last| last.index), &applied.state)
+    }
+
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.read_at(|index, _| index)
+    }
+
+    /// Waits until the entry `index` is applied.
+    pub(crate) async fn reach(&self, index: u64) {
+        // The announced index may lag, and its sender outlives the call.
+        let _ = self.index().wait_for(|_| self.applied_index() >= index).await;
     }
 
     /// Changes with every applied batch of entries.
@@ -105,7 +121,7 @@ impl Shared {
 pub(crate) struct StateMachine {
     shared: Arc<Shared>,
     snapshots: Snapshots,
-    /// Entries between two comparisons of the members' states.
+    /// Entries between two snapshots, and between two comparisons of the members' states.
     compare_every: u64,
 }
 
@@ -114,6 +130,7 @@ pub(crate) struct StateMachine {
 #[derive(Clone)]
 struct Snapshots {
     store: Arc<dyn LogStore>,
+    disk: Arc<Disk>,
     newest: Arc<Mutex<Option<LogId>>>,
     /// For the log, which deletes only what the snapshot contains.
     saved: watch::Sender<SavedSnapshot>,
@@ -133,9 +150,13 @@ impl StateMachine {
             index: watch::Sender::new(last.map_or(0, |last| last.index)),
             digests,
             time: Arc::default(),
+            freshness: Freshness::new(Instant::now()),
+            disk: Arc::default(),
+            vote: Arc::default(),
         };
         let snapshots = Snapshots {
             store,
+            disk: shared.disk.clone(),
             newest: Arc::new(Mutex::new(last)),
             saved: watch::Sender::new(Ok(last)),
         };
@@ -187,7 +208,8 @@ impl Snapshots {
             meta: wire::snapshot_meta_to_proto(meta).encode_to_vec(),
             data: data.to_vec(),
         };
-        durable(|done| compute(|| self.store.save_snapshot(&snapshot(), done)))
+        self.disk
+            .durable(|done| compute(|| self.store.save_snapshot(&snapshot(), done)))
             .await
             .map_err(|error| IoError::write_snapshot(Some(meta.signature()), any_error(error)))?;
         *newest = meta.last_log_id;
@@ -263,6 +285,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             meta,
             state: applied.state.clone(),
             snapshots: self.snapshots.clone(),
+            shared: self.shared.clone(),
+            next_due: self.shared.applied_index().saturating_add(self.compare_every),
         }
     }
 
@@ -335,12 +359,24 @@ pub(crate) struct Builder {
     meta: SnapshotMeta,
     state: State,
     snapshots: Snapshots,
+    shared: Arc<Shared>,
+    /// The index at which the next snapshot is due.
+    next_due: u64,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<TypeConfig>> {
         let state = std::mem::take(&mut self.state);
-        let data = Threads::Idle.run(async move { state.encode() }).await;
+        let encode_on = |threads: Threads| {
+            let state = state.clone();
+            threads.run(async move { state.encode() })
+        };
+        // The idle thread may starve, and the log must not grow without a bound meanwhile.
+        let data = tokio::select! {
+            biased;
+            data = encode_on(Threads::Idle) => data,
+            () = self.shared.reach(self.next_due) => encode_on(Threads::Planning).await,
+        };
         self.snapshots.save(&self.meta, &data).await?;
         tracing::debug!(last = %self.meta.snapshot_id, bytes = data.len(), "built a snapshot");
         Ok(Snapshot {
@@ -368,7 +404,13 @@ mod tests {
     /// The suite purges without snapshots, so this log is told that one contains everything.
     fn log(store: Arc<dyn LogStore>) -> Log {
         let all = LogId::new(openraft::CommittedLeaderId::default(), u64::MAX);
-        Log::new(store, Formation::default(), watch::channel(Ok(Some(all))).1)
+        Log::new(
+            store,
+            Formation::default(),
+            watch::channel(Ok(Some(all))).1,
+            Arc::default(),
+            Arc::default(),
+        )
     }
 
     struct InMemory;

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   no quorum answers ───────────────────────────────────┬──> becomes a follower, and lets the others stand first
+//!   openraft's core stands still without a disk write ───┤
 //!   a quorum has its log, but it is still not established ┘
 //! ```
 //!
@@ -11,16 +12,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use openraft::CommittedLeaderId;
 use openraft::raft::VoteRequest;
+use openraft::{CommittedLeaderId, ServerState};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::contacts::PeerContacts;
 use super::election::Election;
-use super::freshness::Freshness;
 use super::lead::leading_term;
 use super::peer::is_quorum;
+use super::state_machine::Shared;
 use super::types::{LogId, Metrics, Raft, Vote};
 
 /// Checks per window.
@@ -34,7 +35,7 @@ const NOBODY: u64 = 0;
 pub(crate) struct Watchdog {
     pub(crate) raft: Raft,
     pub(crate) election: Arc<Election>,
-    pub(crate) freshness: Arc<Freshness>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) contacts: Arc<PeerContacts>,
     /// The term in which this member is established.
     pub(crate) leading: watch::Receiver<Option<u64>>,
@@ -43,49 +44,51 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Ends with openraft.
     pub(crate) async fn run(self) {
-        let mut metrics = self.raft.metrics();
+        let me = self.raft.metrics().borrow().id;
         loop {
-            let leads = metrics.wait_for(|now| leading_term(now).is_some());
-            let Ok((term, first)) = leads.await.map(|now| (now.current_term, now.last_log_index)) else {
-                return;
-            };
-            if let Some(why) = self.watch(term, first).await {
-                tracing::warn!(term, "resigning as the leader: {why}");
-                self.step_down(term).await;
+            let elected = self.shared.vote.until(|known| known.leader() == Some(me)).await;
+            tokio::select! {
+                why = self.watch() => self.shared.vote.resign(elected.vote, why),
+                _ = self.shared.vote.until(|known| *known != elected) => {}
             }
+            self.step_down(elected.vote).await;
         }
     }
 
-    /// Returns why this member must resign, or `None` when the leadership has ended otherwise. `first`: its last log
-    /// index when it was elected.
-    async fn watch(&self, term: u64, first: Option<u64>) -> Option<&'static str> {
-        let interval = self.window / CHECKS_PER_WINDOW;
-        let (mut alone, mut stuck) = (Duration::ZERO, Duration::ZERO);
+    /// Returns why this member must resign.
+    async fn watch(&self) -> &'static str {
+        let (interval, mut metrics) = (self.window / CHECKS_PER_WINDOW, self.raft.metrics());
+        let [mut alone, mut stuck, mut silent] = [Duration::ZERO; 3];
         let count = |so_far, still| if still { so_far + interval } else { Duration::ZERO };
+        // Its last log index when it was elected.
+        let mut first = None;
         loop {
             sleep(interval).await;
-            let now = self.raft.metrics().borrow().clone();
-            if leading_term(&now) != Some(term) {
-                return None;
-            }
+            // The core publishes its metrics with every tick.
+            let is_alive = metrics.has_changed().unwrap_or(false) || self.shared.disk.pending_for().is_some();
+            let now = metrics.borrow_and_update().clone();
+            first = first.or(leading_term(&now).and(now.last_log_index));
             alone = count(alone, self.is_alone(&now));
-            stuck = count(stuck, self.is_stuck(&now, first));
-            if alone.is_zero() && *self.leading.borrow() == Some(term) {
-                self.freshness.on_quorum(Instant::now());
+            stuck = count(stuck, first.is_some() && self.is_stuck(&now, first));
+            silent = count(silent, !is_alive && now.membership_config.voter_ids().count() > 1);
+            if now.state == ServerState::Learner && now.vote == self.shared.vote.get().vote {
+                return "it was removed from the cluster";
             }
             if alone >= self.window {
-                return Some("no majority of the controllers answers");
+                return "no majority of the controllers answers";
             }
             if stuck >= ESTABLISH_TIMEOUT_MIN.max(2 * self.window) {
-                return Some("it cannot write its first entry");
+                return "it cannot write its first entry";
+            }
+            if silent >= 2 * self.window {
+                return "its Raft task does not respond";
             }
         }
     }
 
     fn is_alone(&self, now: &Metrics) -> bool {
-        let answers = |id| id == now.id || self.contacts.within(id, self.window);
+        let answers = |id| id == now.id || self.contacts.hears(id, self.window);
         // A hand-over pauses the heartbeats.
         !self.election.resigns() && !is_quorum(now.membership_config.membership(), answers)
     }
@@ -101,11 +104,26 @@ impl Watchdog {
 
     /// openraft has no call for this, so the member grants a vote of the next term to nobody. Any real candidate or leader
     /// of that term overrides it.
-    async fn step_down(&self, term: u64) {
-        self.election.stand_back(Instant::now() + self.window);
+    async fn step_down(&self, vote: Vote) {
+        let term = vote.leader_id.term;
+        if self.shared.vote.get().resigned {
+            self.election.stand_back(Instant::now() + self.window);
+        } else {
+            // The successor's next message usually does it.
+            sleep(self.window / CHECKS_PER_WINDOW).await;
+        }
         let after_all_entries = LogId::new(CommittedLeaderId::new(term + 1, NOBODY), 0);
         let request = VoteRequest::new(Vote::new(term + 1, NOBODY), Some(after_all_entries));
-        // If it fails, openraft has stopped.
-        let _ = self.raft.vote(request).await;
+        let still_leads = || self.raft.with_raft_state(move |state| *state.vote_ref() == vote);
+        // openraft refuses votes shortly after its election. If a call fails, it has stopped.
+        while still_leads().await.unwrap_or(false)
+            && self
+                .raft
+                .vote(request.clone())
+                .await
+                .is_ok_and(|answer| !answer.vote_granted)
+        {
+            sleep(self.window / CHECKS_PER_WINDOW).await;
+        }
     }
 }

@@ -155,8 +155,7 @@ pub(crate) fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> v1:
         prev: request.prev_log_id.as_ref().map(log_id_to_proto),
         entries: request.entries.iter().map(entry_to_proto).collect(),
         commit: request.leader_commit.as_ref().map(log_id_to_proto),
-        digest: None,
-        clocks: None,
+        ..Default::default()
     }
 }
 
@@ -188,10 +187,7 @@ pub(crate) fn append_response_to_proto(answer: &AppendEntriesResponse<u64>) -> v
         matched,
         vote,
         feature_level: FEATURE_LEVEL,
-        digest: None,
-        clocks: None,
-        certificate_until_s: 0,
-        certificate: None,
+        ..Default::default()
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_proto::Code;
 use drover_proto::v1::{HostCapacity, Migration, Progress, StreamProgress};
 use drover_state::{State, Usage};
 use drover_views::{HostState, MigrationPhase, VmState};
@@ -181,6 +182,11 @@ struct LeaderView {
     pools: BTreeMap<String, PoolSpace>,
     troubled_disks: u64,
     unusable_bmcs: u64,
+    /// Host and code of each data folder with a problem.
+    host_problems: Vec<Labels>,
+    unresponsive_vms: u64,
+    is_shut_down: bool,
+    host_outages: u64,
     /// When the agents' certificates expire, Unix seconds.
     certificates: Vec<(Labels, u64)>,
     phases: BTreeMap<MigrationPhase, u64>,
@@ -197,13 +203,22 @@ impl LeaderView {
             view.troubled_disks += devices
                 .filter(|device| drover_state::has_disk_problem(device))
                 .count() as u64;
+            let code = vm.reason.as_ref().map(|why| why.code.as_str());
+            view.unresponsive_vms += u64::from(code == Some(Code::VmmUnresponsive.as_str()));
         }
+        view.is_shut_down = state.shutdown().is_some();
         for (host, used) in state.hosts_with_usage() {
             *view.hosts.entry(host.state().into()).or_default() += 1;
+            view.host_outages += u64::from(host.outage.is_some());
             view.unusable_bmcs += u64::from(host.bmc.as_ref().is_some_and(|bmc| bmc.check_problem.is_some()));
             if let Some(spec) = &host.spec {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
+                if let Some(problem) = &host.problem {
+                    let code = label_value(&problem.code);
+                    view.host_problems
+                        .push(vec![("host", spec.name.clone()), ("code", code)]);
+                }
                 let vmm_version = spec.vmm.as_ref().map(|vmm| label_value(&vmm.version));
                 view.host_infos.push(vec![
                     ("host", spec.name.clone()),
@@ -249,6 +264,30 @@ impl LeaderView {
             "unusable_bmcs",
             "BMCs that have failed their regular check",
             [(Labels::new(), self.unusable_bmcs as f64)],
+        )?;
+        gauges(
+            encoder,
+            "host_outages",
+            "Hosts that have lost a pool or a guest uplink",
+            [(Labels::new(), self.host_outages as f64)],
+        )?;
+        gauges(
+            encoder,
+            "host_problem",
+            "1 for each host whose data folder is slow or unusable",
+            self.host_problems.iter().map(|labels| (labels.clone(), 1.0)),
+        )?;
+        gauges(
+            encoder,
+            "unresponsive_vms",
+            "VMs whose VMM does not answer its agent",
+            [(Labels::new(), self.unresponsive_vms as f64)],
+        )?;
+        gauges(
+            encoder,
+            "cluster_shutdown",
+            "1 from a cluster shutdown until its VMs may start again",
+            [(Labels::new(), f64::from(self.is_shut_down))],
         )?;
         for (name, help, read) in pools::FIGURES {
             let pools = self.pools.iter().filter_map(|(pool, space)| {

@@ -31,6 +31,7 @@ impl Balance {
 
 impl Reconciler for Balance {
     const NAME: &'static str = "balance";
+    const IN_SHUTDOWN: bool = false;
     const PERIOD: Duration = Duration::from_secs(5);
 
     /// Waits for the hosts' load reports: without them a busy host looks like a good target.

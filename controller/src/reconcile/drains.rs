@@ -33,6 +33,7 @@ pub(super) struct Drains;
 
 impl Reconciler for Drains {
     const NAME: &'static str = "drains";
+    const IN_SHUTDOWN: bool = false;
     const PERIOD: Duration = Duration::from_secs(1);
     const TOPIC: Option<Topic> = Some(Topic::Drains);
 

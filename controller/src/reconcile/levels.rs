@@ -1,4 +1,5 @@
-//! Raises the cluster's feature level when all controllers support the next one: see `drover_state::levels`.
+//! Raises the cluster's feature level when all controllers support the next one, unless it is held: see
+//! `drover_state::levels`.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use drover_proto::v1::command::Kind;
 use drover_state::State;
 
 use super::{Clock, Reconciler};
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, is_held};
 
 pub(super) struct Levels {
     consensus: Consensus,
@@ -26,7 +27,7 @@ impl Reconciler for Levels {
 
     fn plan(&mut self, state: &State, _now: Clock) -> Vec<Kind> {
         let level = self.consensus.common_feature_level();
-        if level <= state.feature_level() {
+        if level <= state.feature_level() || is_held(state) {
             return Vec::new();
         }
         vec![Kind::RaiseFeatureLevel(RaiseFeatureLevel { level })]

@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | Planned | – | Preparing: the target's agent starts a VMM |
 //! | any, uncommitted | target declared down | abort `target_down` |
+//! | any, uncommitted, the VM waits to fail over | a lease without progress | abort `source_failed` |
 //! | any, source not paused | requested deadline | abort `deadline_exceeded`, unless the next line applies |
 //! | PreCopy, source not paused, post-copy allowed and supported | requested deadline | request post-copy, once |
 //! | the same, post-copy requested | `switchover_timeout_ms` after the deadline | abort `deadline_exceeded` |
@@ -72,26 +73,28 @@ impl Reconciler for Migrations {
                 up: state.host_is_up(&migration.to),
                 obstacle: state.host(&migration.to).and_then(post_copy_obstacle),
             };
-            next(migration, times, target, state.settings(), now.unix_ms).map(|next| match next {
-                Next::Prepare => Kind::AdvanceMigration(AdvanceMigration {
-                    id: migration.id.clone(),
-                    phase: MigrationPhase::Preparing.into(),
-                    target_addr: String::new(),
-                }),
-                Next::Abort(fault) => Kind::AbortMigration(AbortMigrationRequest {
-                    host: String::new(),
-                    migration: migration.id.clone(),
-                    reason: Some(fault.into()),
-                    phase: progress.phase(migration).into(),
-                }),
-                Next::RequestPostCopy => Kind::RequestPostCopy(RequestPostCopy {
-                    id: migration.id.clone(),
-                }),
-                Next::Finish => Kind::FinishMigration(FinishMigration {
-                    id: migration.id.clone(),
-                    receipt: None,
-                }),
-            })
+            let next = next(migration, times, target, state.settings(), now.unix_ms);
+            next.or_else(|| on_lost_source(state, migration, times))
+                .map(|next| match next {
+                    Next::Prepare => Kind::AdvanceMigration(AdvanceMigration {
+                        id: migration.id.clone(),
+                        phase: MigrationPhase::Preparing.into(),
+                        target_addr: String::new(),
+                    }),
+                    Next::Abort(fault) => Kind::AbortMigration(AbortMigrationRequest {
+                        host: String::new(),
+                        migration: migration.id.clone(),
+                        reason: Some(fault.into()),
+                        phase: progress.phase(migration).into(),
+                    }),
+                    Next::RequestPostCopy => Kind::RequestPostCopy(RequestPostCopy {
+                        id: migration.id.clone(),
+                    }),
+                    Next::Finish => Kind::FinishMigration(FinishMigration {
+                        id: migration.id.clone(),
+                        receipt: None,
+                    }),
+                })
         };
         state.active_migrations().filter_map(step).collect()
     }
@@ -159,6 +162,20 @@ fn next(
         }
         _ => None,
     }
+}
+
+/// A migration can save the guest of a source whose agent is lost, so the failover waits for it, but only while it advances.
+fn on_lost_source(state: &State, migration: &Migration, times: PhaseTimes) -> Option<Next> {
+    let delays_failover = !drover_state::is_committed(migration)
+        && !state.host_is_up(&migration.from)
+        && state.grace_period().is_none()
+        && state.vm(&migration.vm).is_some_and(drover_state::fails_over);
+    let advances = migration.phase() == MigrationPhase::PreCopy
+        && times.without_progress <= Duration::from_millis(state.settings().lease_ms);
+    (delays_failover && !advances).then(|| {
+        let message = format!("{} is down, and the migration makes no progress", migration.from);
+        Next::Abort(ApiError::new(Code::SourceFailed, message))
+    })
 }
 
 /// The action at the deadline, if it has passed: post-copy if possible, else an abort.

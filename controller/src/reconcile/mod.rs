@@ -12,12 +12,17 @@
 
 mod balance;
 mod clock;
+mod cluster_shutdown;
 pub mod drains;
+mod evacuations;
 pub mod failover;
+mod host_problems;
+mod lease_changes;
 pub mod leases;
 pub mod levels;
 mod members;
 pub mod migrations;
+mod overdue_starts;
 pub mod placement;
 pub mod quarantine;
 mod recovery;
@@ -64,6 +69,8 @@ trait Reconciler: Send + 'static {
     const PERIOD: Duration;
     /// Whether it also runs during a recovery: only if it neither starts, moves nor stops VMs.
     const IN_RECOVERY: bool = false;
+    /// Whether it also runs during a cluster shutdown: not if it migrates VMs.
+    const IN_SHUTDOWN: bool = true;
     /// The changes that wake it, besides those of [`Topic::Cluster`].
     const TOPIC: Option<Topic> = None;
     const THREADS: Threads = Threads::Planning;
@@ -85,8 +92,24 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     start(&mut tasks, consensus, balance::Balance::new(memory.clone()));
     start(&mut tasks, consensus, clock::Clocks(consensus.clone()));
     start(&mut tasks, consensus, drains::Drains);
-    start(&mut tasks, consensus, failover::Failover::new(memory.clone()));
-    start(&mut tasks, consensus, placement::Placement::new(memory.clone()));
+    start(
+        &mut tasks,
+        consensus,
+        evacuations::Evacuations::new(memory.clone()),
+    );
+    start(
+        &mut tasks,
+        consensus,
+        cluster_shutdown::ClusterShutdown::default(),
+    );
+    start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
+    start(&mut tasks, consensus, lease_changes::LeaseChanges::default());
+    start(
+        &mut tasks,
+        consensus,
+        overdue_starts::OverdueStarts::new(memory.clone()),
+    );
+    start(&mut tasks, consensus, starts::Starts::new(memory.clone()));
     start(&mut tasks, consensus, quarantine::Quarantine);
     start(&mut tasks, consensus, recovery::Recovery::new(memory.clone()));
     start(&mut tasks, consensus, restarts::Restarts);
@@ -130,11 +153,15 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
     if !R::IN_RECOVERY && consensus.read(|state| state.recovery().is_some()) {
         return Ok(());
     }
+    if !R::IN_SHUTDOWN && consensus.read(|state| state.shutdown().is_some()) {
+        return Ok(());
+    }
+    // Read before the state, so that no time limit is judged by settings that were replaced before this instant.
+    let began = Instant::now();
     let now = |state: &State| Clock {
-        instant: Instant::now(),
+        instant: began,
         unix_ms: consensus.now_ms(state),
     };
-    let began = Instant::now();
     let commands = consensus.read(|state| task.plan(state, now(state)));
     if commands.is_empty() && began.elapsed() > SLOW_RUN {
         sleep(began.elapsed().min(R::PERIOD)).await;
@@ -185,6 +212,19 @@ pub(crate) mod tests_support {
             instant: Instant::now(),
             unix_ms: 0,
         }
+    }
+
+    /// Runs the task at each of these seconds; returns the first at which it plans a command.
+    pub(super) fn seconds_until_command(
+        task: &mut impl Reconciler,
+        state: &State,
+        mut seconds: std::ops::Range<u64>,
+    ) -> Option<u64> {
+        let start = Instant::now();
+        seconds.find(|second| {
+            let instant = start + Duration::from_secs(*second);
+            !task.plan(state, Clock { instant, unix_ms: 0 }).is_empty()
+        })
     }
 
     /// The memory of a leader that hears of all hosts.

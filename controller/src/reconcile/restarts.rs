@@ -1,4 +1,4 @@
-//! Restarts failed VMs according to their policy: sets them to pending, and `placement` finds a host.
+//! Restarts failed VMs according to their policy: sets them to pending, and `starts` finds a host.
 //!
 //! The backoff doubles each time, so that a guest that fails immediately does not overload the cluster. Errors that a
 //! restart cannot fix, such as an invalid kernel or a damaged snapshot, are not retried.

@@ -1,8 +1,4 @@
-//! Selects the next VMs to start and their hosts, for `placement` and `failover`, which propose different commands.
-//!
-//! VMs are taken by priority. Each start is applied to a copy of the state, because it changes the free capacity for the
-//! next. A host starts only a few VMs at a time: starting all together takes longer than one after the other, and
-//! would also delay those with high priority.
+//! Proposes the starts and failovers that [`drover_state::start_queue`] plans, or records why VMs wait.
 //!
 //! Only hosts that have sent a heartbeat lately are considered. After a power failure the state calls all hosts up until
 //! their leases expire, one after the other, and a VM would be sent from one dead host to the next.
@@ -11,16 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Command, Reason, Vm, VmSpec, VmState};
-use drover_state::State;
+use drover_proto::v1::{Reason, Vm, VmState};
 use drover_state::limits::REASON_BYTES_MAX;
-use drover_state::placement::select_host_among;
+use drover_state::start_queue::{self, Situation};
+use drover_state::{State, Topic, epoch_of};
 
-use super::{COMMANDS_AT_ONCE_MAX, Clock};
+use super::{COMMANDS_AT_ONCE_MAX, Clock, Reconciler, failover, placement};
 use crate::api::memory::leader_memory::LeaderMemory;
-
-/// VMs that start on a host at a time.
-const AT_ONCE_MAX: usize = 8;
 
 /// Least time for which a host may be silent.
 const SILENT_MIN: Duration = Duration::from_secs(1);
@@ -36,60 +29,53 @@ pub(super) fn is_responsive<'a>(
     move |host| memory.leases.is_responsive(host, within, now.instant)
 }
 
-/// Starts those of `vms` for which a host is free. If there is none, returns new reasons for the waiting VMs.
-/// `propose` creates the command from a host or a reason.
-pub(super) fn next<'a>(
-    state: &State,
-    vms: impl Iterator<Item = &'a Vm>,
-    is_responsive: impl Fn(&str) -> bool,
-    propose: impl Fn(&VmSpec, u64, Result<String, Reason>) -> Kind,
-) -> Vec<Kind> {
-    let mut vms: Vec<&Vm> = vms.collect();
-    if vms.is_empty() {
-        return Vec::new();
+pub(super) struct Starts {
+    memory: Arc<LeaderMemory>,
+}
+
+impl Starts {
+    pub(super) fn new(memory: Arc<LeaderMemory>) -> Self {
+        Self { memory }
     }
-    vms.sort_by_key(|vm| drover_state::admission::restart_order(vm));
-    let (mut later, mut starts, mut waiting) = (state.clone(), Vec::new(), Vec::new());
-    for vm in vms {
-        let Some(spec) = vm.spec.as_ref() else { continue };
-        let epoch = drover_state::epoch_of(vm);
-        // Restores may take long, so they do not count.
-        let is_free = |host: &str| later.boots_on(host) < AT_ONCE_MAX && is_responsive(host);
-        match select_host_among(&later, spec, drover_state::start_purpose(state, vm), is_free) {
-            Ok(Some(host)) => {
-                let start = Command {
-                    kind: Some(propose(spec, epoch, Ok(host))),
-                    ..Command::default()
-                };
-                drover_state::apply(&mut later, &start);
-                starts.extend(start.kind);
-                if starts.len() == COMMANDS_AT_ONCE_MAX {
-                    break;
-                }
-            }
-            // Retried when one of the starting VMs is running, or a heartbeat has arrived.
-            Ok(None)
-                if !state
-                    .hosts()
-                    .flat_map(|host| &host.spec)
-                    .any(|host| is_free(&host.name)) =>
-            {
-                break;
-            }
-            Ok(None) => {}
-            Err(fault) => {
-                let reason = Reason::from(fault);
-                let is_known = vm
-                    .reason
-                    .as_ref()
-                    .is_some_and(|known| obstacles(known) == obstacles(&reason));
-                if vm.state() == VmState::Stopped || !is_known {
-                    waiting.push(propose(spec, epoch, Err(reason)));
-                }
-            }
+}
+
+impl Reconciler for Starts {
+    const NAME: &'static str = "starts";
+    const PERIOD: Duration = Duration::from_secs(1);
+    const TOPIC: Option<Topic> = Some(Topic::Starts);
+
+    fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        let situation = Situation {
+            now_ms: now.unix_ms,
+            is_responsive: &is_responsive(&self.memory, state, now),
+            problems: &self.memory.host_problems.all(state),
+            starts_max: COMMANDS_AT_ONCE_MAX,
+        };
+        let plan = start_queue::plan(state, &situation);
+        if !plan.starts.is_empty() {
+            return plan
+                .starts
+                .into_iter()
+                .map(|(vm, host)| command(vm, Ok(host)))
+                .collect();
         }
+        let reasons = plan
+            .waiting
+            .into_iter()
+            .map(|(vm, fault)| (vm, Reason::from(fault)));
+        let new = reasons.filter(|(vm, reason)| {
+            vm.state() == VmState::Stopped || vm.reason.as_ref().map(obstacles) != Some(obstacles(reason))
+        });
+        new.map(|(vm, reason)| command(vm, Err(reason))).collect()
     }
-    if starts.is_empty() { waiting } else { starts }
+}
+
+fn command(vm: &Vm, host: Result<String, Reason>) -> Kind {
+    let name = vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    match vm.state() {
+        VmState::Unknown => failover::command(name, epoch_of(vm), host),
+        _ => placement::command(name, epoch_of(vm), host),
+    }
 }
 
 /// A reason without its amounts of free memory and vCPUs ("N of"), which every start and stop changes.
@@ -110,15 +96,22 @@ fn obstacles(reason: &Reason) -> (&str, String) {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{CreateVm, HostDown, PlaceVm};
+    use drover_proto::v1::{
+        CreateVm, HostDown, HostUp, PlaceVm, RaiseFeatureLevel, ReportVmRequest, RestartPolicy, VmPriority,
+        VmSpec,
+    };
+    use drover_proto::{ApiError, Code};
+    use drover_state::levels::FAILOVER;
+    use drover_state::limits::RESET_INTERVAL_MS;
+    use drover_state::start_queue::BOOTS_AT_ONCE_MAX;
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
+    use crate::reconcile::tests_support::{apply, cluster, memory, now, vm_spec};
 
     #[test]
     fn a_host_starts_some_at_a_time_and_who_waits_for_that_has_no_reason_to_tell() {
         let mut state = cluster();
-        let count = 3 * AT_ONCE_MAX + 1;
+        let count = 3 * BOOTS_AT_ONCE_MAX + 1;
         for number in 0..count {
             let mut spec = vm_spec(&format!("vm{number}"), 16);
             spec.host = format!("host{}", number % 3 + 1);
@@ -128,23 +121,16 @@ mod tests {
             };
             apply(&mut state, Kind::CreateVm(create));
         }
-        let place = |spec: &VmSpec, expected_epoch, host: Result<String, Reason>| {
-            Kind::PlaceVm(PlaceVm {
-                vm: spec.name.clone(),
-                host: host.expect("each host has the room"),
-                expected_epoch,
-            })
-        };
         let pending = |state: &State| {
             let pending = state.vms().filter(|vm| vm.state() == VmState::Pending);
             pending.cloned().collect::<Vec<_>>()
         };
         let mut placed = 0;
-        while let Some(kind) = next(&state, pending(&state).iter(), |_| true, place).pop() {
+        while let Some(kind) = Starts::new(memory()).plan(&state, now()).pop() {
             apply(&mut state, kind);
             placed += 1;
         }
-        assert_eq!(placed, 3 * AT_ONCE_MAX);
+        assert_eq!(placed, 3 * BOOTS_AT_ONCE_MAX);
         assert_eq!(pending(&state).len(), 1);
     }
 
@@ -158,22 +144,242 @@ mod tests {
         apply(&mut state, Kind::CreateVm(create));
         let memory = Arc::new(LeaderMemory::default());
         let now = now();
-        let planned = |memory: &Arc<LeaderMemory>, now| {
-            let vms = state.vms();
-            next(&state, vms, is_responsive(memory, &state, now), |_, _, host| {
-                Kind::HostDown(HostDown {
-                    host: host.expect("they have the capacity"),
-                })
-            })
-        };
+        let planned = |memory: &Arc<LeaderMemory>, now| Starts::new(memory.clone()).plan(&state, now);
         assert!(planned(&memory, now).is_empty());
         memory.leases.note(1, "host3", now.instant);
         let host = "host3".to_owned();
-        assert_eq!(planned(&memory, now), [Kind::HostDown(HostDown { host })]);
+        assert_eq!(
+            planned(&memory, now),
+            [placement::command("a".into(), 0, Ok(host))]
+        );
         let later = Clock {
             instant: now.instant + Duration::from_secs(60),
             ..now
         };
         assert!(planned(&memory, later).is_empty(), "it has been silent since");
+    }
+
+    #[test]
+    fn waiting_vms_are_placed_together_and_spread_over_the_hosts() {
+        let mut state = cluster();
+        for name in ["a", "b", "c"] {
+            apply(
+                &mut state,
+                Kind::CreateVm(CreateVm {
+                    spec: Some(vm_spec(name, 400)),
+                    start: true,
+                }),
+            );
+        }
+        let mut hosts = Vec::new();
+        for command in Starts::new(memory()).plan(&state, now()) {
+            let Kind::PlaceVm(place) = &command else {
+                panic!("not a placement: {command:?}")
+            };
+            hosts.push(place.host.clone());
+            apply(&mut state, command);
+        }
+        assert_eq!(hosts, ["host1", "host2", "host3"]);
+        assert!(Starts::new(memory()).plan(&state, now()).is_empty());
+    }
+
+    #[test]
+    fn a_guest_that_restarts_itself_is_placed_again_and_at_its_pace_if_it_does_nothing_else() {
+        let mut state = cluster();
+        let spec = Some(vm_spec("a", 400));
+        apply(&mut state, Kind::CreateVm(CreateVm { spec, start: true }));
+        let placed = Starts::new(memory()).plan(&state, now());
+        apply(&mut state, placed[0].clone());
+        let mut report = ReportVmRequest {
+            host: "host1".into(),
+            vm: "a".into(),
+            epoch: 1,
+            reason: Some(ApiError::new(Code::GuestReset, "it restarted itself").into()),
+            ..ReportVmRequest::default()
+        };
+        report.set_state(VmState::Failed);
+        apply(&mut state, Kind::ReportVm(report));
+        let started_ms = state.vm("a").unwrap().started_ms;
+        for (after_ms, places) in [(RESET_INTERVAL_MS - 1, 0), (RESET_INTERVAL_MS, 1)] {
+            let now = Clock {
+                unix_ms: started_ms + after_ms,
+                ..now()
+            };
+            assert_eq!(Starts::new(memory()).plan(&state, now).len(), places);
+        }
+    }
+
+    #[test]
+    fn a_reason_is_not_rewritten_when_only_free_memory_changes() {
+        let mut state = cluster();
+        let mut commands_after = |name, memory_mib| {
+            let spec = Some(vm_spec(name, memory_mib));
+            apply(&mut state, Kind::CreateVm(CreateVm { spec, start: true }));
+            let mut count = 0;
+            while let Some(kind) = Starts::new(memory()).plan(&state, now()).pop() {
+                apply(&mut state, kind);
+                count += 1;
+            }
+            count
+        };
+        for (name, memory_mib) in [("a", 600), ("b", 600), ("c", 600), ("waits", 600), ("small", 16)] {
+            assert_eq!(commands_after(name, memory_mib), 1, "{name}");
+        }
+        assert_eq!(state.vm("waits").unwrap().state(), VmState::Pending);
+    }
+
+    #[test]
+    fn a_vm_that_fits_nowhere_gets_its_reasons_once() {
+        let mut state = cluster();
+        apply(
+            &mut state,
+            Kind::CreateVm(CreateVm {
+                spec: Some(vm_spec("a", 400)),
+                start: true,
+            }),
+        );
+        for host in ["host1", "host2", "host3"] {
+            apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
+        }
+        let commands = Starts::new(memory()).plan(&state, now());
+        let [Kind::VmPending(pending)] = commands.as_slice() else {
+            panic!("not one reason: {commands:?}")
+        };
+        let reason = pending.reason.clone().unwrap();
+        assert_eq!(reason.code, "no_host_fits");
+        assert!(reason.message.contains("host3: down"), "{}", reason.message);
+        apply(&mut state, commands[0].clone());
+        assert!(
+            Starts::new(memory()).plan(&state, now()).is_empty(),
+            "the same reason is not written twice"
+        );
+    }
+
+    /// `a` (highly available) and `b` run on host1, which is then declared down.
+    fn host1_is_lost(memory_mib: u64, level: u32) -> State {
+        lost_with(
+            [highly_available("a", memory_mib), vm_spec("b", memory_mib)],
+            level,
+        )
+    }
+
+    fn highly_available(name: &str, memory_mib: u64) -> VmSpec {
+        VmSpec {
+            restart: RestartPolicy::OnFailure.into(),
+            ..vm_spec(name, memory_mib)
+        }
+    }
+
+    fn lost_with(specs: impl IntoIterator<Item = VmSpec>, level: u32) -> State {
+        let mut state = cluster();
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        for spec in specs {
+            let vm = &spec.name.clone();
+            let create = CreateVm {
+                spec: Some(spec),
+                start: true,
+            };
+            apply(&mut state, Kind::CreateVm(create));
+            let place = PlaceVm {
+                vm: vm.into(),
+                host: "host1".into(),
+                expected_epoch: 0,
+            };
+            apply(&mut state, Kind::PlaceVm(place));
+            let mut report = ReportVmRequest {
+                host: "host1".into(),
+                vm: vm.into(),
+                epoch: 1,
+                ..Default::default()
+            };
+            report.set_state(VmState::Running);
+            apply(&mut state, Kind::ReportVm(report));
+        }
+        let host = "host1".to_owned();
+        apply(&mut state, Kind::HostDown(HostDown { host }));
+        state
+    }
+
+    #[test]
+    fn only_a_highly_available_vm_starts_elsewhere_and_its_old_run_is_over_for_good() {
+        let mut state = host1_is_lost(64, FAILOVER);
+        let commands = Starts::new(memory()).plan(&state, now());
+        let [Kind::FailOverVm(fail_over)] = commands.as_slice() else {
+            panic!("not one failover: {commands:?}")
+        };
+        assert_eq!((fail_over.vm.as_str(), fail_over.host.as_str()), ("a", "host2"));
+        apply(&mut state, commands[0].clone());
+        let vm = state.vm("a").unwrap();
+        assert_eq!((vm.state(), drover_state::epoch_of(vm)), (VmState::Starting, 2));
+        assert_eq!(vm.started_because, "its host host1 was lost");
+        assert!(Starts::new(memory()).plan(&state, now()).is_empty());
+
+        apply(
+            &mut state,
+            Kind::HostUp(HostUp {
+                host: "host1".into(),
+                ..HostUp::default()
+            }),
+        );
+        let runs_there = drover_state::grants(&state, "host1");
+        let names: Vec<&str> = runs_there.iter().map(|run| run.vm.as_str()).collect();
+        assert_eq!(names, ["b"], "the host that is back may run what was left alone");
+    }
+
+    #[test]
+    fn what_no_other_host_can_take_waits_with_the_reasons_and_goes_on_when_its_host_is_back() {
+        let mut state = host1_is_lost(400, FAILOVER);
+        for host in ["host2", "host3"] {
+            apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
+        }
+        let commands = Starts::new(memory()).plan(&state, now());
+        let [Kind::FailOverVm(waits)] = commands.as_slice() else {
+            panic!("not one reason: {commands:?}")
+        };
+        let why = waits.reason.clone().unwrap_or_default().message;
+        assert!(why.contains("host2: down"), "{why}");
+        apply(&mut state, commands[0].clone());
+        assert!(
+            Starts::new(memory()).plan(&state, now()).is_empty(),
+            "the same is not written twice"
+        );
+        apply(
+            &mut state,
+            Kind::HostUp(HostUp {
+                host: "host1".into(),
+                ..HostUp::default()
+            }),
+        );
+        let vm = state.vm("a").unwrap();
+        assert_eq!((vm.state(), drover_state::epoch_of(vm)), (VmState::Running, 1));
+    }
+
+    #[test]
+    fn vms_start_by_their_priority() {
+        let specs = [
+            ("a", VmPriority::Low),
+            ("b", VmPriority::High),
+            ("c", VmPriority::default()),
+        ];
+        let specs = specs.map(|(name, priority)| VmSpec {
+            priority: priority.into(),
+            ..highly_available(name, 64)
+        });
+        let (mut state, mut started) = (lost_with(specs, FAILOVER), Vec::new());
+        while let Some(Kind::FailOverVm(next)) = Starts::new(memory()).plan(&state, now()).into_iter().next()
+        {
+            started.push(next.vm.clone());
+            apply(&mut state, Kind::FailOverVm(next));
+        }
+        assert_eq!(started, ["b", "c", "a"]);
+    }
+
+    #[test]
+    fn nothing_starts_elsewhere_before_all_controllers_know_how() {
+        assert!(
+            Starts::new(memory())
+                .plan(&host1_is_lost(64, 0), now())
+                .is_empty()
+        );
     }
 }

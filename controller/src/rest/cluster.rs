@@ -1,4 +1,4 @@
-//! The cluster, its certificate authority and its policy.
+//! The cluster, its certificate authority, settings, shutdown and policy.
 
 use axum::Json;
 use axum::response::IntoResponse;
@@ -6,6 +6,7 @@ use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     self, GetClusterRequest, PlanBalanceRequest, SetAuthorityRequest, SetPolicyRequest, StepDownRequest,
 };
+use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
 use drover_views::{BalanceMoveView, ClusterView, PolicyView};
 use serde::Deserialize;
@@ -23,6 +24,10 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(get_cluster))
         .routes(routes!(step_down))
+        .routes(routes!(change_settings))
+        .routes(routes!(change_feature_level))
+        .routes(routes!(shutdown_cluster))
+        .routes(routes!(start_cluster))
         .routes(routes!(set_authority))
         .routes(routes!(get_policy, change_policy))
         .routes(routes!(plan_balance))
@@ -53,6 +58,99 @@ async fn get_cluster(call: Call, Params(query): Params<ClusterQuery>) -> Answer<
 async fn step_down(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
     let request_id = call.id();
     answer(call.api.step_down(call.with(StepDownRequest { request_id }))).await
+}
+
+/// Changes to the settings of the cluster. Absent fields stay unchanged.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"start_delay_ms": 30000}))]
+struct SettingsChange {
+    /// Time for which highly available guests run without contact to the controllers, in milliseconds: 3500 to 30000,
+    /// and at least three times `heartbeat_ms`. A longer lease delays failover.
+    lease_ms: Option<u64>,
+    /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
+    /// milliseconds; at most 3600000.
+    start_delay_ms: Option<u64>,
+}
+
+/// Change the lease or the start delay
+#[utoipa::path(patch, path = "/cluster/settings", request_body = SettingsChange, responses((status = 200, body = ClusterView)))]
+async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> Answer<ClusterView> {
+    let request = v1::UpdateSettingsRequest {
+        request_id: call.id(),
+        lease_ms: change.lease_ms,
+        start_delay_ms: change.start_delay_ms,
+    };
+    answer(call.api.update_settings(call.with(request))).await
+}
+
+/// A change to the hold of the feature level.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct FeatureLevelChange {
+    /// Keep the current level, so that an upgrade can be rolled back. If false, the level rises when all controllers
+    /// support a higher one, which cannot be undone.
+    held: bool,
+}
+
+/// Hold the feature level, or let it rise
+#[utoipa::path(patch, path = "/cluster/feature-level", request_body = FeatureLevelChange, responses((status = 200, body = ClusterView)))]
+async fn change_feature_level(call: Call, Input(change): Input<FeatureLevelChange>) -> Answer<ClusterView> {
+    let (api, id) = (&call.api, call.id());
+    let (changed, unchanged) = match change.held {
+        true => (
+            api.create_user(call.with(feature_hold::hold(id))),
+            Code::UserExists,
+        ),
+        false => (
+            api.delete_user(call.with(feature_hold::release(id))),
+            Code::UserNotFound,
+        ),
+    };
+    if let Err(status) = changed.await
+        && ApiError::from(&status).code != unchanged
+    {
+        return Err(status.into());
+    }
+    answer(api.get_cluster(call.with(GetClusterRequest::default()))).await
+}
+
+/// The options of a cluster shutdown.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ClusterShutdown {
+    /// Time that each guest has to shut down before its VM is stopped, in milliseconds; from 1 to a day. Default:
+    /// 3 minutes, or the time of the shutdown in progress.
+    force_after_ms: Option<u64>,
+}
+
+/// Shut all guests down, the lowest priority first
+///
+/// The answer comes at once. The machines can be powered off when `shutdown.phase` of the cluster is `stopped`. The same
+/// VMs start again after the hosts have rebooted.
+#[utoipa::path(post, path = "/cluster/shutdown", request_body = Option<ClusterShutdown>, responses((status = 200, body = ClusterView)))]
+async fn shutdown_cluster(call: Call, Input(how): Input<ClusterShutdown>) -> Answer<ClusterView> {
+    // To the cluster, 0 means the default.
+    if how.force_after_ms == Some(0) {
+        let message = "force_after_ms is 0; give a larger value, or omit the key";
+        return Err(RestError::invalid("force_after_ms", message));
+    }
+    let request = v1::ShutdownClusterRequest {
+        request_id: call.id(),
+        force_after_ms: how.force_after_ms.unwrap_or_default(),
+    };
+    answer(call.api.shutdown_cluster(call.with(request))).await
+}
+
+/// End a cluster shutdown without rebooting the hosts, and start its VMs again
+#[utoipa::path(post, path = "/cluster/start", responses((status = 200, body = ClusterView)))]
+async fn start_cluster(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
+    let request_id = call.id();
+    answer(
+        call.api
+            .start_cluster(call.with(v1::StartClusterRequest { request_id })),
+    )
+    .await
 }
 
 /// The certificate authority (CA) of the cluster, as `ctl ca` stores it.

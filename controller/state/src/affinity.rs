@@ -14,6 +14,7 @@ use crate::index::VmBy;
 use crate::labels::check_label;
 use crate::levels::CLONED_RULES;
 use crate::limits::PLACEMENT_RULES_MAX;
+use crate::outages::must_leave;
 use crate::purpose::Purpose;
 use crate::snapshots::snapshot_spec;
 use crate::state::{State, Usage, host_of, is_committed, occupies, spec_of};
@@ -32,6 +33,8 @@ struct Rule<'a> {
     others: BTreeMap<&'a str, &'a str>,
     /// Affinity members on the source host, which will follow this VM.
     followers: Vec<&'a VmSpec>,
+    /// Whether the source host has lost something that this VM needs.
+    is_evacuated: bool,
 }
 
 /// The VMs in the group that the rule names, whether they run or not.
@@ -72,7 +75,7 @@ impl<'a> Rules<'a> {
                         others.insert(host, name);
                     } else if purpose == (Purpose::Migrate { from: host }) {
                         followers.push(other_spec);
-                    } else if state.host_is_up(host) {
+                    } else if state.host_is_up(host) && !must_leave(state, spec, host) {
                         others.insert(host, name);
                     }
                 }
@@ -81,6 +84,7 @@ impl<'a> Rules<'a> {
                 rule,
                 others,
                 followers,
+                is_evacuated: matches!(purpose, Purpose::Migrate { from } if must_leave(state, spec, from)),
             }
         });
         let from = match purpose {
@@ -153,10 +157,10 @@ impl Rule<'_> {
                 if self.others.contains_key(name) {
                     return None;
                 }
-                // The first member that leaves a drained host follows no other.
+                // The first member that leaves a drained or evacuated host follows no other.
                 let stay = |from: &str| {
                     let is_left = state.host(from).is_some_and(|from| from.cordon.is_some());
-                    !is_left && drain_phase(host) != DrainPhase::Returning
+                    !is_left && !self.is_evacuated && drain_phase(host) != DrainPhase::Returning
                 };
                 let others = self.others.iter().next().map(|(at, other)| (*at, *other));
                 let follower = self.followers.first().map(|spec| (from, spec.name.as_str()));
@@ -169,16 +173,15 @@ impl Rule<'_> {
     }
 }
 
+/// The VM's required affinity rules.
+pub(crate) fn required_groups(vm: &Vm) -> impl Iterator<Item = &PlacementRule> {
+    let rules = spec_of(vm).rules.iter();
+    rules.filter(|rule| rule.kind() == PlacementRuleKind::Affinity && !rule.preferred)
+}
+
 /// Whether a required affinity rule keeps the two VMs on the same host.
 pub(crate) fn are_together(one: &Vm, other: &Vm) -> bool {
-    let groups = |vm| {
-        let rules: &[PlacementRule] = &spec_of(vm).rules;
-        rules
-            .iter()
-            .filter(|rule| rule.kind() == PlacementRuleKind::Affinity && !rule.preferred)
-            .map(|rule| &rule.name)
-    };
-    groups(one).any(|group| groups(other).any(|theirs| theirs == group))
+    required_groups(one).any(|group| required_groups(other).any(|theirs| theirs == group))
 }
 
 /// Whether the host has all labels that the VM requires.

@@ -10,6 +10,7 @@ use drover_proto::v1::{
 };
 
 use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
+use crate::vm_checks::is_unresponsive;
 use crate::{cloud, snapshots};
 
 /// The VMMs that should exist on the host, the VMs that are stopping there, and its tasks. `host_view` adds peers and revisions.
@@ -31,6 +32,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 volumes: volumes_of(state, vm),
                 networks: networks_of(state, vm),
                 shutdown: vm.shutdown,
+                unresponsive: is_unresponsive(vm),
                 snapshot: state.active_snapshot(vm).map(cloud::snapshot_for_agent),
                 restore: snapshots::restore_for_agent(state, vm),
                 device_model,

@@ -4,7 +4,6 @@ use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
-use crate::state::State;
 
 /// The host's name.
 pub(crate) fn host_name(host: &Host) -> &str {
@@ -51,12 +50,6 @@ pub fn drain_phase(host: &Host) -> DrainPhase {
 /// Whether the host must run no VMs, not even those it has.
 pub(crate) fn is_drained(host: &Host) -> bool {
     matches!(drain_phase(host), DrainPhase::Moving | DrainPhase::Empty)
-}
-
-/// Whether the host is being switched off and not yet confirmed off.
-pub(crate) fn is_being_switched_off(state: &State, host: &str) -> bool {
-    let bmc = state.host(host).and_then(|host| host.bmc.as_ref());
-    bmc.is_some_and(|bmc| bmc.switching_off_ms > 0)
 }
 
 /// A host stays down while its BMC switches it off.

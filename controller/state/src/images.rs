@@ -16,6 +16,32 @@ const DISKS: [&str; 2] = ["disk", "qcow2"];
 /// Kinds of disk images of other hypervisors.
 const FOREIGN_DISKS: [&str; 5] = ["vmdk", "vhdx", "vhd", "vdi", "qed"];
 
+const DOWNLOAD_PREFIX: &str = "download-";
+const DOWNLOAD_SUFFIX: &str = ".iso";
+const DOWNLOAD_DIGITS: usize = 32;
+
+/// The image name for a CD that is downloaded for one VM.
+pub fn download_name(unique: &str) -> String {
+    let digits = blake3::hash(unique.as_bytes()).to_hex();
+    format!("{DOWNLOAD_PREFIX}{}{DOWNLOAD_SUFFIX}", &digits[..DOWNLOAD_DIGITS])
+}
+
+/// Whether this is a [`download_name`].
+pub fn is_download(name: &str) -> bool {
+    let digits = name
+        .strip_prefix(DOWNLOAD_PREFIX)
+        .and_then(|rest| rest.strip_suffix(DOWNLOAD_SUFFIX));
+    digits.is_some_and(|digits| {
+        digits.len() == DOWNLOAD_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
+}
+
+/// The host's copy of an image.
+pub fn image_on<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
+    let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
+    images.unwrap_or_default().iter().find(|image| image.name == name)
+}
+
 /// Why the image cannot be used, and the command that converts it.
 pub fn image_problem(image: &Image) -> String {
     let Image {

@@ -34,6 +34,7 @@ pub(crate) enum VmBy {
     /// With the migration's number.
     LastMigration,
     Migrating,
+    Starting,
     /// It should run, and has no run.
     Waiting,
     /// Its state is unknown.
@@ -109,6 +110,7 @@ impl Row for Vm {
             migration_number(&self.last_migration).map(|number| (VmBy::LastMigration, "", number)),
             tag_if(!self.migration.is_empty(), VmBy::Migrating, ""),
             tag_if(self.desired_running && !occupies(self), VmBy::Waiting, ""),
+            tag_if(self.state() == VmState::Starting, VmBy::Starting, ""),
             tag_if(self.state() == VmState::Unknown, VmBy::Lost, ""),
             tag_if(self.shutdown != 0, VmBy::ShuttingDown, ""),
         ];
@@ -296,6 +298,11 @@ impl State {
     /// The VMs that should run and have no run: pending, stopped or failed.
     pub fn waiting_vms(&self) -> impl Iterator<Item = &Vm> {
         self.vms.find(VmBy::Waiting, "")
+    }
+
+    /// The VMs that are starting, including restores.
+    pub fn starting_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmBy::Starting, "")
     }
 
     /// The VMs whose state is unknown.

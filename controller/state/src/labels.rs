@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 
 use drover_proto::ApiError;
+use drover_proto::v1::Vm;
 
 use crate::fields::{invalid, quoted};
 use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
+
+/// The labels of a VM.
+pub fn labels_of(vm: &Vm) -> &[String] {
+    vm.spec.as_ref().map_or(&[], |spec| &spec.labels)
+}
 
 /// Checks the format of one label.
 ///

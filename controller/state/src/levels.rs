@@ -13,7 +13,7 @@ use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{Network, VmSpec};
 
 /// The level that this version supports.
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// Failover of highly available VMs, and unlimited restarts with backoff.
 pub const FAILOVER: u32 = 1;
@@ -125,6 +125,31 @@ pub const TEAM_VOLUMES: u32 = 2;
 /// A clone gets the placement rules that its source has now.
 pub const CLONED_RULES: u32 = 2;
 
+/// `apply` checks a user's access again, and a team's clone gets no labels of other roles. `Command.authorization` is set only
+/// from this level on.
+pub const CHECKED_CALLERS: u32 = 3;
+
+/// The state records problems of hosts and the hosts on which a VM has failed, and overdue starts are cancelled.
+pub const HOST_PROBLEMS: u32 = 3;
+
+/// Autostart, and starts in the order of priority after a power cut.
+pub const AUTOSTART: u32 = 3;
+
+/// The lease can be changed.
+pub const LEASE_CHANGES: u32 = 3;
+
+/// Only VMs that their storage does not fence wait for a BMC, and a power cut that no VM needs is cancelled.
+pub const SELECTIVE_FENCING: u32 = 3;
+
+/// VMs leave a host that has lost a pool or a guest uplink.
+pub const EVACUATIONS: u32 = 3;
+
+/// Agents report VMMs that do not answer.
+pub const UNRESPONSIVE_VMMS: u32 = 3;
+
+/// VMs start again whose guests were shut down because the controllers' quorum ended.
+pub const DEPARTURES: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -132,6 +157,10 @@ const LABELS_WITH_BMC: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
+        Kind::ReportVm(report) if report.host_left => DEPARTURES,
+        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
+        Kind::UpdateVm(update) if update.autostart.is_some() => AUTOSTART,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::uses_boot_options) => FIRMWARE,
         Kind::RegisterHost(spec) if spec.supports_firmware || !spec.firmware.is_empty() => FIRMWARE,
         Kind::RegisterHost(spec) if spec.supports_volume_moves || !spec.local_pool.is_empty() => VOLUME_MOVES,

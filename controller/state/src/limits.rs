@@ -248,3 +248,15 @@ pub const THROTTLE_PERCENT_MAX: u32 = 99;
 
 /// Bytes of an encoded snapshot.
 pub const SNAPSHOT_BYTES_MAX: usize = 512 << 20;
+/// The longest time that a cluster shutdown gives each guest, ms: a day.
+pub const SHUTDOWN_MS_MAX: u64 = 24 * 3_600_000;
+/// How long starts wait for hosts that boot more slowly than the others, ms.
+pub const BOOT_WAIT_MS: u64 = 120_000;
+/// The longest delay between the starts of two priorities, ms.
+pub const START_DELAY_MS_MAX: u64 = 3_600_000;
+/// The hosts on which a VM has failed that it remembers, and that it tries without a growing backoff.
+pub const FAILED_HOSTS_MAX: usize = 8;
+/// The shortest lease that can be set, ms. It must outlast an election, and a host needs 3 s to give up an NBD connection.
+pub const LEASE_MS_MIN: u64 = 3_500;
+/// The longest lease that can be set, ms. Every recovery waits this long, because its backup may predate the change.
+pub const LEASE_MS_MAX: u64 = 30_000;

@@ -4,7 +4,8 @@
 //! Used for starts and migrations, also to check a given target. The score spreads VMs: the host with the largest free
 //! share of memory wins, then the one with the most free vCPUs, then the first by name.
 //!
-//! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins.
+//! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins. Even
+//! before preferences, hosts are avoided whose data folder is slow, or on which the VM has just failed.
 //!
 //! What it does not do: it never moves running VMs.
 
@@ -21,7 +22,9 @@ use crate::cpu::check_cpu;
 use crate::fields::{listed, quoted, truncate};
 use crate::hosts::{host_name, is_drained};
 use crate::images::check_images;
-use crate::limits::{HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX};
+use crate::limits::{
+    FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
+};
 use crate::moving_disks::{Selection, moving_disks};
 pub use crate::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
@@ -30,6 +33,7 @@ use crate::{boot, networks, snapshots, volumes};
 /// The score of a suitable host; the highest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
+    risk: Reverse<usize>,
     unmet_preferences: Reverse<u32>,
     memory_free_permille: u64,
     vcpus_free: u32,
@@ -205,6 +209,7 @@ fn evaluate_host(
     if host.quarantined_ms != 0 {
         return Err(ApiError::new(Code::HostDown, quarantine_message(name)));
     }
+    check_data_folder(host)?;
     check_pin(spec, purpose, host)?;
     if purpose == (Purpose::Migrate { from: name }) {
         return Err(ApiError::new(Code::SameHost, "the VM already runs there"));
@@ -212,6 +217,11 @@ fn evaluate_host(
     let mut score = check_group_capacity(spec, rules, host, usage)?;
     let unmet = rules.check(state, host)? + u32::from(boot::prefers_newer_host(spec, host));
     score.unmet_preferences = Reverse(unmet);
+    // The failures from before a running VM's start may be long past.
+    let starting = state
+        .vm(&spec.name)
+        .filter(|_| !matches!(purpose, Purpose::Migrate { .. }));
+    score.risk = Reverse(risk(starting, host));
     // A restored VM does not boot.
     if !matches!(purpose, Purpose::Restore { .. }) {
         check_images(state, spec, host)?;
@@ -226,6 +236,31 @@ fn evaluate_host(
     boot::check_cd(state, spec, purpose, host)?;
     snapshots::check_restore(purpose, host)?;
     Ok(score)
+}
+
+/// Ranks the signs that the VM would not start on the host; 0 if there are none.
+pub(crate) fn risk(vm: Option<&Vm>, host: &Host) -> usize {
+    if drover_failpoints::seeded_bug("broken-host-attracts-vms") {
+        return 0;
+    }
+    // If it has failed on all hosts, it tries the one again whose failure is oldest.
+    let failure = vm.and_then(|vm| {
+        vm.failed_hosts
+            .iter()
+            .position(|failed| failed == host_name(host))
+    });
+    let slowness = host.problem.as_ref().map_or(0, |_| FAILED_HOSTS_MAX + 1);
+    failure.map_or(0, |at| at + 1) + slowness
+}
+
+/// The message continues after the host's name.
+pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
+    match &host.problem {
+        Some(why) if why.code == Code::DataFolderUnusable.as_str() => {
+            Err(ApiError::new(Code::NoHostFits, why.message.clone()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn check_cordon(host: &Host) -> Result<(), ApiError> {
@@ -341,6 +376,7 @@ fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
         .checked_sub(spec.memory_mib)?;
     let vcpus_free = cpus.saturating_mul(VCPUS_PER_CPU_MAX).saturating_sub(usage.vcpus);
     Some(Score {
+        risk: Reverse(0),
         unmet_preferences: Reverse(0),
         memory_free_permille: memory_left.saturating_mul(1_000) / memory_mib.max(1),
         vcpus_free: vcpus_free.checked_sub(spec.vcpus)?,
@@ -431,16 +467,8 @@ pub fn explain(state: &State, name: &str) -> Result<PlacementExplanation, ApiErr
         Purpose::Migrate { from: runs_on }
     };
     let mut hosts = evaluate_hosts(state, vm, purpose);
-    let score = |fit: &HostFit| {
-        fit.obstacle.is_none().then_some((
-            Reverse(fit.unmet_preferences),
-            fit.memory_free_permille,
-            fit.vcpus_free,
-        ))
-    };
-    // The first by name, if several are equal.
-    if let Some(best) = hosts.iter().filter_map(score).max()
-        && let Some(fit) = hosts.iter_mut().find(|fit| score(fit) == Some(best))
+    if let Ok(best) = select_host(state, spec_of(vm), purpose)
+        && let Some(fit) = hosts.iter_mut().find(|fit| fit.host == best)
     {
         fit.best = true;
     }

@@ -3,6 +3,7 @@
 use drover_proto::v1::{Vm, VmPower, VmState};
 
 use crate::apply::{is_permanent, may_restart};
+use crate::fencing::awaits_power_cut;
 use crate::state::{State, host_of, occupies, spec_of};
 
 /// The power state according to `state` at the cluster time `now_ms`. Only a linearizable read may report it.
@@ -16,12 +17,6 @@ pub fn power(state: &State, vm: &Vm, now_ms: u64) -> VmPower {
         _ if is_start_due(state, vm) => VmPower::Starting,
         _ => VmPower::Off,
     }
-}
-
-/// The run has ended with its lease, but a failover would wait for the BMC too: the host may still complete a write.
-fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
-    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-    bmc.is_some_and(|bmc| bmc.switching_off_ms != 0 && vm.changed_ms >= bmc.switching_off_ms)
 }
 
 /// After a restore of the cluster, a host that has not reported may run any VM, and one that the backup does not know may

@@ -7,6 +7,7 @@
 use drover_proto::v1::{Host, MigrationOptions, MovedDisk, PlanMigration, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
+use crate::cluster_shutdown::check_not_shut_down;
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::levels::QUARANTINED_TARGETS;
@@ -126,7 +127,10 @@ pub(crate) fn preflight_with(
     if let Err(taken) = check_no_snapshot("vm", vm) {
         found.add("snapshot", Err(taken));
     }
-    found.add("state", check_running(vm, &plan.vm));
+    found.add(
+        "state",
+        check_not_shut_down(state).and_then(|()| check_running(vm, &plan.vm)),
+    );
     if let Selection::Into(pool) = disks
         && !state.hosts().any(|host| has_pool(host, pool))
     {
@@ -330,6 +334,9 @@ fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found:
     if let Some(cordon) = &host.cordon {
         let message = format!("{to}: {}", placement::cordon_message(&to, cordon));
         found.add("host_up", refused(Code::NoHostFits, message));
+    }
+    if let Err(fault) = placement::check_data_folder(host) {
+        found.add("host_up", refused(fault.code, format!("{to}: {}", fault.message)));
     }
     if host.quarantined_ms != 0 && state.feature_level() >= QUARANTINED_TARGETS {
         let message = format!("{to}: {}", placement::quarantine_message(&to));

@@ -21,7 +21,7 @@
 //! | active migration → host | refused | |
 //! | network's gateway, BMC login, leader's leases → host | removed | |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
-//! | stopped VM, ended migration, snapshot, drain → host | history | |
+//! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |
 //! | token → user | removed | |
 //! | audit log, `requested_by`, stored responses → any object, user or token | history | |
 //! | leader's failed log-ins → user | stays | by name, as for unknown users |

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
-    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CephPool, ClusterClock, Event, Host,
-    HostState, JoinToken, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy, Recovery,
-    RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, VmSpec, VmState, Volume,
+    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CephPool, ClusterClock, ClusterShutdown,
+    Event, Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network,
+    Policy, Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm,
+    VmSpec, VmState, Volume,
 };
 use rpds::QueueSync;
 
@@ -47,6 +48,8 @@ pub struct State {
     pub(crate) lineage: Lineage,
     pub(crate) recovery: CopyOnWrite<Option<Recovery>>,
     pub(crate) mass_loss: Option<MassLoss>,
+    pub(crate) lease_change: Option<LeaseChange>,
+    pub(crate) shutdown: CopyOnWrite<Option<ClusterShutdown>>,
     pub(crate) restored_backup: Option<RestoredBackup>,
     /// The received part of a backup that is being restored.
     pub(crate) restoring: Pieces,
@@ -139,6 +142,8 @@ impl Default for State {
             lineage: Lineage::default(),
             recovery: CopyOnWrite::default(),
             mass_loss: None,
+            lease_change: None,
+            shutdown: CopyOnWrite::default(),
             restored_backup: None,
             restoring: Pieces::default(),
             authority: None,
@@ -170,6 +175,11 @@ impl State {
     /// The feature level that all controllers support: see [`crate::levels`].
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// The cluster shutdown, from its request until the VMs start again.
+    pub fn shutdown(&self) -> Option<&ClusterShutdown> {
+        self.shutdown.as_ref()
     }
 
     /// The policy for placing VMs.
@@ -318,6 +328,7 @@ pub fn default_settings() -> Settings {
         stall_timeout_ms: 15_000,
         switchover_timeout_ms: 10_000,
         allow_plaintext: false,
+        start_delay_ms: 0,
     }
 }
 

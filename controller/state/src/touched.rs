@@ -18,7 +18,7 @@ use crate::volumes::is_importing;
 pub enum Topic {
     /// Includes all other topics.
     Everything,
-    /// Hosts, the policy, a grace period or a recovery.
+    /// Hosts, the policy, a grace period, a recovery or a cluster shutdown.
     Cluster,
     /// VMs wait for a host, and something has changed that they may depend on.
     Starts,
@@ -83,6 +83,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
     let cluster = !changes.hosts.is_empty()
         || (before.policy, before.mass_loss) != (after.policy, after.mass_loss)
         || !before.recovery.is_shared_with(&after.recovery)
+        || !before.shutdown.is_shared_with(&after.shutdown)
         || !before.bmc_logins.is_shared_with(&after.bmc_logins);
     let objects = changes
         .vms

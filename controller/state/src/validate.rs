@@ -490,6 +490,7 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         stall_timeout_ms: or(given.stall_timeout_ms, default.stall_timeout_ms),
         switchover_timeout_ms: or(given.switchover_timeout_ms, default.switchover_timeout_ms),
         allow_plaintext: given.allow_plaintext,
+        start_delay_ms: 0,
     };
     let bounded = [
         ("settings.lease_ms", full.lease_ms, 200, HOUR_MS),

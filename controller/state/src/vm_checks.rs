@@ -10,6 +10,30 @@ pub(crate) fn is_highly_available(vm: &Vm) -> bool {
     spec_of(vm).restart() == RestartPolicy::OnFailure && vm.desired_running && !vm.deleting
 }
 
+/// Whether the VM starts elsewhere by itself when its host is lost.
+pub fn fails_over(vm: &Vm) -> bool {
+    is_highly_available(vm) && !vm.without_lease
+}
+
+/// Whether the VM starts again when its host has rebooted, whatever its restart policy is.
+pub(crate) fn has_autostart(vm: &Vm) -> bool {
+    (spec_of(vm).autostart || vm.autostart_once) && vm.desired_running
+}
+
+/// Whether the VM's run was placed by a start, and its agent has not reported it running yet.
+pub fn awaits_first_report(vm: &Vm) -> bool {
+    let has_migrated = vm
+        .placement
+        .as_ref()
+        .is_some_and(|run| !run.started_by_migration.is_empty());
+    vm.state() == VmState::Starting && vm.seen_epoch != epoch_of(vm) && !has_migrated
+}
+
+/// Whether the VM's reason has this code.
+pub(crate) fn has_reason(vm: &Vm, code: Code) -> bool {
+    vm.reason.as_ref().is_some_and(|why| why.code == code.as_str())
+}
+
 /// Priority as a sort key: the lowest value gets capacity first.
 pub(crate) fn priority_rank(vm: &Vm) -> u8 {
     match spec_of(vm).priority() {
@@ -73,4 +97,9 @@ pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
         restore.snapshot
     );
     Err(ApiError::new(Code::RestoreActive, message).field(field))
+}
+
+/// Whether the VM's agent has reported that its VMM does not answer.
+pub(crate) fn is_unresponsive(vm: &Vm) -> bool {
+    (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
 }

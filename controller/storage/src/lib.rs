@@ -21,6 +21,7 @@ mod memory;
 mod record;
 mod rocks;
 mod rocksdb;
+mod sync_delay;
 mod writer;
 
 use std::ops::Range;
@@ -66,6 +67,12 @@ pub trait LogStore: Send + Sync + 'static {
     fn vote(&self) -> Result<Option<Vec<u8>>, StorageError>;
     /// Replaces the vote; durable when `done` is called.
     fn save_vote(&self, vote: &[u8], done: OnDurable);
+    /// Replaces the vote; durable with the next durable write at the latest.
+    fn save_vote_lazily(&self, vote: &[u8]) -> Result<(), StorageError> {
+        // A failure also fails the next write.
+        self.save_vote(vote, Box::new(drop));
+        Ok(())
+    }
 
     /// The newest committed position that was saved.
     fn committed(&self) -> Result<Option<Vec<u8>>, StorageError>;

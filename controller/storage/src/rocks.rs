@@ -188,12 +188,16 @@ impl LogStore for RocksStore {
     }
 
     fn save_vote(&self, vote: &[u8], done: OnDurable) {
+        match self.save_vote_lazily(vote) {
+            Ok(()) if !drover_failpoints::seeded_bug("vote-not-synced") => self.writer.sync(done),
+            written => done(written),
+        }
+    }
+
+    fn save_vote_lazily(&self, vote: &[u8]) -> Result<(), StorageError> {
         let mut batch = Batch::new();
         put(&mut batch, VOTE_KEY, vote);
-        if drover_failpoints::seeded_bug("vote-not-synced") {
-            return done(self.write(batch));
-        }
-        self.write_and_sync(batch, done);
+        self.write(batch)
     }
 
     fn committed(&self) -> Result<Option<Vec<u8>>, StorageError> {

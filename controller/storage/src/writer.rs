@@ -4,13 +4,13 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use crate::rocksdb::Database;
-use crate::{OnDurable, StorageError};
+use crate::{OnDurable, StorageError, sync_delay};
 
 /// Writes that can wait for a sync; further callers block until the disk catches up.
 const QUEUE_MAX: usize = 4096;
@@ -40,6 +40,7 @@ impl Writer {
         let worker = Worker {
             db,
             mark,
+            folder: folder.to_owned(),
             failed: failed.clone(),
         };
         let thread = std::thread::Builder::new()
@@ -90,6 +91,7 @@ impl Drop for Writer {
 struct Worker {
     db: Arc<Database>,
     mark: File,
+    folder: PathBuf,
     failed: Arc<OnceLock<StorageError>>,
 }
 
@@ -99,6 +101,7 @@ impl Worker {
         while let Ok(first) = waiting.recv() {
             group.push(first);
             group.extend(waiting.try_iter().take(QUEUE_MAX));
+            sync_delay::wait(&self.folder);
             let result = self.sync();
             for done in group.drain(..) {
                 done(result.clone());

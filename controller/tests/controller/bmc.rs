@@ -1,4 +1,4 @@
-//! A host with a BMC is lost: it is switched off before anything of it starts elsewhere. The BMC is OpenStack's Redfish emulator, sushy-tools.
+//! A host with a BMC is lost: it is switched off before a VM that storage does not fence starts elsewhere. The BMC is OpenStack's Redfish emulator, sushy-tools.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -76,10 +76,11 @@ async fn start(programs: &Path, folder: &Path, shown: IssuedCert) -> Bmc {
     }
 }
 
-/// `host` registers, as an agent that VMs without a lease may be left to.
+/// `host` registers with the pool `default`.
 async fn join(cluster: &Cluster, host: &str) {
     let spec = v1::HostSpec {
         installation: format!("{host}-1"),
+        pools: vec!["default".into()],
         ..host_spec(host, "127.0.0.1:1")
     };
     let request = v1::RegisterHostRequest {
@@ -90,7 +91,7 @@ async fn join(cluster: &Cluster, host: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewhere() {
+async fn a_lost_host_is_switched_off_before_a_vm_that_writes_to_a_folder_starts_elsewhere() {
     if !require(&[Capability::Python]) {
         return;
     }
@@ -110,12 +111,29 @@ async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewher
     })
     .await;
     join(&cluster, "host1").await;
-    let mut vm = create("left-alone");
-    vm.spec.as_mut().unwrap().set_restart(v1::RestartPolicy::Never);
+    let volume = Some(v1::Volume {
+        name: "data".into(),
+        size_bytes: 1 << 20,
+        ..Default::default()
+    });
+    admin
+        .create_volume(v1::CreateVolumeRequest {
+            volume,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let mut vm = create("writer");
+    let spec = vm.spec.as_mut().unwrap();
+    spec.set_restart(v1::RestartPolicy::OnFailure);
+    spec.disks.push(v1::VmDisk {
+        volume: "data".into(),
+        ..Default::default()
+    });
     admin.create_vm(vm).await.unwrap();
     let (mut host1, mut host2) = (agent(&cluster, 0, "host1"), agent(&cluster, 0, "host2"));
     desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
-    assert!(report(&mut host1, "host1", "left-alone", 1, VmState::Running).await);
+    assert!(report(&mut host1, "host1", "writer", 1, VmState::Running).await);
 
     let right = v1::SetHostBmcRequest {
         name: "host1".into(),
@@ -159,10 +177,7 @@ async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewher
     soon("the VM starts on host2", async {
         loop {
             beat(&mut host2, "host2").await;
-            let vm = cluster
-                .node(0)
-                .read(|state| state.vm("left-alone").cloned())
-                .unwrap();
+            let vm = cluster.node(0).read(|state| state.vm("writer").cloned()).unwrap();
             if drover_state::host_of(&vm) == "host2" {
                 break;
             }
@@ -181,6 +196,7 @@ async fn a_lost_host_is_switched_off_before_a_vm_without_a_lease_starts_elsewher
         at("host.switching_off") < at("host.confirmed_off") && at("host.switching_off").is_some(),
         "{events:?}"
     );
+    assert!(at("host.confirmed_off") < at("vm.failover"), "{events:?}");
     // Then it has power again, so that it can come back.
     let redfish = Redfish::new(&bmc.url, "root", "calvin", &bmc.shown.cert_pem).unwrap();
     soon("it is on again", async {

@@ -25,6 +25,7 @@ mod rest;
 mod restores;
 mod revocations;
 mod slow_callers;
+mod slow_disks;
 mod support;
 mod teams;
 mod vms;

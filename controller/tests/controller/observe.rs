@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::callers::{
     agent, beat, channel, create, credentials, desired, fault, register, report, user,
 };
+use crate::support::http::Http;
 use crate::support::{Cluster, patient, soon};
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
@@ -349,4 +350,77 @@ async fn metrics_are_for_those_with_a_certificate_that_may_read_them_and_a_monit
     };
     assert_eq!(fault(fleet.heartbeat(beat).await).code, Code::Denied);
     cluster.stop_all().await;
+}
+
+/// Reports all figures of loads, pools and the migration, and calls the REST API. A metric without a value is not shown.
+async fn report_every_figure(cluster: &Cluster) {
+    let load = Some(v1::Load {
+        cpus: 1,
+        per_second: Some(v1::Traffic::default()),
+        ..Default::default()
+    });
+    let runs = vec![v1::RunLoad {
+        vm: "vm1".into(),
+        epoch: 1,
+        load,
+    }];
+    let pool = v1::PoolStatus {
+        name: "default".into(),
+        size_bytes: 2,
+        free_bytes: 1,
+        ..Default::default()
+    };
+    register(&mut agent(cluster, 0, "host3"), "host3", "127.0.0.1:1").await;
+    // The regular heartbeats of host1 have no pools.
+    for host in ["host1", "host3"] {
+        let request = v1::HeartbeatRequest {
+            host: host.into(),
+            pools: vec![pool.clone()],
+            boot_id: "boot-1".into(),
+            load: Some(v1::LoadReport {
+                host: load,
+                runs: runs.clone(),
+            }),
+            ..Default::default()
+        };
+        agent(cluster, 0, host).heartbeat(request).await.unwrap();
+    }
+    let mut report = progress();
+    let figures = report.progress.as_mut().unwrap();
+    (figures.bandwidth_bytes_per_s, figures.eta_ms) = (1_000, 77);
+    agent(cluster, 0, "host1").report_migration(report).await.unwrap();
+    Http::anonymous(cluster, 0).get("/session").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_keeps_its_released_metrics() {
+    let cluster = Cluster::start(1, &patient()).await;
+    migration_in_pre_copy(&cluster, cluster.leader().await).await;
+    report_every_figure(&cluster).await;
+    let monitor = channel(
+        &cluster,
+        0,
+        &credentials(&cluster, IdentityKind::Monitor, "prometheus"),
+    );
+    let families = async |path| -> Vec<String> {
+        let (_, text) = scrape_path(monitor.clone(), path).await.unwrap();
+        let lines = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        lines
+            .map(|name_and_type| format!("{path} {name_and_type}"))
+            .collect()
+    };
+    let mut items = [families("/metrics").await, families("/metrics/vms").await].concat();
+
+    let cancel = v1::CancelMigrationRequest {
+        id: "m1".into(),
+        ..Default::default()
+    };
+    user(&cluster, 0).cancel_migration(cancel).await.unwrap();
+    soon("the metric drover_migrations_finished", async {
+        while !items.iter().any(|item| item.contains("migrations_finished")) {
+            items.extend(families("/metrics").await);
+        }
+    })
+    .await;
+    drover_interfaces::assert_nothing_removed("metrics", items);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use drover_pki::{Credentials, controller_dns, dial};
+use drover_pki::{Credentials, PING_TIMEOUT, controller_dns, dial_within};
 use drover_proto::ApiError;
 use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint};
@@ -16,6 +16,8 @@ use crate::failure::{CliError, Exit, Result};
 const HTTPS_PORT: u16 = 443;
 /// A controller that does not accept a connection by then counts as not answering.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of pings during a call, which end it if the controller dies or hangs.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A channel to each controller.
 pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
@@ -27,7 +29,9 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{addr}"));
         let endpoint = endpoint.map_err(|error| wrong(addr, root_cause(&error)))?;
         let endpoint = endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        Ok::<_, CliError>(endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true))
+        let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
+        // With a certificate tonic opens the socket, in which a ping may wait behind 1 MiB.
+        Ok::<_, CliError>(endpoint.keep_alive_timeout(2 * PING_TIMEOUT).tcp_nodelay(true))
     };
     let addrs = context.controllers.iter();
     match &context.identity {
@@ -35,7 +39,9 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
             let credentials = Credentials::load(tls, cluster_id).map_err(ApiError::from)?;
             let tls = credentials.tonic_client(&controller_dns(None));
             let channel = |addr| {
-                let secured = endpoint("https", addr)?.tls_config(tls.clone());
+                let secured = endpoint("https", addr)?
+                    .connect_timeout(CONNECT_TIMEOUT)
+                    .tls_config(tls.clone());
                 let secured = secured.map_err(|error| wrong(addr, root_cause(&error)))?;
                 Ok(secured.connect_lazy())
             };
@@ -46,7 +52,7 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
                 let at = addr.clone();
                 servers
                     .channel(&endpoint("http", addr)?, &controller_dns(None), move || {
-                        dial(at.clone())
+                        dial_within(at.clone(), CONNECT_TIMEOUT)
                     })
                     .map_err(|error| wrong(addr, error.to_string()))
             };
@@ -60,7 +66,7 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
                 let host = host.map_err(|error| wrong(addr, error.to_string()))?;
                 let port = endpoint_port(addr).unwrap_or(HTTPS_PORT);
                 let at = format!("{host}:{port}");
-                let dial = move || dial(at.clone());
+                let dial = move || dial_within(at.clone(), CONNECT_TIMEOUT);
                 servers
                     .channel(&endpoint("http", addr)?, host.trim_matches(['[', ']']), dial)
                     .map_err(|error| wrong(addr, error.to_string()))

@@ -6,6 +6,15 @@ use super::{CALL_TIMEOUT, Client, RetryPolicy};
 use crate::failure::Result;
 
 impl Client {
+    /// The cluster's feature level; 0 if the controller is too old to tell it.
+    pub async fn feature_level(&self) -> Result<u32> {
+        match self.ask::<rpc::WhoAmI>(Default::default()).await {
+            Ok(who) => Ok(who.feature_level),
+            Err(failure) if failure.code == Code::ProtocolVersion.as_str() => Ok(0),
+            Err(failure) => Err(failure),
+        }
+    }
+
     /// The controllers and the leader.
     pub async fn cluster(&self, allow_stale: bool, policy: RetryPolicy) -> Result<v1::Cluster> {
         let request = v1::GetClusterRequest {

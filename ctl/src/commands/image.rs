@@ -39,8 +39,6 @@ const PIECE_BYTES: usize = 128 << 10;
 const QUEUED_MAX: usize = 4;
 /// Longest name of an image.
 const NAME_BYTES_MAX: usize = 128;
-/// How long the controller may take to answer after the last byte. It gives slow hosts up earlier.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(360);
 /// How long to wait until the hosts have reported a new image. Nothing is wrong if that takes longer.
 const REPORTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the hosts may take to remove a large file.
@@ -334,10 +332,8 @@ async fn exchange(
             sent => sent?,
         },
     }
-    match timeout(FINISH_TIMEOUT, answer).await {
-        Ok(answer) => answer,
-        Err(_) => Err(CliError::timed_out("the hosts did not finish in time")),
-    }
+    // The controller limits the time of each host, and pings detect its own failure.
+    answer.await
 }
 
 /// The code of [`closed`], which no user sees.

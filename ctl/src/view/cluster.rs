@@ -4,6 +4,7 @@ use drover_views::{ClusterView, MemberView};
 
 use super::cell::dash;
 use crate::output::{Detailed, Tabular};
+use crate::units::instant;
 
 impl Tabular for MemberView {
     const HEAD: &'static [&'static str] = &["ID", "NAME", "ADDRESS", "ROLE", "MATCHED"];
@@ -42,8 +43,24 @@ impl Detailed for ClusterView {
                 ),
             ),
             ("max downtime", format!("{} ms", self.settings.max_downtime_ms)),
+            ("start delay", format!("{} ms", self.settings.start_delay_ms)),
             ("policy", self.policy_line()),
         ];
+        if let Some(level) = self.feature_level {
+            let line = match level.held {
+                true => format!(
+                    "{} (held; all controllers support {})",
+                    level.current, level.supported
+                ),
+                false => level.current.to_string(),
+            };
+            fields.push(("feature level", line));
+        }
+        if let Some(shutdown) = &self.shutdown {
+            let (since, by) = (instant(shutdown.started_ms), &shutdown.requested_by);
+            fields.push(("shutdown", shutdown.line()));
+            fields.push(("", format!("since {since} by {by}; `ctl cluster start` ends it")));
+        }
         if let Some(hosts) = &self.awaited_hosts {
             let recovery = match hosts.as_slice() {
                 [] => "restored; all hosts have reported their VMs".to_owned(),

@@ -22,12 +22,17 @@ impl Tabular for HostView {
     }
 
     fn row(&self) -> Vec<String> {
+        let mut state = vec![self.state.to_string()];
+        state.extend(self.cordon.as_ref().map(|_| "cordoned".to_owned()));
+        state.extend(
+            self.problem
+                .iter()
+                .chain(&self.outage)
+                .map(|why| why.code.clone()),
+        );
         vec![
             self.name.clone(),
-            match self.cordon {
-                Some(_) => format!("{},cordoned", self.state),
-                None => self.state.to_string(),
-            },
+            state.join(","),
             self.vms.to_string(),
             format!("{}/{}", self.used_vcpus, self.cpus),
             format!("{}/{}MiB", self.used_memory_mib, self.memory_mib),
@@ -52,6 +57,8 @@ impl Detailed for HostView {
             )
         });
         let mut fields = vec![("name", self.name.clone()), ("state", self.state.to_string())];
+        fields.extend(self.problem.as_ref().map(|why| ("problem", why.line())));
+        fields.extend(self.outage.as_ref().map(|why| ("outage", why.line())));
         fields.extend(quarantine.map(|line| ("quarantine", line)));
         let cordon = self.cordon.as_ref().map(|cordon| {
             let why = cordon

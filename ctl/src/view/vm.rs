@@ -18,7 +18,14 @@ fn state_cell(vm: &VmView) -> String {
     match (vm.deleting, vm.restarting) {
         (true, _) => format!("{},deleting", vm.state),
         (false, true) => format!("{},restarting", vm.state),
-        (false, false) => vm.state.to_string(),
+        (false, false) => match vm
+            .reason
+            .as_ref()
+            .filter(|why| drover_views::impairs_guest(&why.code))
+        {
+            Some(why) => format!("{},{}", vm.state, why.code),
+            None => vm.state.to_string(),
+        },
     }
 }
 

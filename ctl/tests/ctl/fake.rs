@@ -43,6 +43,12 @@ pub struct State {
     pub restarts: Vec<v1::RestartVmRequest>,
     /// The placement policy.
     pub policy: v1::Policy,
+    /// What the next reads of the cluster show of its shutdown; the last one stays.
+    pub shutdown: Vec<Option<v1::ClusterShutdown>>,
+    /// `force_after_ms` of each request to shut the cluster down.
+    pub shutdowns: Vec<u64>,
+    /// The cluster's settings.
+    pub settings: v1::Settings,
     /// Controllers.
     pub members: Vec<v1::Member>,
     /// What has come of a backup.
@@ -375,6 +381,7 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
     if request.restart != 0 {
         spec.restart = request.restart;
     }
+    spec.autostart = request.autostart.unwrap_or(spec.autostart);
     if request.priority != 0 {
         spec.priority = request.priority;
     }
@@ -407,10 +414,15 @@ impl Controller for Service {
         if request.get_ref().allow_stale {
             return Ok(Response::new(cluster));
         }
-        let members = self.enter("get_cluster", "")?.members.clone();
+        let mut state = self.enter("get_cluster", "")?;
+        let shutdown = match state.shutdown.len() {
+            0 | 1 => state.shutdown.first().cloned().flatten(),
+            _ => state.shutdown.remove(0),
+        };
         Ok(Response::new(v1::Cluster {
             leader: "c1".into(),
-            members,
+            members: state.members.clone(),
+            shutdown,
             ..cluster
         }))
     }
@@ -812,6 +824,31 @@ impl Controller for Service {
 
     async fn end_recovery(&self, request: Request<v1::EndRecoveryRequest>) -> Answer<v1::Cluster> {
         let state = self.enter("end_recovery", &request.into_inner().request_id)?;
+        answer(state, v1::Cluster::default())
+    }
+
+    async fn update_settings(&self, request: Request<v1::UpdateSettingsRequest>) -> Answer<v1::Cluster> {
+        let request = request.into_inner();
+        let mut state = self.enter("update_settings", &request.request_id)?;
+        let settings = &mut state.settings;
+        settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
+        settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
+        let cluster = v1::Cluster {
+            settings: Some(*settings),
+            ..v1::Cluster::default()
+        };
+        answer(state, cluster)
+    }
+
+    async fn shutdown_cluster(&self, request: Request<v1::ShutdownClusterRequest>) -> Answer<v1::Cluster> {
+        let mut state = self.enter("shutdown_cluster", &request.get_ref().request_id)?;
+        state.shutdowns.push(request.get_ref().force_after_ms);
+        answer(state, v1::Cluster::default())
+    }
+
+    async fn start_cluster(&self, request: Request<v1::StartClusterRequest>) -> Answer<v1::Cluster> {
+        let mut state = self.enter("start_cluster", &request.get_ref().request_id)?;
+        state.shutdown.clear();
         answer(state, v1::Cluster::default())
     }
 

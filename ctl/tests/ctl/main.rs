@@ -5,6 +5,7 @@
 
 mod access;
 mod aliases;
+mod availability;
 mod boot;
 mod cluster;
 mod connect;

@@ -20,6 +20,9 @@ const INPUT_MAX: usize = 128;
 /// QEMU's and Drover's ACPI PM1a control register, and the value that powers off (SLP_EN, SLP_TYP 0).
 const POWER_PORT: u16 = 0x604;
 const POWER_OFF: u16 = 0x2000;
+/// The upper byte of the PM1a status register, and its bit PWRBTN_STS.
+const BUTTON_PORT: u16 = 0x601;
+const BUTTON_PRESSED: u8 = 1;
 /// The keyboard controller's, of which a machine has the reset line at least.
 const RESET_PORT: u16 = 0x64;
 const RESET: u8 = 0xfe;
@@ -142,7 +145,8 @@ impl Desk {
             Some((fault, after_s)) if t_s >= after_s => match fault {
                 Fault::Triple => machine::triple_fault(),
                 Fault::Emulation => machine::fail_emulation(),
-                Fault::Shutdown => machine::port_write_word(POWER_PORT, POWER_OFF),
+                Fault::Button if machine::port_read(BUTTON_PORT) & BUTTON_PRESSED == 0 => {}
+                Fault::Shutdown | Fault::Button => machine::port_write_word(POWER_PORT, POWER_OFF),
                 Fault::Reset => machine::port_write(RESET_PORT, RESET),
             },
             _ => {}

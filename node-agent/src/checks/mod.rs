@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use crate::config::Config;
 use crate::context::Context;
+use crate::health;
 use crate::host::{capabilities, pools};
 use crate::machine::{Inspector, KvmQuery};
 use crate::network::firewall::{Firewall, Traffic};
@@ -37,6 +38,7 @@ const CONCURRENT_MAX: usize = 32;
 /// All checks of this host. It then listens for probes.
 pub async fn inspect(context: &Context) -> InspectHostResponse {
     let mut checks = context.inspector.inspect(context.storage.pool_statuses()).await;
+    checks.push(health::check(context));
     context.networks.update_support(true).await;
     // A cluster on one machine needs none.
     let lacks_tunnels =

@@ -2,6 +2,7 @@
 //! their limits ([`cgroup`]), cloud-init seed disks ([`seed`]), pools ([`pools`]) and the volumes on them ([`volumes`]).
 
 pub mod backend;
+pub(crate) mod background;
 pub mod capabilities;
 pub mod ceph;
 pub mod cgroup;
@@ -12,6 +13,7 @@ pub mod image;
 pub mod image_store;
 pub mod owner;
 pub mod pools;
+pub(crate) mod priority;
 pub mod process;
 pub mod qcow2_export;
 pub mod raw_disk;

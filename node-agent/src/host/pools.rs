@@ -327,6 +327,7 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
             status.send_replace(Some(PoolStatus {
                 name: own.pool.clone(),
                 problem,
+                unresponsive: true,
                 ..PoolStatus::default()
             }));
             check.await

@@ -23,9 +23,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
 use tokio::process::Child;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 
 use super::cgroup::CgroupFiles;
+use super::priority;
 
 /// Longest path of a Unix socket: `sun_path` holds 108 bytes with the closing zero (unix(7)).
 const SOCKET_PATH_MAX: usize = 107;
@@ -61,6 +64,7 @@ pub fn spawn(program: &Path, folder: &Path, mut groups: CgroupFiles) -> io::Resu
         command.pre_exec(move || {
             groups.join()?;
             reset_oom_score();
+            priority::reset();
             // VMMs must not inherit the agent's right to change the host's networks (PR_CAP_AMBIENT(2const)).
             if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
                 return Err(io::Error::last_os_error());
@@ -89,8 +93,13 @@ pub(super) fn reset_oom_score() {
 
 /// Connects to the socket of the VMM in `folder`, however long its path is.
 pub async fn connect(folder: &Path) -> io::Result<UnixStream> {
-    let (path, _folder) = short_socket_path(folder, SOCKET)?;
-    UnixStream::connect(path).await
+    let folder = folder.to_owned();
+    // The lookup of the path may wait for the disk.
+    spawn_blocking(move || {
+        let (path, _folder) = short_socket_path(&folder, SOCKET)?;
+        Handle::current().block_on(UnixStream::connect(path))
+    })
+    .await?
 }
 
 /// A path for the socket `name` in `folder` that fits into a socket address; valid while the returned file is open.
@@ -147,12 +156,27 @@ fn open_lock(folder: &Path) -> io::Result<File> {
 /// unix(7)). The held lock proves that it still runs.
 pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
     let peer = connect(folder).await?.peer_cred()?;
-    if try_lock(folder)?.is_some() {
+    // Read-only, so that it also works on a file system that takes no writes.
+    let lock = folder.join("lock");
+    let lock = spawn_blocking(move || File::open(lock)).await??;
+    if Flock::lock(lock, FlockArg::LockSharedNonblock).is_ok() {
         return Err(io::Error::other("its lock is free, so it has exited"));
     }
     peer.pid()
         .and_then(|pid| u32::try_from(pid).ok())
         .ok_or_else(|| io::Error::other("the kernel reports no process for its socket"))
+}
+
+/// Whether a thread of the process is in the state R: it runs or waits for a processor (`proc_pid_stat`(5)).
+pub(crate) fn is_runnable(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten();
+    threads.flatten().any(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ")
+            .is_some_and(|(_, rest)| rest.starts_with('R'))
+    })
 }
 
 /// Kills a VMM. The caller must know that `pid` belongs to it.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! data/agent.lock                     held by the agent that uses this folder
+//! data/health                         written regularly, to check the folder
 //! data/vms/<vm>/highest_epoch         durable; raised before anything is started for an epoch
 //! data/vms/<vm>/e<epoch>-<start|migration>/
 //!      started                        the marker: durable before the VMM is executed
@@ -9,6 +10,7 @@
 //!      lock                           held by the VMM for its whole life
 //!      restored                       the VM starts from a snapshot: no lease before the log allows it to run
 //!      granted                        an incoming or restored VMM got a lease, or is about to: it owns its epoch
+//!      host_left                      `--leave` has pressed its power button: the VM must start again
 //!      over                           its end was reported; only marker and log are left
 //! ```
 //!
@@ -29,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
 use crate::vmm_id::VmmId;
 
@@ -45,6 +47,10 @@ const KEPT: [&str; 4] = ["started", GRANTED, "vmm.log", "over"];
 const GRANTED: &str = "granted";
 /// Marks a VMM that starts from a snapshot and may run only after the log allows it.
 const RESTORED: &str = "restored";
+/// Marks a VMM whose guest the host has asked to shut down, without the controllers.
+const HOST_LEFT: &str = "host_left";
+/// The newest desired state, in the data folder.
+pub(crate) const DESIRED_FILE: &str = "desired.pb";
 
 /// An error of the agent's data folder.
 #[derive(Debug, thiserror::Error)]
@@ -318,6 +324,83 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// A copy of the store's content that can be read while a write hangs.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Epochs {
+    pub(crate) markers: BTreeSet<VmmId>,
+    /// May be higher than the stored epochs.
+    pub(crate) highest: BTreeMap<String, u64>,
+}
+
+impl Epochs {
+    pub(crate) fn update(&mut self, store: &Store) {
+        self.markers.clone_from(&store.markers);
+        for (vm, epoch) in &store.highest {
+            self.raise(vm, *epoch);
+        }
+    }
+
+    pub(crate) fn raise(&mut self, vm: &str, epoch: u64) {
+        if self.highest.get(vm).is_none_or(|highest| *highest < epoch) {
+            self.highest.insert(vm.to_owned(), epoch);
+        }
+    }
+}
+
+/// Like [`Store::folder`], without the store's lock.
+pub(crate) fn folder_of(data_dir: &Path, id: &VmmId) -> PathBuf {
+    data_dir.join("vms").join(&id.vm).join(id.folder_name())
+}
+
+/// The VMMs whose end has not been reported. Also works while an agent holds the folder.
+pub(crate) fn open_vmms(data_dir: &Path) -> Result<Vec<VmmId>, StoreError> {
+    let (vms, mut open) = (data_dir.join("vms"), Vec::new());
+    for vm in names_in(&vms)? {
+        open.extend(
+            names_in(&vms.join(&vm))?
+                .iter()
+                .filter_map(|name| VmmId::parse(&vm, name)),
+        );
+    }
+    open.retain(|id| !folder_of(data_dir, id).join("over").exists());
+    Ok(open)
+}
+
+/// Durably records that the guest of the VMM in `folder` is shut down only because its host is.
+pub(crate) fn note_host_left(folder: &Path) -> Result<(), StoreError> {
+    write_synced(&folder.join(HOST_LEFT), b"")?;
+    sync(folder)
+}
+
+/// Whether [`note_host_left`] was called for `folder`.
+pub(crate) fn has_host_left(folder: &Path) -> bool {
+    folder.join(HOST_LEFT).exists()
+}
+
+/// Checks that the data folder can create, fill and sync the files of a start; blocks on storage.
+pub(crate) fn probe(data_dir: &Path) -> io::Result<()> {
+    /// Room for a VMM's configuration, seed disk and first log lines.
+    const START_BYTES: i64 = 1 << 20;
+    match fallocate(
+        tempfile::tempfile_in(data_dir)?,
+        FallocateFlags::empty(),
+        0,
+        START_BYTES,
+    ) {
+        Ok(()) | Err(Errno::EOPNOTSUPP | Errno::EINTR) => {}
+        Err(errno) => return Err(errno.into()),
+    }
+    // A file system may skip the sync of a file without a name.
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(data_dir.join("health"))?;
+    file.write_all(b"ok\n")?;
+    file.sync_all()
 }
 
 /// Removes everything from an ended VMM's folder except marker and log.

@@ -22,6 +22,7 @@ use super::digests::{self, Digests, Stamp};
 use super::image_disk::Opener;
 use super::image_kind::{ImageKind, detect, quoted};
 use crate::host::convert::confined::Confinement;
+use crate::host::priority;
 
 /// Most images that are reported, in alphabetical order.
 const IMAGES_MAX: usize = 1024;
@@ -79,7 +80,7 @@ impl<T: Send + 'static> Task<T> {
         let (sender, result) = mpsc::channel();
         let thread = std::thread::Builder::new().name("image-reader".to_owned());
         // Nobody waits for it when the agent ends.
-        if let Err(error) = thread.spawn(move || drop(sender.send(work()))) {
+        if let Err(error) = thread.spawn(move || drop(sender.send(priority::as_normal(work)))) {
             tracing::warn!("cannot start a thread to read image {name}: {error}");
             return None;
         }

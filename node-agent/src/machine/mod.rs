@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 pub use self::meter::Meter;
 use self::processes::LinuxProcesses;
+pub(crate) use self::processes::link_to;
 pub use self::storage::LinuxStorage;
 pub(crate) use self::storage::blocking;
 use crate::checks::LinuxInspector;
@@ -182,6 +183,11 @@ pub trait Processes: Send + Sync {
     /// Kills a VMM, and returns the id that its process had.
     async fn kill(&self, vmm: &VmmHandle) -> io::Result<u32>;
 
+    /// Whether a thread of the VMM runs or waits for a processor.
+    async fn is_runnable(&self, _vmm: &VmmHandle) -> bool {
+        false
+    }
+
     /// A link to the socket in a VMM's folder, which connects on the first call. With `line`, it closes with that.
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link;
 
@@ -219,6 +225,16 @@ pub trait Storage: Send + Sync {
 
     /// Says which snapshots and restores may still need temporary files; `None`: that is uncertain.
     fn keep_files_for(&self, _desired: Option<&HostDesired>) {}
+
+    /// Awaited before each durable write to the data folder. A simulated disk hangs or fails here.
+    async fn before_data_write(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Makes a durable test write to the data folder.
+    async fn probe_data_folder(&self) -> io::Result<()> {
+        self.before_data_write().await
+    }
 
     /// The last known state of each pool.
     fn pool_statuses(&self) -> Vec<PoolStatus>;

@@ -22,6 +22,7 @@ use tower::service_fn;
 use super::storage::blocking;
 use super::{Descriptors, Exit, Installed, Processes};
 use crate::config::Config;
+use crate::host::background::within;
 use crate::host::process::{self, ExitedVmmLock};
 use crate::host::snapshots;
 use crate::inventory::installed::{InstalledVmm, VmmSupport, probe_nbd_export};
@@ -34,6 +35,8 @@ const VMM: &str = "http://vmm.drover";
 /// How much longer a registration waits for the features without which no VM can start here. Registered as missing, they
 /// would be hidden from guests in the whole cluster.
 const VMM_NEEDED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit to read a VMM's log or the state of its threads.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a VMM's lock could not be waited for.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -64,6 +67,14 @@ impl LinuxProcesses {
 
     fn children(&self) -> MutexGuard<'_, BTreeMap<VmmId, (u32, Option<Child>)>> {
         self.children.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn pid_of(&self, vmm: &VmmHandle) -> io::Result<u32> {
+        let child = self.children().get(&vmm.id).map(|(pid, _)| *pid);
+        match child {
+            Some(pid) => Ok(pid),
+            None => process::listener_pid(&vmm.folder).await,
+        }
     }
 
     /// `spec` with what the installed program supports.
@@ -136,7 +147,11 @@ impl Processes for LinuxProcesses {
             tracing::error!(vmm = %vmm.id, "cannot check its lock: {error}; assuming that it runs");
             None
         })?;
-        Some(exit(&vmm.folder, "while no agent watched", Some(lock)))
+        Some(exit(
+            process::last_error(&vmm.folder),
+            "while no agent watched",
+            Some(lock),
+        ))
     }
 
     async fn wait_for_exit(&self, vmm: &VmmHandle) -> Exit {
@@ -164,29 +179,25 @@ impl Processes for LinuxProcesses {
             },
         };
         self.sandbox.remove_groups(&vmm.id);
-        exit(&vmm.folder, &how, lock)
+        let folder = vmm.folder.clone();
+        let last_error = within(READ_TIMEOUT, move || process::last_error(&folder)).await;
+        exit(last_error.flatten(), &how, lock)
     }
 
     async fn kill(&self, vmm: &VmmHandle) -> io::Result<u32> {
-        let child = self.children().get(&vmm.id).map(|(pid, _)| *pid);
-        let pid = match child {
-            Some(pid) => pid,
-            None => process::listener_pid(&vmm.folder).await?,
-        };
+        let pid = self.pid_of(vmm).await?;
         process::force_kill(pid).map(|()| pid)
     }
 
+    async fn is_runnable(&self, vmm: &VmmHandle) -> bool {
+        let Ok(pid) = self.pid_of(vmm).await else {
+            return false;
+        };
+        within(READ_TIMEOUT, move || process::is_runnable(pid)).await == Some(true)
+    }
+
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link {
-        let mut endpoint = Endpoint::from_static(VMM);
-        if let Some(line) = line {
-            endpoint = endpoint.executor(line.tasks());
-        }
-        let folder = folder.to_owned();
-        let connect = service_fn(move |_| {
-            let folder = folder.clone();
-            async move { process::connect(&folder).await.map(TokioIo::new) }
-        });
-        endpoint.connect_with_connector_lazy(connect).into()
+        link_to(folder, line)
     }
 
     fn is_sandboxed(&self, vmm: &VmmHandle) -> bool {
@@ -210,8 +221,22 @@ impl Processes for LinuxProcesses {
     }
 }
 
-fn exit(folder: &Path, how: &str, lock: Option<ExitedVmmLock>) -> Exit {
-    let said = process::last_error(folder).map_or_else(String::new, |line| format!("; in its log: {line}"));
+/// See [`Processes::link`].
+pub(crate) fn link_to(folder: &Path, line: Option<&DedicatedConnection>) -> Link {
+    let mut endpoint = Endpoint::from_static(VMM);
+    if let Some(line) = line {
+        endpoint = endpoint.executor(line.tasks());
+    }
+    let folder = folder.to_owned();
+    let connect = service_fn(move |_| {
+        let folder = folder.clone();
+        async move { process::connect(&folder).await.map(TokioIo::new) }
+    });
+    endpoint.connect_with_connector_lazy(connect).into()
+}
+
+fn exit(last_error: Option<String>, how: &str, lock: Option<ExitedVmmLock>) -> Exit {
+    let said = last_error.map_or_else(String::new, |line| format!("; in its log: {line}"));
     let reason = ApiError::new(Code::VmmDied, format!("the VMM's process ended ({how}){said}")).into();
     Exit { reason, lock }
 }

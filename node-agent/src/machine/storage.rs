@@ -2,7 +2,7 @@
 //! hang.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
@@ -10,7 +10,7 @@ use drover_proto::v1::{
     Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
-use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -24,6 +24,7 @@ use crate::host::convert::confined::Confinement;
 use crate::host::image_store;
 use crate::host::pools::{Pool, PoolMonitor};
 use crate::host::volumes::{self, Files};
+use crate::host::{priority, store};
 use crate::inventory::digests::Digests;
 use crate::inventory::firmware;
 use crate::inventory::images::Images;
@@ -31,6 +32,8 @@ use crate::vmm_id::VmmId;
 
 /// How often the folders of the images and of the firmware are scanned.
 const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The images may be on the storage of a pool that hangs, whose loss must still be registered.
+const IMAGES_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The folders that the configuration names.
 pub struct LinuxStorage {
@@ -52,7 +55,7 @@ pub struct LinuxStorage {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let ended = spawn_blocking(work).await;
+    let ended = spawn_blocking(|| priority::as_normal(work)).await;
     ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
@@ -139,11 +142,15 @@ impl LinuxStorage {
         self.backend(&snapshot.pool, &format!("snapshot {}", snapshot.id))
     }
 
-    /// The images; those of the last scan if their folder cannot be read.
-    async fn scan_images(&self) -> Vec<Image> {
-        let (config, images) = (self.config.clone(), self.images.clone());
+    /// The images; those of the last scan if their folder cannot be read. `None` if it does not answer.
+    async fn scan_images(&self) -> Option<Vec<Image>> {
+        let (config, deadline) = (self.config.clone(), Instant::now() + IMAGES_SCAN_TIMEOUT);
+        // A scan that hangs keeps the lock, so it blocks only one thread.
+        let mut images = timeout_at(deadline, self.images.clone().lock_owned())
+            .await
+            .ok()?;
         let scan = move || {
-            let (images, errors) = &mut *images.lock().unwrap_or_else(PoisonError::into_inner);
+            let (images, errors) = &mut *images;
             let unreadable = |error| {
                 ApiError::new(
                     Code::Internal,
@@ -153,16 +160,17 @@ impl LinuxStorage {
             errors.log(images.scan().map_err(unreadable).as_ref().map(|_| ()));
             images.list()
         };
-        spawn_blocking(scan)
-            .await
-            .expect("scanning does not panic and the runtime is running")
+        let scanned = timeout_at(deadline, spawn_blocking(scan)).await.ok()?;
+        Some(scanned.expect("scanning does not panic and the runtime is running"))
     }
 }
 
 #[tonic::async_trait]
 impl Storage for LinuxStorage {
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant) {
-        spec.images = self.scan_images().await;
+        if let Some(images) = self.scan_images().await {
+            spec.images = images;
+        }
         spec.firmware = firmware::names(&self.config.firmware_dirs);
         // A pool that has not answered by then is registered later.
         let _ = timeout_at(complete_by, self.pools.checked()).await;
@@ -173,7 +181,10 @@ impl Storage for LinuxStorage {
     async fn wait_for_change(&self, spec: &HostSpec) {
         loop {
             sleep(IMAGES_SCAN_INTERVAL).await;
-            if self.scan_images().await != spec.images
+            if self
+                .scan_images()
+                .await
+                .is_some_and(|images| images != spec.images)
                 || self.offered() != spec.pools
                 || firmware::names(&self.config.firmware_dirs) != spec.firmware
             {
@@ -193,6 +204,11 @@ impl Storage for LinuxStorage {
 
     fn keep_files_for(&self, desired: Option<&HostDesired>) {
         self.staged.send_replace(desired.map(staging::in_use));
+    }
+
+    async fn probe_data_folder(&self) -> std::io::Result<()> {
+        let config = self.config.clone();
+        spawn_blocking(move || store::probe(&config.data_dir)).await?
     }
 
     fn pool_statuses(&self) -> Vec<PoolStatus> {

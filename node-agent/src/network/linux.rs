@@ -22,6 +22,9 @@ const RULES_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Rounds of one pass: unfinished devices are removed, then come devices, ports, and steps that need a removal.
 const ROUNDS_MAX: usize = 5;
+/// How long the tunnels' device must lack a carrier before they count as lost. That moves NAT gateways to other hosts, which
+/// breaks the guests' connections.
+const CARRIER_LOSS_TIME: Duration = Duration::from_secs(4);
 
 pub(super) struct LinuxDevices {
     config: NetworksConfig,
@@ -46,6 +49,8 @@ struct KernelAccess {
     nat: Recent<String>,
     /// The rules for gateways.
     nat_rules: AppliedRules,
+    /// Since when the tunnels' device has had no carrier.
+    carrier_lost: Option<Instant>,
 }
 
 /// The last rules that `nft` has accepted, and when.
@@ -101,7 +106,8 @@ impl NetworkDevices for LinuxDevices {
             (access.firewall, access.nat) = (Recent(None), Recent(None));
         }
         match self.existing_devices(&mut access).await {
-            Ok((links, addresses)) => {
+            Ok((mut links, addresses)) => {
+                self.ignore_short_carrier_loss(&mut access, &mut links, &addresses);
                 let devices = HostDevices {
                     names: &self.names,
                     links: &links,
@@ -165,7 +171,35 @@ impl LinuxDevices {
                 firewall: Recent(None),
                 nat: Recent(None),
                 nat_rules: AppliedRules::default(),
+                carrier_lost: None,
             }),
+        }
+    }
+
+    /// See [`CARRIER_LOSS_TIME`].
+    fn ignore_short_carrier_loss(
+        &self,
+        access: &mut KernelAccess,
+        links: &mut [Link],
+        addresses: &[(u32, IpAddr)],
+    ) {
+        let Some(vxlan) = &self.config.vxlan else { return };
+        let names = &self.names;
+        let devices = HostDevices {
+            names,
+            links,
+            addresses,
+        };
+        let index = devices.tunnel_link(vxlan).ok().flatten().map(|link| link.index);
+        match links
+            .iter_mut()
+            .find(|link| Some(link.index) == index && !link.has_carrier)
+        {
+            Some(link) => {
+                link.has_carrier =
+                    access.carrier_lost.get_or_insert_with(Instant::now).elapsed() < CARRIER_LOSS_TIME;
+            }
+            None => access.carrier_lost = None,
         }
     }
 

@@ -42,6 +42,7 @@ use drover_proto::{ApiError, Code};
 use tokio::sync::{Notify, watch};
 
 use crate::config::Config;
+use crate::host::background::in_place;
 use crate::host::store::replace_private;
 use crate::vmm_id::VmmId;
 use config::NetworksConfig;
@@ -254,24 +255,28 @@ impl Networks {
         folder: &Path,
         change: impl FnOnce(&mut Vec<Nic>),
     ) -> Result<(), ApiError> {
-        let mut vmms = self.desired();
+        let vmms = self.desired();
         if vmms.unreadable.contains(key) {
             let message = format!("{NICS_FILE} of {key} cannot be read: its NICs stay as they are");
             return Err(ApiError::new(Code::NetworkUnavailable, message).field("nics"));
         }
-        let Some(nics) = vmms.nics.get_mut(key) else {
+        let Some(nics) = vmms.nics.get(key) else {
             return Err(ApiError::new(
                 Code::HostUnreachable,
                 format!("the VMM of {key} is gone"),
             ));
         };
         let mut changed = nics.clone();
+        // The disk may hang. The supervisor runs one action at a time for a VMM, so no other change comes between.
+        drop(vmms);
         change(&mut changed);
         let written = serde_json::to_vec(&changed)
             .map_err(io::Error::other)
-            .and_then(|text| replace_private(&folder.join(NICS_FILE), &text));
+            .and_then(|text| in_place(|| replace_private(&folder.join(NICS_FILE), &text)));
         written.map_err(|error| ApiError::new(Code::Internal, format!("{NICS_FILE} of {key}: {error}")))?;
-        *nics = changed;
+        if let Some(nics) = self.desired().nics.get_mut(key) {
+            *nics = changed;
+        }
         Ok(())
     }
 

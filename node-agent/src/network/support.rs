@@ -123,13 +123,25 @@ impl HostDevices<'_> {
         Ok(())
     }
 
-    fn tunnels(&self, config: &VxlanConfig) -> Result<(IpAddr, u32), String> {
+    /// The device through which the tunnels leave the host.
+    pub fn tunnel_link(&self, config: &VxlanConfig) -> Result<Option<&Link>, String> {
         let dev = config.dev.as_deref().map(|dev| self.find(dev)).transpose()?;
         let own = self.addresses.iter().find(|(_, ip)| *ip == config.address);
         let Some((index, _)) = own else {
             return Err(format!("the host has no address {}", config.address));
         };
-        let below = dev.or_else(|| self.links.iter().find(|link| link.index == *index));
+        Ok(dev.or_else(|| self.links.iter().find(|link| link.index == *index)))
+    }
+
+    fn tunnels(&self, config: &VxlanConfig) -> Result<(IpAddr, u32), String> {
+        let below = self.tunnel_link(config)?;
+        // A bridge without ports has no carrier either, and is the host's own.
+        if let Some(link) = below.filter(|link| !link.has_carrier && !link.is_bridge) {
+            return Err(format!(
+                "the cable of {} is not in, or its other end is off",
+                link.name
+            ));
+        }
         let overhead = if config.address.is_ipv4() {
             TUNNEL_OVER_IPV4
         } else {
@@ -220,6 +232,23 @@ mod tests {
             support.networks.is_empty() && support.networking.contains("ip link set br0 up"),
             "{support:?}"
         );
+    }
+
+    #[test]
+    fn lost_uplinks_are_reported_in_the_form_that_controllers_parse() {
+        let mut links = [link(2, "eth0"), link(5, "eth1")];
+        links.iter_mut().for_each(|link| link.has_carrier = false);
+        let config = r#"{"bridges": {"lan": {"uplink": "eth0"}}, "vxlan": {"address": "10.0.0.1"}}"#;
+        let support = support_with(&links, config);
+        assert!(
+            support.networks.is_empty() && support.vxlan.is_none(),
+            "{support:?}"
+        );
+        let problems = support.networking.split("; ");
+        let names: Vec<_> = problems
+            .map(|problem| problem.split_once(": ").unwrap().0)
+            .collect();
+        assert_eq!(names, ["lan", "vxlan"]);
     }
 
     #[test]

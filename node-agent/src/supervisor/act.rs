@@ -1,14 +1,21 @@
 //! Runs the actions: calls to VMMs and controllers, and changes on the host.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use drover_proto::v1::{
     DestroyRequest, OutcomeRequest, PowerButtonRequest, Reason, ReportVmRequest, StartOutgoingRequest,
     SwitchToPostCopyRequest, VmState, VmmInfo, VmmState,
 };
 use drover_proto::{ApiError, Code, LOCAL_ADDR, LOCAL_PREFIX};
+use tokio::time::timeout;
 
 use crate::context::Context;
 use crate::controllers::REPORT_TIMEOUT;
 use crate::events::Effect;
+use crate::host::background::within;
+use crate::host::store::{folder_of, has_host_left};
 use crate::machine::Descriptors;
 use crate::pause::pause_point;
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
@@ -19,6 +26,10 @@ use crate::{snapshots, vmm};
 
 /// The socket on which the target of a VMM upgrade listens, in the target's folder.
 const HANDOVER_SOCKET: &str = "handover.sock";
+/// How long the report of an end waits to read the data folder, whose disk is busy after a boot.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it waits for a write.
+const DATA_FOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tells the source VMM the outcome of its migration. `kill`: it was asked to end before and still runs.
 async fn report_outcome(
@@ -40,7 +51,7 @@ async fn report_outcome(
 
 /// Runs an action once. `vmm`: the action's VMM, if it has one; `kill`: that VMM was asked to end before and still runs.
 pub(super) async fn execute(
-    context: &Context,
+    context: &Arc<Context>,
     vmm: Option<&VmmHandle>,
     action: &Action,
     kill: bool,
@@ -186,7 +197,11 @@ pub(super) async fn execute(
         }
         (Action::ReportEnd { id, state, reason }, Some(vmm)) => {
             let _guard = vmm.reporting.lock().await;
-            report_end(context, &id.vm, id.epoch, state, reason).await?;
+            let folder = vmm.folder.clone();
+            // A VMM that the cluster has ended needs no lookup, which could delay a cancelled start.
+            let host_left = !vmm.cancelled.load(Ordering::SeqCst)
+                && within(LOOKUP_TIMEOUT, move || has_host_left(&folder)).await == Some(true);
+            report_end(context, &id.vm, id.epoch, state, reason, host_left).await?;
             Ok(Effect::EndReported(id))
         }
         (
@@ -198,8 +213,8 @@ pub(super) async fn execute(
             },
             _,
         ) => {
-            close_epoch(context, &vm, epoch)?;
-            report_end(context, &vm, epoch, state, reason).await?;
+            close_epoch(context, &vm, epoch).await;
+            report_end(context, &vm, epoch, state, reason, false).await?;
             Ok(Effect::Reported(vm, epoch))
         }
         (
@@ -268,11 +283,7 @@ async fn start_outgoing(
 /// The socket on which the target of a VMM upgrade listens. The agent computes the path itself, so that no controller can
 /// name a socket of this host.
 fn handover_socket(context: &Context, target: &VmmId) -> Result<String, ApiError> {
-    let folder = context
-        .store
-        .lock()
-        .expect("the lock is never poisoned")
-        .folder(target);
+    let folder = folder_of(&context.config.data_dir, target);
     let path = folder.join(HANDOVER_SOCKET);
     match path.to_str() {
         Some(path) if target.is_well_formed() => Ok(format!("{LOCAL_PREFIX}{path}")),
@@ -308,17 +319,29 @@ async fn force_kill(context: &Context, vmm: &VmmHandle) {
 }
 
 /// Refuses every later start for `epoch`, even if an outdated desired state asks for it.
-fn close_epoch(context: &Context, vm: &str, epoch: u64) -> Result<(), ApiError> {
+///
+/// If the disk is full or hangs, only this agent knows it. A later one could start a VMM for the epoch, but never gets a
+/// grant for it: the run is stopping, or cannot be booted here.
+async fn close_epoch(context: &Arc<Context>, vm: &str, epoch: u64) {
     let Some(next) = epoch
         .checked_add(1)
         .filter(|_| VmmId::start(vm, epoch).is_well_formed())
     else {
-        return Ok(()); // Nothing can be started with an invalid id.
+        return; // Nothing can be started with an invalid id.
     };
-    let mut store = context.store.lock().expect("the lock is never poisoned");
-    store
-        .raise(vm, next)
-        .map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    let is_closed = context.epochs.borrow().highest.get(vm) >= Some(&next);
+    if is_closed {
+        return;
+    }
+    context.epochs.send_modify(|epochs| epochs.raise(vm, next));
+    let (context, vm) = (context.clone(), vm.to_owned());
+    let stored = tokio::spawn(async move {
+        if let Err(error) = context.change_store(|store| store.raise(&vm, next)).await {
+            tracing::warn!(vm, epoch, "cannot store that the epoch has ended: {error}");
+        }
+    });
+    // After a timeout the write continues.
+    let _ = timeout(DATA_FOLDER_TIMEOUT, stored).await;
 }
 
 async fn report_end(
@@ -327,6 +350,7 @@ async fn report_end(
     epoch: u64,
     state: VmState,
     reason: Reason,
+    host_left: bool,
 ) -> Result<(), ApiError> {
     tracing::info!(
         vm,
@@ -340,6 +364,7 @@ async fn report_end(
         epoch,
         state: state.into(),
         reason: Some(reason),
+        host_left,
         ..Default::default()
     };
     vmm::report_vm(context, request).await

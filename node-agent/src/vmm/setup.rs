@@ -18,6 +18,7 @@ use super::boot;
 use super::devices::serial_of;
 use super::moving_disks::received_volumes;
 use crate::context::Context;
+use crate::host::background::in_place;
 use crate::host::seed::{self, SEED_FILE, SEED_SERIAL};
 use crate::host::store::{note_restored, write_private};
 use crate::machine::Installed;
@@ -30,7 +31,7 @@ use crate::vmm_handle::VmmHandle;
 use crate::vmm_id::VmmId;
 
 /// How often a start that waits checks whether the VM is still desired.
-const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The VMM's configuration, in its folder.
 const CONFIG_FILE: &str = "config.json";
 
@@ -49,17 +50,19 @@ pub(super) async fn start(
             format!("the desired state for {id} does not contain a specification"),
         )
     })?;
-    let mut config = vmm_config(context, &vmm.id, desired, spec, &vmm.folder)?;
+    let mut config = in_place(|| vmm_config(context, &vmm.id, desired, spec, &vmm.folder))?;
     let installed = installed(context, vmm).await?;
     if let Some(restore) = &desired.restore {
         vmm.epoch_confirmed.send_replace(false);
         let folder = snapshots::fetch(context, vmm, restore).await?;
         config.restore = Some(Restore { folder });
+        check_desired(vmm)?;
         snapshots::restore_disks(context, vmm, desired, restore).await?;
     }
-    config.disks = disks(context, &vmm.id, spec, desired).await?;
+    config.disks = disks(context, vmm, spec, desired).await?;
     config.device_model = offered_device_model(desired.device_model, installed.device_model);
     config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features);
+    check_desired(vmm)?;
     let nics = context.networks.attach(&vmm.id, desired, spec.vcpus > 1).await?;
     config.nics = nics.iter().map(nic_config).collect::<Result<_, _>>()?;
     config.sandbox = installed.sandbox;
@@ -77,38 +80,30 @@ pub(super) async fn start(
     config.suggest_firmware =
         boots(desired) && spec.boot() == BootMode::Auto && installed.device_model >= DEVICE_MODEL_FIRMWARE;
     config.cd_first = config.suggest_firmware && boot::is_cd_first(spec);
-    let (context, vmm) = (context.clone(), vmm.clone());
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         ApiError::new(Code::VmmStartFailed, format!("{what}: {error}"))
     };
-    let prepared = tokio::task::spawn_blocking({
-        let (context, vmm) = (context.clone(), vmm.clone());
-        move || {
-            if vmm.cancelled.load(Ordering::SeqCst) {
-                return Err(no_longer_desired());
-            }
-            let mut store = context.store.lock().expect("the lock is never poisoned");
-            let folder = store
-                .begin(&vmm.id)
-                .map_err(|error| failed("no marker", &error))?;
-            if config.restore.is_some() {
-                note_restored(&folder).map_err(|error| failed("restored", &error))?;
-            }
-            if !nics.is_empty() {
-                let text = serde_json::to_vec(&nics).map_err(|error| failed(NICS_FILE, &error))?;
-                write_private(&folder.join(NICS_FILE), &text).map_err(|error| failed(NICS_FILE, &error))?;
-            }
-            if let Some(seed) = seed {
-                seed::write(&folder, &seed).map_err(|error| failed(SEED_FILE, &error))?;
-            }
-            let text = config.to_json().map_err(|error| failed(CONFIG_FILE, &error))?;
-            write_private(&folder.join(CONFIG_FILE), text.as_bytes())
-                .map_err(|error| failed(CONFIG_FILE, &error))?;
-            Ok(config)
+    check_desired(vmm)?;
+    let begun = context.change_store(|store| store.begin(&vmm.id)).await;
+    let folder = begun.map_err(|error| failed("no marker", &error))?;
+    in_place(|| {
+        check_desired(vmm)?;
+        if config.restore.is_some() {
+            note_restored(&folder).map_err(|error| failed("restored", &error))?;
         }
-    });
-    let config = prepared.await.map_err(|error| failed("marker", &error))??;
-    context.processes.start(&vmm, &config)?;
+        if !nics.is_empty() {
+            let text = serde_json::to_vec(&nics).map_err(|error| failed(NICS_FILE, &error))?;
+            write_private(&folder.join(NICS_FILE), &text).map_err(|error| failed(NICS_FILE, &error))?;
+        }
+        if let Some(seed) = seed {
+            seed::write(&folder, &seed).map_err(|error| failed(SEED_FILE, &error))?;
+        }
+        let text = config.to_json().map_err(|error| failed(CONFIG_FILE, &error))?;
+        write_private(&folder.join(CONFIG_FILE), text.as_bytes())
+            .map_err(|error| failed(CONFIG_FILE, &error))?;
+        check_desired(vmm)?;
+        context.processes.start(vmm, &config)
+    })?;
     if vmm.id.migration().is_none() {
         context.heartbeat_now.notify_one(); // Get its first grant while it starts.
     }
@@ -131,7 +126,15 @@ async fn installed(context: &Context, vmm: &VmmHandle) -> Result<Installed, ApiE
     Err(no_longer_desired())
 }
 
-fn no_longer_desired() -> ApiError {
+/// Called before each step that changes something, because the start may have been abandoned during the previous one.
+fn check_desired(vmm: &VmmHandle) -> Result<(), ApiError> {
+    match vmm.cancelled.load(Ordering::SeqCst) {
+        true => Err(no_longer_desired()),
+        false => Ok(()),
+    }
+}
+
+pub(super) fn no_longer_desired() -> ApiError {
     ApiError::new(Code::VmStopped, "no longer desired on this host")
 }
 
@@ -246,10 +249,11 @@ fn vmm_config(
 /// The VM's disks. Creates missing files.
 async fn disks(
     context: &Arc<Context>,
-    id: &VmmId,
+    vmm: &VmmHandle,
     spec: &VmSpec,
     desired: &VmDesired,
 ) -> Result<Vec<DiskConfig>, ApiError> {
+    let id = &vmm.id;
     let (volumes, received) = (&desired.volumes, received_volumes(desired));
     // A migration's target starts without disks that the source never attached; they are attached when it runs.
     let is_new = |disk: &VmDisk| {
@@ -275,6 +279,7 @@ async fn disks(
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
+            check_desired(vmm)?;
             let files = match received.contains(volume) {
                 true => context.storage.begin_mirror(volume, writes).await?,
                 false => context.storage.volume_files(volume, id, writes).await?,

@@ -25,6 +25,8 @@ pub struct Script {
     pub desired: HostDesired,
     /// The revision in heartbeats; 0: that of the desired state.
     pub confirmed_revision: u64,
+    /// How long the answer to a watch takes to arrive.
+    pub watch_delay: Duration,
     /// The VMs that may run.
     pub grants: Vec<(String, u64)>,
     /// The terms of all grants.
@@ -55,6 +57,8 @@ pub struct Script {
 pub enum Call {
     Register(HostSpec),
     Runs(HostRuns),
+    /// A heartbeat with a problem.
+    Problem(Reason),
     Vm(ReportVmRequest),
     Migration(ReportMigrationRequest),
     Commit(CommitHandoverRequest),
@@ -246,6 +250,9 @@ impl Fleet for FakeFleet {
         if script.unknown_host {
             return Err(ApiError::new(Code::HostNotFound, "no such host").into());
         }
+        if let Some(problem) = request.get_ref().problem.clone() {
+            self.note(Call::Problem(problem))?;
+        }
         self.script.send_modify(|script| script.heartbeats += 1);
         let grants = script
             .grants
@@ -286,6 +293,9 @@ impl Fleet for FakeFleet {
         if script.mute {
             Err(no_leader())
         } else {
+            if !script.watch_delay.is_zero() {
+                tokio::time::sleep(script.watch_delay).await;
+            }
             Ok(Response::new(script.desired))
         }
     }
@@ -359,6 +369,13 @@ impl Fleet for FakeFleet {
         _: Request<drover_proto::v1::CheckHostRequest>,
     ) -> Result<Response<drover_proto::v1::HostChecks>, Status> {
         Err(Status::unimplemented("no test asks for it"))
+    }
+
+    async fn release_controller(
+        &self,
+        _: Request<drover_proto::v1::ReleaseControllerRequest>,
+    ) -> Result<Response<drover_proto::v1::ReleaseControllerResponse>, Status> {
+        Err(Status::unimplemented("as in older controllers"))
     }
 
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {

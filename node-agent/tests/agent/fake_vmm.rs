@@ -603,6 +603,11 @@ pub fn live() {
         eprintln!("ERROR fake: the snapshot is damaged");
         std::process::exit(7);
     }
+    if config.cmdline == "hang" {
+        std::fs::write(folder.join("hangs"), "").unwrap();
+        std::thread::sleep(crate::PATIENCE * 2);
+        return;
+    }
     if config.cmdline == "die" {
         eprintln!("INFO fake: starts\nERROR fake: the kernel is none");
         std::process::exit(6);

@@ -78,6 +78,17 @@ pub async fn calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_an
     world.fleet.until_heartbeats(10).await;
 }
 
+pub async fn a_desired_state_that_is_slower_than_heartbeats_arrives() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(|script| {
+        script.watch_delay = std::time::Duration::from_millis(1_200);
+        script.desired = run(1, None);
+        script.grants = vec![("vm1".into(), 1)];
+    });
+    world.until_state("e1-start", VmmState::Running).await;
+}
+
 pub async fn dead_silent_and_leaderless_controllers_are_passed_over() {
     let mut world = World::new().await;
     // One controller is down, one accepts connections but never answers, one has no leader.

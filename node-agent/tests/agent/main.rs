@@ -9,6 +9,7 @@
 )]
 
 mod boot_tests;
+mod data_folder_tests;
 mod fake_fleet;
 mod fake_vmm;
 mod fleet_tests;
@@ -51,9 +52,15 @@ tests! {
     boot_tests::firmware_that_is_installed_later_is_registered_and_boots_the_vm,
     boot_tests::a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first,
     boot_tests::a_cd_is_passed_to_a_sandboxed_vmm_and_a_missing_one_is_reported_until_it_is_there,
+    data_folder_tests::heartbeats_report_a_data_folder_that_hangs_or_fails,
+    data_folder_tests::a_start_that_hangs_is_stopped_and_never_runs_while_other_leases_are_renewed,
+    data_folder_tests::a_stop_is_confirmed_although_the_epoch_cannot_be_stored,
+    data_folder_tests::a_vmm_that_hangs_before_its_first_answer_is_stopped_and_killed,
+    migration_tests::a_committed_target_runs_although_its_folder_cannot_be_written,
     fleet_tests::a_host_registers_what_it_has_and_again_when_an_image_is_added,
     fleet_tests::a_host_unknown_to_the_controllers_registers_again,
     fleet_tests::calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer,
+    fleet_tests::a_desired_state_that_is_slower_than_heartbeats_arrives,
     fleet_tests::dead_silent_and_leaderless_controllers_are_passed_over,
     fleet_tests::a_host_names_its_lineage_and_changes_over_to_a_new_cluster,
     fleet_tests::a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accepts_it,

@@ -283,3 +283,16 @@ pub async fn a_failure_of_either_side_is_proposed_as_an_abort_with_its_phase() {
         VmmState::Running
     );
 }
+
+pub async fn a_committed_target_runs_although_its_folder_cannot_be_written() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(prepare);
+    world.until_state(TARGET, VmmState::Incoming).await;
+    let granted = world.folder(TARGET).join("granted");
+    std::os::unix::fs::symlink("missing/granted", &granted).unwrap();
+    world.fleet.say(|script| script.commit = Some(true));
+    world.happen(TARGET, "progress ready").await;
+    world.until_state(TARGET, VmmState::Running).await;
+    assert!(!granted.exists());
+}

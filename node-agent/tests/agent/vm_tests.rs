@@ -13,12 +13,12 @@ use crate::fake_fleet::{Call, LEASE_MS};
 use crate::fake_vmm::{CAGE, INSIDE, SLOW};
 use crate::world::{World, kill_9, lives, run, until_ended};
 
-fn started(script: &mut crate::fake_fleet::Script) {
+pub fn started(script: &mut crate::fake_fleet::Script) {
     script.desired = run(1, None);
     script.grants = vec![("vm1".into(), 1)];
 }
 
-fn stopping() -> HostDesired {
+pub fn stopping() -> HostDesired {
     HostDesired {
         stopping: vec![VmRef {
             vm: "vm1".into(),

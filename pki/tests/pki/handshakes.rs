@@ -86,6 +86,13 @@ impl Fleet for WhoAreYou {
     ) -> Result<Response<drover_proto::v1::HostChecks>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn release_controller(
+        &self,
+        _: Request<drover_proto::v1::ReleaseControllerRequest>,
+    ) -> Result<Response<drover_proto::v1::ReleaseControllerResponse>, Status> {
+        Err(Status::unimplemented("as in older controllers"))
+    }
+
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
         Err(Status::unimplemented(""))
     }

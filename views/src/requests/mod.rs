@@ -5,6 +5,7 @@
 //! error. It leaves `request_id` empty for the sender.
 
 mod access;
+mod autostart;
 mod drain;
 mod keys;
 mod labels;
@@ -20,6 +21,7 @@ use drover_proto::{ApiError, Code};
 use serde::{Deserialize, Deserializer};
 
 pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
+pub use self::autostart::check_autostart_supported;
 pub use self::drain::Drain;
 pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;

@@ -45,6 +45,10 @@ pub struct NewVm {
     pub restart: Option<RestartPolicy>,
     /// Priority for placement when capacity is short. Default: `normal`.
     pub priority: Option<Priority>,
+    /// Start the VM again if it was running when its host lost power or rebooted, whatever `restart` is.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub autostart: bool,
     /// Name of the only host on which the VM starts. Default: chosen by placement.
     pub host: Option<String>,
     /// Placement rules as text, such as `together web`, `apart db (preferred)` or `on rack=a`. Cannot be combined with
@@ -111,6 +115,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             cpu_profile,
             restart,
             priority,
+            autostart,
             host,
             rules,
             placement_rules: rule_objects,
@@ -155,6 +160,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             cmdline: cmdline.unwrap_or_default(),
             cpu_profile: cpu_profile.unwrap_or_default(),
             restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
+            autostart,
             priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
             host: host.unwrap_or_default(),
             rules: placement_rules(rules, rule_objects)?.unwrap_or_default(),

@@ -53,6 +53,8 @@ pub struct VmChange {
     pub restart: Option<RestartPolicy>,
     /// Priority for placement when capacity is short.
     pub priority: Option<Priority>,
+    /// Start the VM again if it was running when its host lost power or rebooted, whatever `restart` is.
+    pub autostart: Option<bool>,
     /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub host: Option<String>,
@@ -88,6 +90,7 @@ impl VmChange {
             memory_target_mib,
             restart,
             priority,
+            autostart,
             host,
             rules,
             placement_rules: rule_objects,
@@ -132,6 +135,7 @@ impl VmChange {
             cloud_init: cloud_init.flatten().map(v1::CloudInitChange::from),
             memory_target_mib,
             restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
+            autostart,
             priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
             host,
             clear_rules: rules.is_some() && !keep_rules,
@@ -236,6 +240,7 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
         boot_once: None,
         cdrom: None,
         cdrom_url: _,
+        autostart: None,
         kernel: None,
         initrd: None,
         cmdline: None,

@@ -30,6 +30,9 @@ export const cluster: Source<Cluster> = one(
   30_000,
 );
 
+/** Without `spare`, and often: the progress of a shutdown makes no event of the cluster. */
+export const clusterStatus: Source<Cluster> = one("/cluster", {}, ["cluster/"], 3000);
+
 export const policy: Source<Policy> = one("/cluster/policy", {}, ["cluster/"], 30_000);
 
 export const balancePlan: Source<Page<BalanceMove>> = one("/cluster/balance-plan", {}, ["cluster/"], 30_000);

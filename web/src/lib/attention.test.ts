@@ -110,3 +110,24 @@ test("what does not run comes first", () => {
   ];
   expect(worstFirst(matters).map(({ tone }) => tone)).toEqual(["bad", "warn"]);
 });
+
+test("a slow data folder is a warning; an unusable one and an outage are worse", () => {
+  const reason = (code: string) => ({ code, message: "why" });
+  const hosts = [host({ problem: reason("data_folder_slow") }), host({ name: "host2", problem: reason("data_folder_unusable"), outage: reason("network_lost") })];
+  expect(ofHosts(hosts, NOW).map(({ tone, title }) => `${tone}: ${title}`)).toEqual([
+    "warn: The data folder of host host1 is slow",
+    "bad: The data folder of host host2 is unusable",
+    "bad: Host host2 has lost a network",
+  ]);
+});
+
+test("a held feature level needs attention only when it could rise", () => {
+  const held = (supported: number) => cluster({ feature_level: { current: 2, supported, held: true } });
+  expect(ofCluster(held(2), NOW)).toEqual([]);
+  expect(ofCluster(held(3), NOW)).toMatchObject([{ title: "The feature level is held at 2" }]);
+});
+
+test("VMs that wait for the end of a cluster shutdown are not listed", () => {
+  const items = [vm("web", { reason: { code: "cluster_shutdown", message: "" } })];
+  expect(ofVms("pending", { items, next_page: null })).toEqual([]);
+});

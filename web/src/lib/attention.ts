@@ -24,6 +24,16 @@ const NAMED_MAX = 5;
 export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
   const matters: Matter[] = [];
   const { members, awaited_hosts, ca_until_s } = cluster;
+  if (cluster.shutdown) matters.push(ofShutdown(cluster.shutdown));
+  const level = cluster.feature_level;
+  if (level?.held && level.supported > level.current) {
+    matters.push({
+      tone: "warn",
+      title: `The feature level is held at ${level.current}`,
+      detail: `The features of level ${level.supported} are unavailable until you release it`,
+      href: "/cluster",
+    });
+  }
   const missing = members.filter(({ role }) => role === "unreachable");
   const spare = Math.ceil(members.length / 2) - 1 - missing.length;
   for (const { name, addr } of missing) {
@@ -54,6 +64,18 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
   return matters;
 }
 
+export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
+  const { phase, vms_running, vms_unreachable, rebooted_hosts } = shutdown;
+  const stopped = rebooted_hosts.length > 0 ? `Waiting for hosts to reboot (back: ${rebooted_hosts.join(", ")})` : "The machines can be powered off";
+  const lost = vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts could not be shut down` : "";
+  return {
+    tone: "bad",
+    title: phase === "stopped" ? "The cluster is shut down" : "The cluster is shutting down",
+    detail: (phase === "stopped" ? stopped : `${counted(vms_running, "VM")} still running`) + lost,
+    href: "/cluster",
+  };
+}
+
 export function ofHosts(hosts: readonly Host[], nowMs: number): Matter[] {
   if (hosts.length === 0) {
     const title = "The cluster has no hosts";
@@ -70,6 +92,13 @@ function ofHost(host: Host, nowMs: number): Matter[] {
   if (host.state === "down") {
     const waiting = host.vms > 0 ? `. ${counted(host.vms, "VM")} still placed there` : "";
     add("bad", `Host ${host.name} is down`, `Down for ${span(nowMs - host.changed_ms)}${waiting}`);
+  }
+  if (host.problem) {
+    const isSlow = host.problem.code === "data_folder_slow";
+    add(isSlow ? "warn" : "bad", `The data folder of host ${host.name} is ${isSlow ? "slow" : "unusable"}`, host.problem.message);
+  }
+  if (host.outage) {
+    add("bad", `Host ${host.name} has lost ${host.outage.code === "pool_lost" ? "a pool" : "a network"}`, host.outage.message);
   }
   if (host.quarantined_ms !== null) {
     add(
@@ -125,7 +154,7 @@ function ofPools(hosts: readonly Host[]): Matter[] {
 
 /** VMs that ought to run and do not. `state` is the word that they have in common. */
 export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] {
-  const wanted = items.filter((vm) => vm.wanted_running && !vm.deleting);
+  const wanted = items.filter((vm) => vm.wanted_running && !vm.deleting && vm.reason?.code !== "cluster_shutdown");
   const matters: Matter[] = wanted.slice(0, NAMED_MAX).map((vm) => ({
     tone: state === "pending" ? "warn" : "bad",
     title: `${vm.name} is ${state}`,
@@ -169,7 +198,7 @@ function certificate(what: string, untilS: number | null, nowMs: number, href: s
   return {
     tone,
     title: leftMs > 0 ? `${what} expires in ${span(leftMs)}` : `${what} has expired`,
-    detail: "For renewal, see the section on certificates in docs/guides/operations.md",
+    detail: "For renewal, see docs/guides/certificates.md",
     href,
   };
 }

@@ -26,6 +26,7 @@ export interface NewVmForm {
   memoryMib: string;
   network: string;
   restart: NonNullable<NewVm["restart"]>;
+  autostart: boolean;
   labels: string;
   sshKeys: string;
   userData: string;
@@ -46,6 +47,7 @@ export const EMPTY_VM: NewVmForm = {
   memoryMib: "2048",
   network: "",
   restart: "on-failure",
+  autostart: false,
   labels: "",
   sshKeys: "",
   userData: "",
@@ -76,6 +78,7 @@ export function vmOf(form: NewVmForm, image: BootImage = null): NewVm {
     vcpus: Number(form.vcpus),
     memory_mib: Number(form.memoryMib),
     restart: form.restart,
+    ...(form.autostart && { autostart: true }),
     labels: listed(form.labels),
     disks: disk === null ? [] : [{ volume: disk }],
     nics: form.network === "" ? [] : [{ network: form.network }],

@@ -23,18 +23,31 @@ const VM_TONES: Record<VmState, Tone> = {
 
 export const VM_STATES = (Object.keys(VM_TONES) as VmState[]).filter((state) => state !== "unspecified");
 
+/** Reasons for which a guest does not work although its VM is running, and the word for each. */
+const IMPAIRMENTS: Partial<Record<string, string>> = {
+  vmm_unresponsive: "unresponsive",
+  pool_lost: "storage lost",
+  network_lost: "network lost",
+};
+
+export function impairment(vm: Pick<Vm, "state" | "reason">): string | undefined {
+  return vm.state === "running" && vm.reason ? IMPAIRMENTS[vm.reason.code] : undefined;
+}
+
 export function vmState(
-  vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring" | "restarting">,
+  vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring" | "restarting" | "reason">,
 ): State {
   if (vm.deleting) return { tone: "busy", word: "being deleted" };
   if (vm.migration) return { tone: "busy", word: "migrating" };
   if (vm.restoring) return { tone: "busy", word: "being restored" };
+  const word = impairment(vm);
+  if (word) return { tone: "bad", word };
   const isStuck = vm.state === "paused" || vm.state === "unknown";
   if (vm.restarting && !isStuck) return { tone: "busy", word: "restarting" };
   return { tone: VM_TONES[vm.state], word: vm.state };
 }
 
-export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms">): State {
+export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms" | "problem" | "outage">): State {
   if (host.state === "down") return { tone: "bad", word: "down" };
   if (host.quarantined_ms !== null) return { tone: "warn", word: "quarantined" };
   switch (host.drain?.phase) {
@@ -47,6 +60,7 @@ export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quara
     case "failed":
       return { tone: "warn", word: "drain failed" };
   }
+  if (host.problem ?? host.outage) return { tone: "warn", word: "degraded" };
   if (host.cordon) return { tone: "off", word: "cordoned" };
   return { tone: "good", word: host.state };
 }

@@ -12,6 +12,7 @@ export interface VmForm {
   targetMib: string;
   restart: RestartPolicy;
   priority: Priority;
+  autostart: boolean;
   host: string;
   rules: PlacementRule[];
   labels: string;
@@ -37,6 +38,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
     targetMib: String(spec.memory_target_mib),
     restart: spec.restart,
     priority: spec.priority,
+    autostart: spec.autostart,
     host: spec.host ?? "",
     rules: spec.placement_rules,
     labels: spec.labels.join(", "),
@@ -60,6 +62,7 @@ export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   if (form.cpuProfile !== before.cpuProfile) change.cpu_profile = form.cpuProfile;
   if (form.targetMib !== before.targetMib) change.memory_target_mib = Number(form.targetMib);
   if (form.restart !== before.restart) change.restart = form.restart;
+  if (form.autostart !== before.autostart) change.autostart = form.autostart;
   if (form.priority !== before.priority) change.priority = form.priority;
   for (const key of ["host", "kernel", "initrd", "cmdline"] as const) {
     if (form[key] !== before[key]) change[key] = form[key].trim() || null;

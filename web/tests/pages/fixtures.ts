@@ -79,6 +79,8 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     bmc: null,
     bmc_check_problem: null,
     bmc_problem: null,
+    problem: null,
+    outage: null,
     quarantined_ms: null,
     cordon: null,
     drain: null,
@@ -155,6 +157,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
       cpu_profile: "baseline",
       restart: "on-failure",
       priority: "normal",
+      autostart: false,
       host: null,
       rules: ["apart web", "on rack=a (preferred)"],
       placement_rules: [
@@ -255,6 +258,7 @@ export const cluster: Cluster = {
   ],
   settings: {
     lease_ms: 5000,
+    start_delay_ms: 0,
     drift_margin_ms: 500,
     heartbeat_ms: 1000,
     max_downtime_ms: 300,
@@ -269,6 +273,8 @@ export const cluster: Cluster = {
   ca_until_s: now / 1000 + 3000 * 86_400,
   renews_certificates: true,
   awaited_hosts: null,
+  shutdown: null,
+  feature_level: { current: 3, supported: 3, held: false },
 };
 
 export const forecast: Forecast = {

@@ -6,10 +6,10 @@ use drover_capabilities::Capability;
 
 use super::job::{Job, Load};
 use super::suites::minutes;
-use super::{Context, markdown, python};
+use super::{Context, python};
 use crate::artifacts::{plain_features, workspace};
 use crate::tool::{ROOT, cargo, command};
-use crate::web;
+use crate::{docs, web};
 
 /// The lock of jobs that build in cargo's target folder, where they would wait for each other.
 const CARGO: &str = "cargo";
@@ -52,7 +52,7 @@ pub fn lint(context: &Context) -> Vec<Job<'_>> {
             &["--no-deps"],
         ),
         Job::new("links and paths in Markdown files", Load::Light, |_| {
-            markdown::check().into()
+            docs::check().into()
         }),
         Job::command(
             "metrics of the dashboard and the alerts",

@@ -13,7 +13,6 @@ mod binaries;
 mod checks;
 mod emulated;
 mod job;
-mod markdown;
 mod plan;
 mod pool;
 mod process;

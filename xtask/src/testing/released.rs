@@ -1,4 +1,4 @@
-//! The upgrade test, once for each released version, whose programs are in `<target>/released/<commit>/bin`.
+//! The upgrade tests, once for each released version, whose programs are in `<target>/released/<commit>/bin`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,22 +24,30 @@ const PROGRAMS: [&str; 4] = [
     "guest/probe",
 ];
 
-/// The jobs that run `test` with the programs of each release.
+/// The jobs that run `test` with the programs of each release, or with each archive of stored data.
 pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
-    COMMITS.into_iter().map(move |commit| {
-        let job = Job::new(
-            &format!("{} from {commit}", test.id),
-            UPGRADE.load,
-            move |slot| match provide(commit) {
-                Ok(programs) => judge(
-                    slot,
-                    test.command().env("DROVER_RELEASED", programs),
-                    UPGRADE.timeout,
-                ),
-                Err(why) => TestResult::Failed(why),
-            },
-        );
-        job.needing(&[Capability::Namespaces, Capability::Kvm])
+    COMMITS.into_iter().filter_map(move |commit| {
+        let id = format!("{} from {commit}", test.id);
+        let run = move |slot: &_, variable, path: Outcome<PathBuf>| match path {
+            Ok(path) => judge(slot, test.command().env(variable, path), UPGRADE.timeout),
+            Err(why) => TestResult::Failed(why),
+        };
+        if !test.id.contains("::stored_data::") {
+            let job = Job::new(&id, UPGRADE.load, move |slot| {
+                run(slot, "DROVER_RELEASED", provide(commit))
+            });
+            return Some(job.needing(&[Capability::Namespaces, Capability::Kvm]));
+        }
+        // Unlike the programs, the data cannot be built from the commit.
+        let Some(archive) = std::env::var_os(format!("DROVER_DATA_{commit}")) else {
+            println!("not run: {id}: DROVER_DATA_{commit} is not set");
+            return None;
+        };
+        let archive = fs::canonicalize(&archive).map_err(|error| format!("{}: {error}", archive.display()));
+        let job = Job::new(&id, UPGRADE.load, move |slot| {
+            run(slot, "DROVER_RELEASED_DATA", archive)
+        });
+        Some(job.needing(&[Capability::Namespaces]))
     })
 }
 

@@ -11,7 +11,7 @@ use crate::{Outcome, sim};
 const SEEDS: &str = "2000";
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 11] = [
+pub const FOUND_BY: [(&str, &[&str]); 17] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "wanted-vms-run"],
@@ -34,6 +34,12 @@ pub const FOUND_BY: [(&str, &[&str]); 11] = [
     ("off-while-stopping", &["off-means-off"]),
     ("first-off-counts", &["one-runner", "one-writer", "off-means-off"]),
     ("move-survives-start", &["no-write-lost"]),
+    ("slow-syncs-depose-leader", &["harm-has-a-cause"]),
+    ("stale-leader-stays-ready", &["ready-means-current"]),
+    ("broken-host-attracts-vms", &["failover-in-time"]),
+    ("low-priority-takes-room", &["priority-gets-room"]),
+    ("hung-vmm-ignored", &["hung-vmm-is-handled"]),
+    ("shorter-lease-at-once", &["one-runner", "harm-has-a-cause", "off-means-off"]),
 ];
 
 /// The search without bugs, and one job for each bug.

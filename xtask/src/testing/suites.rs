@@ -105,7 +105,7 @@ pub const IGNORED: [&str; 3] = [
     "drover-vmm::guests snapshot::what_a_snapshot_costs",
 ];
 
-/// The test that needs the programs of a released version.
+/// The tests that need the programs or the stored data of a released version.
 pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(120);
 
 /// All suites, in the order in which they run.
@@ -150,6 +150,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-ctl"),
             light("drover-emulated-host"),
             light("drover-failpoints"),
+            light("drover-interfaces"),
             light("drover-linux-guest "),
             light("drover-migration"),
             light("drover-node-agent"),
@@ -227,9 +228,17 @@ pub const SUITES: &[Suite] = &[
             cluster!("lifecycle::"),
             cluster!("losses::", Guest),
             cluster!("maintenance::"),
+            cluster!("power_cuts::"),
             cluster!("recovery::"),
             cluster!("restarts::"),
         ]),
+    },
+    Suite {
+        name: "cluster-agents",
+        tier: Tier::Rotating,
+        minutes: 6,
+        paths: &["node-agent/", "controller/src/api/agents/"],
+        content: Content::Tests(&[cluster!("half_broken::"), cluster!("leaving::")]),
     },
     Suite {
         name: "cluster-devices",
@@ -255,6 +264,13 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "starved",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["pki/", "ctl/src/client", "controller/src/api/", "node-agent/"],
+        content: Content::Tests(&[cluster!("starved::")]),
+    },
+    Suite {
         name: "storage",
         tier: Tier::Rotating,
         minutes: 7,
@@ -269,6 +285,13 @@ pub const SUITES: &[Suite] = &[
             cluster!("ceph::"),
             cluster!("ceph_fencing::"),
         ]),
+    },
+    Suite {
+        name: "evacuation",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &["controller/state/", "controller/src/reconcile/", "node-agent/"],
+        content: Content::Tests(&[cluster!("evacuation::")]),
     },
     Suite {
         name: "ceph-snapshots",
@@ -289,9 +312,19 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
     },
     Suite {
+        name: "slow-disks",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["controller/src/consensus/", "controller/storage/"],
+        content: Content::Tests(&[
+            light("drover-controller::controller slow_disks::"),
+            cluster!("slow_syncs::"),
+        ]),
+    },
+    Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 1,
+        minutes: 4,
         paths: &["proto/", "controller/", "node-agent/", "vmm/", "migration/"],
         content: Content::Tests(&[UPGRADE]),
     },

@@ -5,7 +5,7 @@ use drover_proto::v1::{RestartPolicy, VmDisk, VmState, VmmState};
 use super::*;
 
 /// Boots the VM, highly available, with a journal on a volume of the shared pool.
-fn boot_highly_available(cluster: &Cluster) -> Console {
+pub(super) fn boot_highly_available(cluster: &Cluster) -> Console {
     let client = &cluster.client;
     client
         .create_volume("data", 1 << 20)

@@ -21,7 +21,7 @@ const POOL: &str = "small";
 const PATIENT_JOURNAL: &str = "own=16M hot=4M rate=2000 disk=journal hz=100";
 
 /// The output of a program that must succeed.
-fn output(command: &mut Command) -> String {
+pub(super) fn output(command: &mut Command) -> String {
     let ended = command.output().expect("the program is installed");
     assert!(ended.status.success(), "{command:?}: {ended:?}");
     String::from_utf8_lossy(&ended.stdout).into_owned()

@@ -149,6 +149,17 @@ fn what_the_page_says_makes_a_cluster_whose_vms_outlive_restarts_of_daemons_and_
     assert_eq!(began["host"], "host2");
     let spared = lab.on("host2", "cat /proc/$(pgrep drover-vmm)/oom_score_adj");
     assert_eq!(spared.trim(), "0", "a VMM is not spared as its agent is");
+    for (machine, program, priorities) in [
+        ("c1", "drover-controll", "0 realtime"),
+        ("host2", "drover-agent", "-10 realtime"),
+        ("host2", "drover-vmm", "0 none"),
+    ] {
+        let said = lab.on(
+            machine,
+            &format!("p=$(pgrep -o {program}); echo $(ps -o nice= $p) $(ionice -p $p)"),
+        );
+        assert!(said.starts_with(priorities), "{program}: {said}");
+    }
 
     // An agent that fails again and again is started again for as long as it takes, under its VM.
     lab.on(

@@ -100,6 +100,20 @@ impl Lab {
         kill(self.init(machine), Signal::SIGKILL).expect("the machine runs");
     }
 
+    /// Opens a machine's file, which stays readable when the machine is off.
+    pub fn open(&self, machine: &str, path: &str) -> fs::File {
+        fs::File::open(format!("/proc/{}/root{path}", self.init(machine))).expect("the file exists")
+    }
+
+    /// Waits until a machine has shut down.
+    pub fn await_off(&self, machine: &str) {
+        let root = format!("/proc/{}/root", self.init(machine));
+        await_some(&format!("{machine} to be off"), || match fs::metadata(&root) {
+            Ok(_) => Err(self.journal(machine)),
+            Err(_) => Ok(()),
+        });
+    }
+
     /// Sets a variable for all later commands on a machine.
     pub fn export(&self, machine: &str, assignment: &str) {
         self.on(machine, &format!("echo 'export {assignment}' >> $BASH_ENV"));

@@ -522,6 +522,54 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
 }
 
 #[test]
+fn powering_the_machines_off_in_turn_shuts_the_last_ones_guests_down() {
+    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Nft]) {
+        return;
+    }
+    let Some(lab) = Lab::or_skip(&MACHINES[..3]) else {
+        return;
+    };
+    make_packages(
+        &lab,
+        &target_dir().expect("a target folder").join("debug/xtask"),
+        ".",
+        "1",
+    );
+    install(&lab);
+    form_cluster(&lab);
+    lab.await_on("node3", "ctl cluster status", |said| {
+        said.matches("follower").count() == 2
+    });
+    lab.on(
+        "node3",
+        "install -m 644 target/release/probe /var/lib/drover/images/obedient",
+    );
+    lab.await_on("node3", "ctl image list", |said| said.contains("obedient"));
+    let logs = ["on-failure", "never"].map(|restart| {
+        let options = "--image obedient --memory 32MiB --cmdline 'own=4M rate=100 fault=button' --host node3";
+        lab.on(
+            "node3",
+            &format!("ctl vm create {restart} --restart {restart} {options} --start --wait"),
+        );
+        lab.open(
+            "node3",
+            &format!("/var/lib/drover/agent/vms/{restart}/e1-start/vmm.log"),
+        )
+    });
+    // The second machine waits for a tenth of this time.
+    lab.on("node2", "sed -i 's/--leave 600/--leave 100/' /usr/lib/systemd/system/drover-leave.service; systemctl daemon-reload");
+    for (machine, _) in &MACHINES[..3] {
+        lab.on(machine, "systemctl poweroff");
+        lab.await_off(machine);
+    }
+    for log in logs {
+        let log = std::io::read_to_string(log).expect("the log is text");
+        assert_has(&log, "the power button is pressed");
+        assert_has(&log, "VMM_STATE_EXITED");
+    }
+}
+
+#[test]
 fn the_page_stays_short() {
     assert!((1..=COMMANDS_MAX).contains(&commands(&page()).count()));
 }

@@ -2,14 +2,21 @@
 //!
 //! docs/internals/testing.md says where the released programs come from.
 
+mod rollback;
+mod stored_data;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
-use drover_chaos_cluster::{Setup, await_some};
+use drover_chaos_cluster::{Client, Setup, await_some};
 use drover_proto::Code;
-use drover_proto::v1::{DrainPhase, OnStuck, RestartPolicy, UpdateVmRequest, VmPriority, VmSpec};
+use drover_proto::v1::{
+    DrainPhase, OnStuck, RestartPolicy, ShutdownClusterRequest, UpdateVmRequest, VmPriority, VmSpec,
+    WhoAmIRequest,
+};
+use drover_state::levels::FEATURE_LEVEL;
 
 use super::drains::await_phase;
 use super::*;
@@ -91,12 +98,28 @@ fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&m
     }
 }
 
-/// While a controller without `UpdateVm` remains, an update changes nothing, whichever controller leads.
-fn assert_update_is_refused(cluster: &Cluster) {
-    let asked = drover_proto::v1::WhoAmIRequest::default();
-    let caller = cluster.client.call(&asked, |mut client, request| async move {
-        client.who_am_i(request).await
+fn await_newest_level(client: &Client) {
+    await_some("the newest feature level", || match client.cluster() {
+        Ok(cluster) if cluster.feature_level == FEATURE_LEVEL => Ok(()),
+        other => Err(format!("{other:?}")),
     });
+}
+
+/// While a released controller remains, the commands that it lacks change nothing, whichever controller leads.
+fn assert_newer_commands_are_refused(cluster: &Cluster) {
+    // The client passes over the controllers that do not know the method.
+    let answer = cluster.client.call(
+        &ShutdownClusterRequest::default(),
+        |mut client, request| async move { client.shutdown_cluster(request).await },
+    );
+    assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
+
+    let caller = cluster
+        .client
+        .call(&WhoAmIRequest::default(), |mut client, request| async move {
+            client.who_am_i(request).await
+        });
+    // That level has `UpdateVm`.
     if caller.is_ok_and(|caller| caller.feature_level >= 2) {
         return;
     }
@@ -108,7 +131,6 @@ fn assert_update_is_refused(cluster: &Cluster) {
     };
     let spec = || cluster.client.vm(VM).expect("it exists").spec;
     let before = spec();
-    // The client passes over the controllers that do not know the method.
     let answer = cluster.client.call(&request, |mut client, request| async move {
         client.update_vm(request).await
     });
@@ -141,9 +163,10 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
             cluster.start_controller(controller);
         });
         if controller != leader {
-            assert_update_is_refused(&cluster);
+            assert_newer_commands_are_refused(&cluster);
         }
     }
+    await_newest_level(&cluster.client);
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..HOSTS {
         step(&mut cluster, &mut consoles, |cluster| {

@@ -1,5 +1,6 @@
 //! Rules for what really runs: one runner for each VM, one writer for each volume, and no guest ends without a reason.
 
+use super::deadlines::HANG_TIME;
 use super::{Memory, Wanted};
 use crate::cluster::cluster;
 use crate::kernel::MachineId;
@@ -20,6 +21,7 @@ fn place(vmm: &Observed) -> String {
 impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();
+        self.check_freezes(&running);
         if self.is_recovering {
             // No run begins in a recovery. So a late order of the lost controllers has made this VMM, and its report wins.
             self.at_rest.retain(|vm| running.iter().all(|vmm| vmm.vm != *vm));
@@ -115,7 +117,9 @@ impl Memory {
                     && !self.ending.contains(&(vm.clone(), run.epoch))
                     && self.newest_runs.get(vm) == Some(&(ending.guest, run.epoch))
             });
-            if is_wanted && !was_copied(ending.machine) {
+            // The agent's clock may be fast.
+            let has_hung = ending.hung_for.is_some_and(|time| time >= HANG_TIME * 9 / 10);
+            if is_wanted && !has_hung && !was_copied(ending.machine) {
                 let what = format!(
                     "{vm} is to run on {host}, but its guest was destroyed: {}",
                     reason.message

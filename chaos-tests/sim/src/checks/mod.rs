@@ -1,24 +1,41 @@
-//! The rules. [`after_step`] checks those that must always hold, [`settle`] those that must hold once all faults have healed.
+//! The rules. [`after_step`] checks those that must always hold, [`watch`] those that depend on time,
+//! [`await_recovery`] those for permanent faults, and [`settle`] those that must hold once all faults have healed.
 //!
 //! The checks see what no controller does: every replica's state, and whether each VMM's vCPUs execute.
 
+mod causes;
+mod deadlines;
 mod guests;
+mod health;
+mod priorities;
+mod readiness;
 mod replicas;
+mod room;
 mod settled;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::Duration;
 
+use self::causes::Outages;
+pub use self::deadlines::await_recovery;
+use self::priorities::Priorities;
 pub use self::settled::settle;
 use crate::cluster::cluster;
-use crate::kernel::{ProcessId, lock};
+use crate::kernel::{self, ProcessId, lock};
+use crate::timeline::violation;
 use crate::vmm;
+
+/// Interval at which the rules that depend on time look at the cluster.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the checks remember of the current controllers' log.
 #[derive(Default)]
 struct Log {
     /// The digest of the state after an entry, and who had it first.
     digests: BTreeMap<u64, (blake3::Hash, &'static str)>,
+    /// When any controller first had the state after an entry.
+    first_applied: BTreeMap<u64, Duration>,
     /// The last entry that each controller was seen to have applied.
     applied: BTreeMap<ProcessId, u64>,
     /// The last entry, event and audit record that any controller has applied.
@@ -34,6 +51,9 @@ struct Log {
     off: BTreeSet<String>,
     /// VMs whose users last asked them to stop.
     stopped: BTreeSet<String>,
+    /// VMs that the team's user may not change.
+    foreign: BTreeSet<String>,
+    priorities: Priorities,
 }
 
 /// A run that the newest state wants.
@@ -63,8 +83,7 @@ struct Memory {
     unreported: BTreeSet<(String, u64)>,
     /// Volumes that VMs without a lease have written to on a copied host.
     excused: BTreeSet<String>,
-    /// Hosts that the cluster has given up, and how.
-    given_up: Vec<(String, String)>,
+    outages: Outages,
     vmm_changes: u64,
 }
 
@@ -76,7 +95,7 @@ fn with<R>(check: impl FnOnce(&mut Memory) -> R) -> R {
 
 /// Checks what may have changed while `process` ran.
 pub fn after_step(process: ProcessId) {
-    let controller = cluster().controller_on(process.machine());
+    let controller = cluster().controller_in(process);
     with(|memory| {
         let has_new_state = controller.is_some_and(|controller| memory.check_replica(process, &controller));
         let changes = vmm::changes();
@@ -85,6 +104,16 @@ pub fn after_step(process: ProcessId) {
         }
         memory.check_endings();
     });
+}
+
+/// Samples the cluster from now on.
+pub fn watch() {
+    with(|memory| {
+        memory.outages.sample();
+        memory.check_frozen_guests();
+        memory.check_readiness();
+    });
+    kernel::after(SAMPLE_INTERVAL, watch);
 }
 
 /// Checks the VMMs, which a machine may have let continue.
@@ -97,14 +126,38 @@ pub fn note_acknowledged(request_id: String, method: &'static str) {
     with(|memory| memory.log.acknowledged.push((request_id, method)));
 }
 
-/// The cluster has given `host` up. Whether it had a reason is checked at the end.
-pub fn note_given_up(host: &str, how: &str) {
-    with(|memory| memory.given_up.push((host.to_owned(), how.to_owned())));
+/// The BMC of `host` is about to cut its power.
+pub fn check_switch_off(host: &str) {
+    with(|memory| memory.outages.check_switch_off(host));
+}
+
+/// Whether the quorum and all hosts have worked during the last `period`.
+pub fn was_calm(period: Duration) -> bool {
+    with(|memory| memory.outages.was_calm(period))
+}
+
+/// All hosts were cut off together at `since`, and have returned together.
+pub fn check_no_host_given_up(since: Duration) {
+    if let Some((_, what)) = with(|memory| memory.outages.given_up.take_if(|(at, _)| *at >= since)) {
+        violation(
+            "no-needless-restart",
+            format!("{what}, although no fault has concerned it alone"),
+        );
+    }
+}
+
+/// A user asks the leader to step down.
+pub fn expect_election() {
+    with(|memory| memory.outages.expect_election());
+}
+
+/// The restore that followed [`note_loss_of_controllers`] is complete, and the old controllers are gone.
+pub fn note_restored() {
+    with(|memory| memory.outages.is_restoring = false);
 }
 
 /// All controllers are about to be lost, and with them what the backup does not have.
 pub fn note_loss_of_controllers() {
-    cluster().servers.iter().for_each(|server| server.note_trouble());
     let vmms = vmm::observe();
     with(|memory| {
         let has_rested =
@@ -116,5 +169,6 @@ pub fn note_loss_of_controllers() {
             .collect();
         memory.at_rest.extend(at_rest);
         memory.is_recovering = true;
+        memory.outages.is_restoring = true;
     });
 }

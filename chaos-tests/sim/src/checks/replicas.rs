@@ -8,8 +8,12 @@ use drover_state::{State, broken_references, epoch_of, host_of, occupies, power}
 
 use super::{Memory, Wanted};
 use crate::controller::Controller;
-use crate::kernel::ProcessId;
+use crate::identities::{TEAM_LABEL, TEAM_USER};
+use crate::kernel::{self, ProcessId};
 use crate::timeline::{note, violation};
+
+/// The feature level from which `apply` checks the caller of a command.
+const RECHECKED_ACCESS: u32 = 3;
 
 impl Memory {
     /// Returns whether the controller has the newest state so far.
@@ -38,7 +42,10 @@ impl Memory {
             let is_newest = index > self.log.index;
             if is_newest {
                 self.log.index = index;
+                self.log.first_applied.insert(index, kernel::now());
                 self.follow(state);
+                self.outages.follow(state);
+                self.log.priorities.follow(state, &self.outages);
                 if let Some(broken) = broken_references(state).pop() {
                     violation("references-hold", broken);
                 }
@@ -80,7 +87,7 @@ impl Memory {
                 .error
                 .as_ref()
                 .map_or(String::new(), |why| format!(": {}", why.code));
-            note!("user: {} {}{refusal}", record.action, record.subject);
+            note!("{}: {} {}{refusal}", record.caller, record.action, record.subject);
             let Some(vm) = record
                 .subject
                 .strip_prefix("vm/")
@@ -88,6 +95,20 @@ impl Memory {
             else {
                 continue;
             };
+            // Any command may have changed the labels for the next one in the same entry.
+            let is_foreign = self.log.foreign.remove(vm);
+            if is_foreign
+                && record.caller.strip_prefix("user/") == Some(TEAM_USER)
+                && state.feature_level() >= RECHECKED_ACCESS
+            {
+                violation(
+                    "teams-keep-apart",
+                    format!(
+                        "{vm} lacks the label {TEAM_LABEL}, but that team's {} was accepted",
+                        record.action
+                    ),
+                );
+            }
             match record.action.as_str() {
                 "StopVm" | "ShutdownVm" | "DeleteVm" => {
                     self.log.stopped.insert(vm.to_owned());
@@ -103,17 +124,11 @@ impl Memory {
         for event in state.events_after(self.log.event, usize::MAX) {
             self.log.event = event.seq;
             note!("{} {}: {}", event.kind, event.subject, event.message);
-            let name = event.subject.split_once('/').map_or("", |(_, name)| name);
-            match (event.kind.as_str(), self.wanted.get(name)) {
-                ("vm.failover", Some(run)) => self
-                    .given_up
-                    .push((run.host.clone(), format!("lost {name} to another host"))),
-                ("host.quarantined", _) => self
-                    .given_up
-                    .push((name.to_owned(), "was quarantined".to_owned())),
-                _ => {}
-            }
+            self.check_cause_of(event, state);
         }
+        let specs = state.vms().filter_map(|vm| vm.spec.as_ref());
+        let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));
+        self.log.foreign = foreign.map(|spec| spec.name.clone()).collect();
         if let Some(vm) = self
             .log
             .stopped

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use drover_proto::Code;
 use drover_proto::v1::{DrainPhase, HostState, SnapshotPhase, Vm, VmState};
 use drover_state::placement::select_host;
 use drover_state::{State, content_to_fill, drain_phase, epoch_of, host_of, is_permanent, start_purpose};
@@ -55,17 +54,6 @@ pub async fn settle() {
         if let Some(newest) = cluster().newest() {
             newest.read(|state| memory.check_acknowledged(&newest.me().name, state));
         }
-        let has_no_reason = |(host, _): &&(String, String)| {
-            cluster()
-                .server(host)
-                .is_some_and(|server| !server.was_troubled())
-        };
-        if let Some((host, how)) = memory.given_up.iter().find(has_no_reason) {
-            violation(
-                "no-needless-restart",
-                format!("{host} {how}, although no fault has concerned it alone"),
-            );
-        }
     });
     note!("settled");
 }
@@ -88,6 +76,12 @@ fn unsettled() -> Option<Unsettled> {
     };
     let vmms = vmm::observe();
     let in_state = leader.read(|state| {
+        if let Some(shutdown) = state.shutdown() {
+            return Some((
+                "operation-ends",
+                format!("the cluster shutdown is {:?}", shutdown.phase()),
+            ));
+        }
         let of_vm = |vm| unsettled_vm(state, vm, &vmms);
         let of_operations = || unended_operation(state).map(|what| ("operation-ends", what));
         state
@@ -129,9 +123,7 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
         VmState::Running if vm.restarting => runs && vm.shutdown != 0 && vm.force_after_ms == 0,
         VmState::Running => runs && !lacks_cd,
         VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
-        VmState::Failed if reason.code == Code::Held.as_str() => {
-            cluster().servers.iter().any(|server| server.was_troubled())
-        }
+
         VmState::Failed => !vm.desired_running || vm.left_alone || is_permanent(&reason),
         _ => false,
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{Fault, some_controller, some_server};
+use super::{Fault, power, some_controller, some_server};
 use crate::cluster::cluster;
 use crate::disk::Kind;
 use crate::kernel::random;
@@ -18,15 +18,14 @@ pub(super) async fn crash(fault: Fault) {
     let controller = some_controller();
     let name = controller.name;
     let (_down, what) = match random::below(7) {
-        0 | 1 => (vec![controller.kill()], format!("{name} is killed")),
-        2 | 3 => (vec![controller.power_off()], format!("{name} has no power")),
-        4 | 5 => (vec![controller.terminate()], format!("{name} is stopped")),
+        0 | 1 => (vec![(None, controller.kill())], format!("{name} is killed")),
+        2 | 3 => (
+            vec![power::of_controller(&controller)],
+            format!("{name} has no power"),
+        ),
+        4 | 5 => (vec![(None, controller.terminate())], format!("{name} is stopped")),
         _ => {
-            let all = cluster()
-                .controllers()
-                .iter()
-                .map(|one| one.power_off())
-                .collect();
+            let all = cluster().controllers().iter().map(power::of_controller).collect();
             (all, "no controller has power".to_owned())
         }
     };
@@ -45,7 +44,7 @@ pub(super) async fn crash_in_write(fault: Fault) {
     ]);
     let (victim, (sprung, crashed)) = (controller.clone(), oneshot::channel());
     // If the fault has ended meanwhile, the controller starts again at once.
-    let crash = move || drop(sprung.send(victim.power_off()));
+    let crash = move || drop(sprung.send(power::of_controller(&victim)));
     controller.disk.set_trap(Some((kind, Box::new(crash))));
     match timeout(TRAP_TIME, crashed).await {
         Ok(Ok(_down)) => {
@@ -74,14 +73,28 @@ pub(super) async fn slow_disk(fault: Fault) {
     } else {
         vec![some_controller()]
     };
-    let by = Duration::from_millis(random::one_of([30, 120, 120, 500, 2_000]));
-    slow.iter().for_each(|controller| controller.disk.set_slow(by));
+    let most = Duration::from_millis(random::one_of([120, 120, 350, 700, 1_000, 2_000]));
+    let least = random::one_of([Duration::ZERO, most]);
+    slow.iter()
+        .for_each(|controller| controller.disk.set_slow(Some(least..most)));
     let names: Vec<_> = slow.iter().map(|controller| controller.name).collect();
     fault
-        .last(&format!("syncs of {} take up to {by:?}", names.join(", ")))
+        .last(&format!(
+            "syncs of {} take {least:?} to {most:?}",
+            names.join(", ")
+        ))
         .await;
-    slow.iter()
-        .for_each(|controller| controller.disk.set_slow(Duration::ZERO));
+    slow.iter().for_each(|controller| controller.disk.set_slow(None));
+}
+
+pub(super) async fn hung_disk(mut fault: Fault) {
+    let controller = some_controller();
+    controller.disk.set_hung(true);
+    fault.duration += random::millis(0, 12_000);
+    fault
+        .last(&format!("the disk of {} hangs", controller.name))
+        .await;
+    controller.disk.set_hung(false);
 }
 
 pub(super) async fn full_disk(fault: Fault) {

@@ -1,29 +1,21 @@
 //! Faults of hosts, their VMMs, their storage and their BMCs.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::{Fault, some_server};
 use crate::cluster::cluster;
+use crate::host::Defect;
 use crate::kernel::{lock, net, random};
+use crate::server::Server;
 use crate::timeline::note;
 use crate::{bmc, checks, storage, vmm};
-
-pub(super) async fn power_cut(fault: Fault) {
-    let mut victims = vec![some_server()];
-    if random::chance(15) {
-        victims.extend(cluster().servers.iter().filter(|_| random::chance(70)).cloned());
-    }
-    victims.iter().for_each(|server| server.note_trouble());
-    let _off: Vec<_> = victims.iter().map(|server| server.power_off()).collect();
-    let names: Vec<_> = victims.iter().map(|server| server.name).collect();
-    fault.last(&format!("no power for {}", names.join(", "))).await;
-}
 
 /// The agent may return with a new VMM program, as after an upgrade of its package.
 pub(super) async fn agent_crash(fault: Fault) {
     let server = some_server();
-    server.note_trouble();
+
     lock(&server.host).kill_agent();
     fault.last(&format!("the agent of {} is dead", server.name)).await;
     let is_on = server.is_on();
@@ -41,7 +33,7 @@ pub(super) async fn pause(fault: Fault) {
     let Some(agent) = lock(&server.host).agent().filter(|agent| !agent.is_paused()) else {
         return;
     };
-    server.note_trouble();
+
     if random::chance(50) {
         agent.pause(true);
         fault
@@ -77,42 +69,66 @@ pub(super) async fn copy(mut fault: Fault) {
 }
 
 pub(super) async fn vmm_failure(fault: Fault) {
-    let (victim, what) = match random::below(7) {
+    let (victim, what) = match random::below(5) {
         0 | 1 => (vmm::kill_one(), "is killed"),
         2 | 3 => (vmm::crash_guest(), "has a guest that crashes"),
-        4 => (vmm::power_off_guest(), "has a guest that powers off"),
-        _ => {
-            if let Some(vm) = vmm::hang_one(fault.duration) {
-                fault.last(&format!("a VMM of {vm} hangs")).await;
-            }
-            return;
-        }
+        _ => (vmm::power_off_guest(), "has a guest that powers off"),
     };
     if let Some(vm) = victim {
         fault.begin(&format!("a VMM of {vm} {what}"));
     }
 }
 
-pub(super) async fn storage(fault: Fault) {
-    match random::below(3) {
-        0 => {
-            storage::set_slow(true);
-            fault.last("the pool is slow").await;
-            storage::set_slow(false);
-        }
-        1 => {
-            storage::set_full(true);
-            fault.last("the pool is full").await;
-            storage::set_full(false);
-        }
-        _ => {
-            let server = some_server();
-            server.note_trouble();
-            lock(&server.host).set_disk_full(true);
-            fault.last(&format!("the disk of {} is full", server.name)).await;
-            lock(&server.host).set_disk_full(false);
-        }
+pub(super) async fn hung_vmm(fault: Fault) {
+    if let Some((vm, _hang)) = vmm::hang_one() {
+        fault.last(&format!("a VMM of {vm} hangs")).await;
     }
+}
+
+pub(super) async fn storage(fault: Fault) {
+    let (set, what): (fn(bool), _) = match random::chance(50) {
+        true => (storage::set_slow, "the pool is slow"),
+        false => (storage::set_full, "the pool is full"),
+    };
+    set(true);
+    fault.last(what).await;
+    set(false);
+}
+
+async fn break_part(fault: Fault, servers: &[Arc<Server>], defect: Defect) {
+    let set = |is_present| {
+        servers
+            .iter()
+            .for_each(|server| lock(&server.host).set_defect(defect, is_present))
+    };
+    let names: Vec<_> = servers.iter().map(|server| server.name).collect();
+    set(true);
+    fault.last(&format!("{defect:?} on {}", names.join(", "))).await;
+    set(false);
+}
+
+pub(super) async fn data_folder(fault: Fault) {
+    break_part(
+        fault,
+        &[some_server()],
+        random::one_of([Defect::FullDisk, Defect::HungDisk]),
+    )
+    .await;
+}
+
+/// Mostly one host loses a pool or the guests' uplink, and sometimes all do.
+pub(super) async fn lost_access(fault: Fault) {
+    let servers = if random::chance(15) {
+        cluster().servers.clone()
+    } else {
+        vec![some_server()]
+    };
+    break_part(
+        fault,
+        &servers,
+        random::one_of([Defect::LostPool, Defect::LostUplink]),
+    )
+    .await;
 }
 
 pub(super) async fn late_bmc(mut fault: Fault) {

@@ -1,4 +1,4 @@
-//! Injects faults at random. Each lasts a while and then heals.
+//! Injects faults at random. Most heal after a while; permanent ones last until the cluster has coped with them.
 //!
 //! A run uses only some kinds, and often aims them at the same host and at the leader: rare orders of events come
 //! from a few faults that meet again and again, not from all of them at once.
@@ -6,51 +6,58 @@
 mod controllers;
 mod hosts;
 mod network;
+mod power;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cluster::cluster;
 use crate::controller::Controller;
-use crate::kernel::{self, random};
+use crate::kernel::{self, lock, random};
 use crate::server::Server;
 use crate::timeline;
 
 type Episode = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A kind of fault: its name, its weight, and the fault from its beginning until it has healed.
-type Kind = (&'static str, u64, fn(Fault) -> Episode);
+/// A kind of fault: its name, its weight, how many of 100 are permanent in a run that allows it, and the fault from its
+/// beginning until it has healed.
+type Kind = (&'static str, u64, u64, fn(Fault) -> Episode);
 
+#[rustfmt::skip]
 const KINDS: &[Kind] = &[
-    ("controller crash", 4, |fault| Box::pin(controllers::crash(fault))),
-    ("crash in a write", 3, |fault| {
-        Box::pin(controllers::crash_in_write(fault))
-    }),
-    ("controller pause", 3, |fault| Box::pin(controllers::pause(fault))),
-    ("slow log", 3, |fault| Box::pin(controllers::slow_disk(fault))),
-    ("full log", 1, |fault| Box::pin(controllers::full_disk(fault))),
-    ("clock step", 2, |fault| Box::pin(controllers::clock_step(fault))),
-    ("power cut", 3, |fault| Box::pin(hosts::power_cut(fault))),
-    ("agent crash", 3, |fault| Box::pin(hosts::agent_crash(fault))),
-    ("host pause", 2, |fault| Box::pin(hosts::pause(fault))),
-    ("copied host", 3, |fault| Box::pin(hosts::copy(fault))),
-    ("VMM failure", 3, |fault| Box::pin(hosts::vmm_failure(fault))),
-    ("storage", 2, |fault| Box::pin(hosts::storage(fault))),
-    ("late BMC", 1, |fault| Box::pin(hosts::late_bmc(fault))),
-    ("isolated controller", 4, |fault| {
-        Box::pin(network::isolate_controller(fault))
-    }),
-    ("isolated host", 4, |fault| Box::pin(network::isolate_host(fault))),
-    ("partition", 3, |fault| Box::pin(network::partition(fault))),
-    ("slow host link", 5, |fault| Box::pin(network::slow_host(fault))),
-    ("noise", 2, |fault| Box::pin(network::noise(fault))),
-    ("flap", 2, |fault| Box::pin(network::flap(fault))),
+    ("controller crash", 4, 10, |fault| Box::pin(controllers::crash(fault))),
+    ("crash in a write", 3, 0, |fault| Box::pin(controllers::crash_in_write(fault))),
+    ("controller pause", 3, 5, |fault| Box::pin(controllers::pause(fault))),
+    ("slow log", 3, 0, |fault| Box::pin(controllers::slow_disk(fault))),
+    ("hung log", 2, 30, |fault| Box::pin(controllers::hung_disk(fault))),
+    ("full log", 1, 20, |fault| Box::pin(controllers::full_disk(fault))),
+    ("clock step", 2, 0, |fault| Box::pin(controllers::clock_step(fault))),
+    ("power cut", 3, 25, |fault| Box::pin(power::cut(fault))),
+    ("blackout", 1, 60, |fault| Box::pin(power::blackout(fault))),
+    ("agent crash", 3, 15, |fault| Box::pin(hosts::agent_crash(fault))),
+    ("host pause", 2, 10, |fault| Box::pin(hosts::pause(fault))),
+    ("copied host", 3, 0, |fault| Box::pin(hosts::copy(fault))),
+    ("VMM failure", 2, 0, |fault| Box::pin(hosts::vmm_failure(fault))),
+    ("hung VMM", 1, 40, |fault| Box::pin(hosts::hung_vmm(fault))),
+    ("storage", 2, 0, |fault| Box::pin(hosts::storage(fault))),
+    ("data folder", 2, 70, |fault| Box::pin(hosts::data_folder(fault))),
+    ("lost access", 1, 60, |fault| Box::pin(hosts::lost_access(fault))),
+    ("late BMC", 1, 0, |fault| Box::pin(hosts::late_bmc(fault))),
+    ("isolated controller", 4, 10, |fault| Box::pin(network::isolate_controller(fault))),
+    ("isolated host", 4, 15, |fault| Box::pin(network::isolate_host(fault))),
+    ("partition", 3, 10, |fault| Box::pin(network::partition(fault))),
+    ("slow host link", 5, 0, |fault| Box::pin(network::slow_host(fault))),
+    ("noise", 2, 0, |fault| Box::pin(network::noise(fault))),
+    ("flap", 2, 0, |fault| Box::pin(network::flap(fault))),
 ];
+/// Ends the runs that allow permanent faults.
+const DEATH: Kind = ("dead host", 0, 100, |fault| Box::pin(power::death(fault)));
 
 /// Faults that have begun, and that have healed.
 static BEGUN: AtomicU64 = AtomicU64::new(0);
@@ -61,6 +68,10 @@ struct Fault {
     kind: &'static str,
     /// How long it lasts.
     duration: Duration,
+    /// For a permanent fault: closed at the repair.
+    repair: Option<watch::Receiver<()>>,
+    /// Held until the fault has healed, or has become permanent.
+    changing: Mutex<Option<mpsc::Sender<()>>>,
 }
 
 impl Fault {
@@ -71,6 +82,13 @@ impl Fault {
 
     /// Says what it does, and waits until it heals.
     async fn last(&self, what: &str) {
+        if let Some(mut repair) = self.repair.clone() {
+            self.begin(&format!("{what} for good"));
+            *lock(&self.changing) = None;
+            // Nothing is ever sent.
+            let _ = repair.changed().await;
+            return;
+        }
         self.begin(&format!("{what} for {:.1} s", self.duration.as_secs_f64()));
         sleep(self.duration).await;
     }
@@ -91,7 +109,7 @@ fn duration() -> Duration {
 /// Mostly the same host.
 fn some_server() -> Arc<Server> {
     static FAVOURITE: OnceLock<Arc<Server>> = OnceLock::new();
-    let any = || random::pick(&cluster().servers).expect("there are hosts").clone();
+    let any = || cluster().any_server().clone();
     if random::chance(60) {
         FAVOURITE.get_or_init(any).clone()
     } else {
@@ -107,26 +125,70 @@ fn some_controller() -> Arc<Controller> {
     }
 }
 
-/// Begins faults until `end`, and returns when all have healed.
-pub async fn inject(end: Duration) {
-    let share = random::one_of([12, 20, 30, 60]);
-    let chosen = KINDS.iter().filter(|_| random::chance(share));
-    let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
-    kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
-    let pause_ms = random::one_of([2_000, 4_000, 10_000]);
-    let mut episodes = JoinSet::new();
-    sleep(random::millis(0, pause_ms / 2)).await;
-    while let Some((kind, _, episode)) = random::weighted(&kinds).filter(|_| kernel::now() < end) {
+/// The faults of a run.
+pub struct Faults {
+    allows_permanent: bool,
+    episodes: JoinSet<()>,
+    repair: watch::Sender<()>,
+}
+
+impl Faults {
+    /// No faults yet.
+    pub fn new() -> Self {
+        Self {
+            allows_permanent: random::chance(50),
+            episodes: JoinSet::new(),
+            repair: watch::Sender::new(()),
+        }
+    }
+
+    fn begin(
+        &mut self,
+        (kind, _, permanent, episode): &Kind,
+        may_last: bool,
+        changing: Option<mpsc::Sender<()>>,
+    ) {
+        let is_permanent = self.allows_permanent && may_last && random::chance(*permanent);
         let episode = episode(Fault {
             kind,
             duration: duration(),
+            repair: is_permanent.then(|| self.repair.subscribe()),
+            changing: Mutex::new(changing),
         });
-        episodes.spawn(async move {
+        self.episodes.spawn(async move {
             BEGUN.fetch_add(1, Ordering::Relaxed);
             episode.await;
             HEALED.fetch_add(1, Ordering::Relaxed);
         });
-        sleep(random::millis(0, pause_ms).min(end.saturating_sub(kernel::now()))).await;
     }
-    episodes.join_all().await;
+
+    /// Begins faults until `end`, and returns when only permanent ones are left. Those begin only while `may_last`.
+    pub async fn inject(&mut self, end: Duration, may_last: impl Fn() -> bool) {
+        let share = random::one_of([12, 20, 30, 60]);
+        let chosen = KINDS.iter().filter(|_| random::chance(share));
+        let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
+        kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
+        let pause_ms = random::one_of([2_000, 4_000, 10_000]);
+        let (changing, mut ended) = mpsc::channel(1);
+        sleep(random::millis(0, pause_ms / 2)).await;
+        while let Some(kind) = random::weighted(&kinds).filter(|_| kernel::now() < end) {
+            self.begin(kind, may_last(), Some(changing.clone()));
+            sleep(random::millis(0, pause_ms).min(end.saturating_sub(kernel::now()))).await;
+        }
+        drop(changing);
+        ended.recv().await;
+    }
+
+    /// Lets a host die for good, if the run allows it.
+    pub fn kill_host(&mut self) {
+        if self.allows_permanent {
+            self.begin(&DEATH, true, None);
+        }
+    }
+
+    /// Ends the permanent faults.
+    pub async fn repair(self) {
+        drop(self.repair);
+        self.episodes.join_all().await;
+    }
 }

@@ -6,16 +6,20 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{BEGUN, Fault, HEALED, some_controller, some_server};
+use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::net::{Effect, Impairment, impair};
-use crate::kernel::{MachineId, random};
+use crate::kernel::{self, MachineId, random};
 
 fn hosts() -> Vec<MachineId> {
     cluster().servers.iter().map(|server| server.machine).collect()
 }
 
 fn everybody() -> Vec<MachineId> {
-    [cluster().controller_machines(), hosts(), vec![cluster().admin]].concat()
+    let mut all = [cluster().controller_machines(), hosts(), vec![cluster().admin]].concat();
+    all.sort();
+    all.dedup();
+    all
 }
 
 fn names(machines: &[MachineId]) -> String {
@@ -25,10 +29,6 @@ fn names(machines: &[MachineId]) -> String {
 
 fn both_ways(one: &[MachineId], other: &[MachineId], effect: Effect) -> [Impairment; 2] {
     [impair(one, other, effect), impair(other, one, effect)]
-}
-
-fn trouble_all_hosts() {
-    cluster().servers.iter().for_each(|server| server.note_trouble());
 }
 
 /// Cuts both directions, or only one.
@@ -56,7 +56,7 @@ pub(super) async fn isolate_controller(fault: Fault) {
 
 pub(super) async fn isolate_host(fault: Fault) {
     let server = some_server();
-    server.note_trouble();
+
     let mut others = random::one_of([everybody, everybody, || cluster().controller_machines(), hosts])();
     others.retain(|machine| *machine != server.machine);
     cut(fault, &[server.machine], &others).await;
@@ -67,7 +67,6 @@ pub(super) async fn partition(fault: Fault) {
     let taking_part = everybody().into_iter().filter(|_| random::chance(85));
     let (one, other): (Vec<_>, Vec<_>) = taking_part.partition(|_| random::chance(50));
     if !one.is_empty() && !other.is_empty() {
-        trouble_all_hosts();
         cut(fault, &one, &other).await;
     }
 }
@@ -79,7 +78,7 @@ pub(super) async fn slow_host(mut fault: Fault) {
     } else {
         vec![some_server()]
     };
-    servers.iter().for_each(|server| server.note_trouble());
+
     let slow: Vec<_> = servers.iter().map(|server| server.machine).collect();
     let most = Duration::from_millis(random::one_of([300, 1_500, 2_500, 2_500]));
     let mut paths = Vec::new();
@@ -87,12 +86,12 @@ pub(super) async fn slow_host(mut fault: Fault) {
         paths.extend(both_ways(&slow, &everybody(), Effect::Delay(most)));
         "both ways"
     } else {
-        for (host, other) in slow
-            .iter()
-            .flat_map(|host| everybody().into_iter().map(|other| (*host, other)))
-        {
-            let (from, to) = random::one_of([(host, other), (other, host)]);
-            paths.push(impair(&[from], &[to], Effect::Stall(most)));
+        for host in slow.chunks(1) {
+            let (to, from): (Vec<_>, Vec<_>) = everybody().into_iter().partition(|_| random::chance(50));
+            paths.extend([
+                impair(host, &to, Effect::Stall(most)),
+                impair(&from, host, Effect::Stall(most)),
+            ]);
         }
         "one way on each path"
     };
@@ -112,9 +111,7 @@ pub(super) async fn noise(fault: Fault) {
         true => Effect::Delay(Duration::from_millis(random::one_of([20, 70, 400, 2_000]))),
         false => Effect::Reset(random::one_of([2, 10, 40])),
     };
-    if !matches!(effect, Effect::Delay(most) if most < Duration::from_millis(100)) {
-        trouble_all_hosts();
-    }
+
     let _noise = impair(&among, &among, effect);
     fault.last(&format!("{effect:?} among {}", names(&among))).await;
 }
@@ -128,8 +125,8 @@ pub(super) async fn flap(mut fault: Fault) {
             cluster().leader().map(|(_, term)| term),
         )
     };
-    let before = others();
-    let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1;
+    let (before, began) = (others(), kernel::now());
+    let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1 && checks::was_calm(Duration::from_secs(6));
     let controllers = cluster().controller_machines();
     let mut cuts: Vec<_> = hosts()
         .iter()
@@ -139,10 +136,10 @@ pub(super) async fn flap(mut fault: Fault) {
     fault.last("the controllers reach no host").await;
     while let Some(healed) = random::take(&mut cuts) {
         drop(healed);
-        sleep(random::millis(0, 750)).await;
+        sleep(random::millis(0, 3_750 / hosts().len() as u64)).await;
     }
     sleep(Duration::from_secs(2)).await;
-    if !is_alone || others() != before {
-        trouble_all_hosts();
+    if is_alone && others() == before {
+        checks::check_no_host_given_up(began);
     }
 }

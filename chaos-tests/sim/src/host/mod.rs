@@ -3,9 +3,10 @@
 //! ```text
 //!   process "agent" ── real tasks and data folder ─┬─ processes ──► process "vmms" (crate::vmm)
 //!                                                  ├─ storage ────► its images, the shared pool (crate::storage)
-//!                                                  └─ networks      devices that always work
+//!                                                  └─ networks      devices that carry nothing
 //! ```
 
+mod defects;
 mod disk;
 mod networks;
 mod processes;
@@ -20,7 +21,7 @@ use drover_node_agent::agent::DataFolder;
 use drover_node_agent::host::store::StoreError;
 use drover_node_agent::machine::{Hardware, Machine};
 use drover_node_agent::network::Networks;
-use drover_node_agent::network::config::NetworksConfig;
+use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
 use drover_node_agent::sandbox::SandboxMode;
 use drover_node_agent::{Agent, AgentError, Config};
 use drover_pki::Credentials;
@@ -28,20 +29,20 @@ use drover_proto::v1::HostCapacity;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+pub use self::defects::{Defect, Defects};
 use self::disk::Disk;
 pub use self::disk::ISO;
+pub use self::networks::BRIDGE;
 use self::networks::Devices;
 use self::processes::Vmms;
 use self::storage::Folders;
+use crate::identities::CLUSTER_ID;
 use crate::kernel::{MachineId, ProcessId, net, random};
 use crate::timeline::violation;
 
 /// The port of the Agent service.
 const PORT: u16 = 7002;
-const CAPACITY: HostCapacity = HostCapacity {
-    cpus: 8,
-    memory_mib: 8 << 10,
-};
+const CPUS: u32 = 8;
 /// Pause before an agent starts again, because a killed one still holds the data folder.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -51,6 +52,7 @@ pub struct Host {
     config: Config,
     credentials: Arc<Credentials>,
     disk: Disk,
+    defects: Defects,
     /// The number of the installed VMM's build.
     build: watch::Sender<u64>,
     /// `None` while it is off.
@@ -70,15 +72,15 @@ impl Host {
     pub fn new(
         machine: MachineId,
         name: &str,
-        cluster_id: &str,
+        memory_mib: u64,
         folder: PathBuf,
         controllers: Vec<SocketAddr>,
         credentials: Arc<Credentials>,
     ) -> Self {
-        let pools = crate::storage::mount(folder.parent().expect("it is in the run's folder"), cluster_id);
+        let pools = crate::storage::mount(folder.parent().expect("it is in the run's folder"), CLUSTER_ID);
         let (disk, addr) = (Disk::install(folder), (machine.ip(), PORT).into());
         let config = Config {
-            cluster_id: cluster_id.to_owned(),
+            cluster_id: CLUSTER_ID.to_owned(),
             name: name.to_owned(),
             data_dir: disk.data(),
             listen: addr,
@@ -89,14 +91,17 @@ impl Host {
             firmware_dirs: vec![disk.firmware()],
             vmm: PathBuf::new(),
             tls: credentials.files(),
-            memory_mib: None,
+            memory_mib: Some(memory_mib),
             cpus: None,
             huge_pages: false,
             post_copy: true,
             pools,
             local_pool: None,
             exports: true,
-            networks: NetworksConfig::default(),
+            networks: NetworksConfig {
+                bridges: [(BRIDGE.to_owned(), BridgeConfig::default())].into(),
+                vxlan: None,
+            },
             sandbox: SandboxMode::Off,
             vmm_user: None,
         };
@@ -105,6 +110,7 @@ impl Host {
             config,
             credentials,
             disk,
+            defects: Defects::default(),
             build: watch::Sender::new(1),
             boot: None,
         }
@@ -154,10 +160,10 @@ impl Host {
             build: self.build.subscribe(),
         };
         let (config, credentials, boot_id) = (self.config.clone(), self.credentials.clone(), boot.id.clone());
-        let process = self.machine.start("agent");
+        let (process, defects) = (self.machine.start("agent"), self.defects.clone());
         process.spawn(async move {
             let name = config.name.clone();
-            let why = match start(config, credentials, boot_id, vmms).await {
+            let why = match start(config, credentials, boot_id, vmms, defects).await {
                 Ok(mut agent) => agent.broken().await,
                 Err(error) => error.to_string(),
             };
@@ -184,6 +190,7 @@ impl Host {
             config,
             credentials,
             disk,
+            defects: Defects::default(),
             build: watch::Sender::new(*self.build.borrow()),
             boot: None,
         }
@@ -194,9 +201,26 @@ impl Host {
         self.build.send_modify(|build| *build += 1);
     }
 
-    /// Sets whether the agent's writes fail.
-    pub fn set_disk_full(&mut self, full: bool) {
-        self.disk.set_full(full);
+    /// Breaks or repairs a part.
+    pub fn set_defect(&mut self, defect: Defect, is_present: bool) {
+        self.defects.set(defect, is_present);
+        crate::storage::set_cut_off(self.machine, self.defects.has(Defect::LostPool));
+        self.disk.set_full(self.defects.has(Defect::FullDisk));
+    }
+
+    /// Its broken parts.
+    pub fn defects(&self) -> &Defects {
+        &self.defects
+    }
+
+    /// The id of its boot, while it is on.
+    pub fn boot_id(&self) -> Option<&str> {
+        self.boot.as_ref().map(|boot| boot.id.as_str())
+    }
+
+    /// Its memory for VMs, MiB.
+    pub fn memory_mib(&self) -> u64 {
+        self.config.memory_mib.unwrap_or_default()
     }
 }
 
@@ -206,6 +230,7 @@ async fn start(
     credentials: Arc<Credentials>,
     boot_id: String,
     vmms: Vmms,
+    defects: Defects,
 ) -> Result<Agent, AgentError> {
     let data = loop {
         match DataFolder::open(&config) {
@@ -213,19 +238,25 @@ async fn start(
             opened => break opened?,
         }
     };
-    let devices = Box::new(Devices(config.migration_ip));
+    let devices = Devices {
+        ip: config.migration_ip,
+        defects: defects.clone(),
+    };
     let machine = Machine {
         meter: None,
         hardware: Hardware {
-            capacity: CAPACITY,
+            capacity: HostCapacity {
+                cpus: CPUS,
+                memory_mib: config.memory_mib.unwrap_or_default(),
+            },
             cpu_features: vec!["GenuineIntel".to_owned(), "sse2".to_owned()],
             kvm_caps: Vec::new(),
             boot_id,
         },
         processes: Arc::new(vmms),
-        storage: Arc::new(Folders::new(&config)),
-        networks: Networks::with_devices(&config, devices).await,
-        inspector: Arc::new(Devices(config.migration_ip)),
+        storage: Arc::new(Folders::new(&config, defects)),
+        networks: Networks::with_devices(&config, Box::new(devices.clone())).await,
+        inspector: Arc::new(devices),
     };
     let (agent, service) = Agent::start_on(machine, config, credentials, data)?;
     net::serve(PORT, service);

@@ -1,4 +1,4 @@
-//! A host's network devices: they always work and carry nothing.
+//! A host's network devices: they carry nothing, and only the uplink can fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,21 +11,31 @@ use drover_node_agent::network::{DesiredNetworks, NetworkDevices};
 use drover_proto::ApiError;
 use drover_proto::v1::{HostCheck, PoolStatus, ProbeHostRequest};
 
-/// The network of kind bridge that every host offers.
-const BRIDGE: &str = "lan";
+use super::defects::{Defect, Defects};
 
-/// The devices of the host with this address.
-pub struct Devices(pub IpAddr);
+/// The network of kind bridge that every host offers.
+pub const BRIDGE: &str = "lan";
+
+/// The devices of a host.
+#[derive(Clone)]
+pub struct Devices {
+    pub ip: IpAddr,
+    pub defects: Defects,
+}
 
 #[tonic::async_trait]
 impl NetworkDevices for Devices {
     async fn support(&self, _: bool) -> NetworkSupport {
+        let (networks, networking) = match self.defects.has(Defect::LostUplink) {
+            true => (Vec::new(), format!("{BRIDGE}: the uplink has no carrier")),
+            false => (vec![BRIDGE.to_owned()], "ok".to_owned()),
+        };
         NetworkSupport {
-            networks: vec![BRIDGE.to_owned()],
-            vxlan: Some(self.0),
+            networks,
+            vxlan: Some(self.ip),
             tunnel_mtu: 1450,
             nat: "ok".to_owned(),
-            networking: "ok".to_owned(),
+            networking,
             ..NetworkSupport::default()
         }
     }

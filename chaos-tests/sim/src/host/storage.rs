@@ -1,9 +1,10 @@
 //! A host's view of the storage: the agent's own file operations, after the delays and faults of [`crate::storage`].
 //!
-//! Nothing is polled: the pool is always mounted, and only the agent changes its images.
+//! Nothing is polled: a lost pool is noticed at once, and only the agent changes its images.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -24,10 +25,12 @@ use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::defects::{Defect, Defects};
 use crate::storage::{POOLS, check_space, delay, note_copy, status, writer_generation};
 
 pub struct Folders {
     real: LinuxStorage,
+    defects: Defects,
     pools: BTreeMap<String, PathBuf>,
     images_dir: PathBuf,
     firmware: Vec<String>,
@@ -36,10 +39,11 @@ pub struct Folders {
 }
 
 impl Folders {
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, defects: Defects) -> Self {
         let unwatched = PoolMonitor::start(&config.cluster_id, &BTreeMap::new());
         let folders = Self {
             real: LinuxStorage::start(config, unwatched, Confinement::default()),
+            defects,
             pools: config.pools.clone(),
             images_dir: config.images_dir.clone(),
             firmware: firmware::names(&config.firmware_dirs),
@@ -52,6 +56,23 @@ impl Folders {
 
     fn path(&self, volume: &Volume) -> PathBuf {
         volumes::path(&self.pools[&volume.pool], volume)
+    }
+
+    fn reachable_pools(&self) -> Vec<String> {
+        let pools = POOLS
+            .into_iter()
+            .filter(|pool| self.check_reachable(pool).is_ok());
+        pools.map(str::to_owned).collect()
+    }
+
+    fn check_reachable(&self, pool: &str) -> Result<(), ApiError> {
+        if pool == POOLS[0] && self.defects.has(Defect::LostPool) {
+            return Err(ApiError::new(
+                Code::PoolNotFound,
+                format!("pool {pool} does not answer"),
+            ));
+        }
+        Ok(())
     }
 
     fn scan_images(&self) {
@@ -70,22 +91,41 @@ impl Folders {
 impl Storage for Folders {
     async fn describe(&self, spec: &mut HostSpec, _: Instant) {
         spec.images.clone_from(&self.images.borrow());
-        spec.pools = POOLS.map(str::to_owned).into();
+        spec.pools = self.reachable_pools();
         spec.firmware.clone_from(&self.firmware);
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
         let mut images = self.images.subscribe();
-        // This cannot fail: `self` owns the sender.
-        let _ = images.wait_for(|images| *images != spec.images).await;
+        tokio::select! {
+            _ = images.wait_for(|images| *images != spec.images) => {}
+            () = self.defects.until(|| self.reachable_pools() != spec.pools) => {}
+        }
     }
 
     fn pool_statuses(&self) -> Vec<PoolStatus> {
-        POOLS.map(status).into()
+        let with_problem = |pool| PoolStatus {
+            problem: self
+                .check_reachable(pool)
+                .err()
+                .map(|fault| fault.message)
+                .unwrap_or_default(),
+            unresponsive: self.check_reachable(pool).is_err(),
+            ..status(pool)
+        };
+        POOLS.map(with_problem).into()
     }
 
-    async fn check_pool(&self, _: &str) -> Result<(), ApiError> {
+    async fn before_data_write(&self) -> io::Result<()> {
+        self.defects.until(|| !self.defects.has(Defect::HungDisk)).await;
+        if self.defects.has(Defect::FullDisk) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         Ok(())
+    }
+
+    async fn check_pool(&self, pool: &str) -> Result<(), ApiError> {
+        self.check_reachable(pool)
     }
 
     async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
@@ -99,6 +139,7 @@ impl Storage for Folders {
 
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         delay().await;
+        self.check_reachable(&volume.pool)?;
         if !self.path(volume).exists() {
             check_space(Code::DiskUnusable)?;
         }

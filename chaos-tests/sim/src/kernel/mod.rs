@@ -357,6 +357,14 @@ impl ProcessId {
         kernel().switch_to(killer);
     }
 
+    /// Calls `look` with the clocks of its machine.
+    pub fn enter<R>(self, look: impl FnOnce() -> R) -> R {
+        let previous = kernel().switch_to(Some(self));
+        let result = look();
+        kernel().switch_to(previous);
+        result
+    }
+
     /// Whether it has not been killed.
     pub fn is_alive(self) -> bool {
         kernel().living.contains(&self)

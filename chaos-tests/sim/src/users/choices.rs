@@ -5,9 +5,12 @@ use drover_proto::v1::{
     Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_state::State;
+use drover_state::levels::AUTOSTART;
 
+use crate::cluster::cluster;
 use crate::host::ISO;
-use crate::identities::HOSTS;
+use crate::identities::TEAM_LABEL;
+use crate::kernel::lock;
 use crate::kernel::random::{self, chance, one_of};
 
 /// The state that a user looks at.
@@ -37,7 +40,12 @@ pub fn sometimes<T: Default>(percent: u64, value: T) -> T {
 
 /// The name of a host.
 pub fn host_name() -> String {
-    one_of(HOSTS).to_owned()
+    cluster().any_server().name.to_owned()
+}
+
+/// The label of one of two teams.
+pub fn team_label() -> Vec<String> {
+    vec![one_of([TEAM_LABEL, TEAM_LABEL, "team=b"]).to_owned()]
 }
 
 /// A restart policy, as in messages.
@@ -93,19 +101,26 @@ impl Choices<'_> {
     /// A new VM.
     pub fn new_vm(&self) -> Option<VmSpec> {
         let has_kernel = chance(70);
+        let host_mib = lock(&cluster().any_server().host).memory_mib();
+        // A group matters only with several members.
+        let known_rules = self.spec(|vm| vm.spec.as_ref().is_some_and(|spec| !spec.rules.is_empty()));
         Some(VmSpec {
             name: self.new_vm_name()?,
             vcpus: one_of([1, 1, 2]),
-            memory_mib: one_of([128, 512, 512, 3_072]),
+            memory_mib: one_of([128, 512, 512, host_mib * 3 / 8]),
             kernel: if has_kernel { "probe" } else { "" }.to_owned(),
             boot: if has_kernel { 0 } else { boot_mode() },
             cdrom: sometimes(if has_kernel { 5 } else { 70 }, ISO.to_owned()),
             restart: restart_policy(),
+            autostart: self.0.feature_level() >= AUTOSTART && chance(40),
             host: sometimes(15, host_name()),
             disks: sometimes(70, self.new_disk().into_iter().collect()),
             nics: sometimes(40, self.new_nic().into_iter().collect()),
             cloud_init: chance(10).then(CloudInit::default),
-            rules: sometimes(10, vec![rule()]),
+            rules: known_rules
+                .filter(|_| chance(50))
+                .map_or_else(|| sometimes(10, vec![rule()]), |spec| spec.rules.clone()),
+            labels: sometimes(70, team_label()),
             balloon: sometimes(50, Balloon::On.into()),
             priority: one_of([0, 1, 2, 3]),
             ..VmSpec::default()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use drover_pki::{controller_dns, dial};
+use drover_pki::{Identity, IdentityKind, controller_dns, dial};
 use drover_proto::{ApiError, Code};
 use prost::Message;
 use prost::bytes::Bytes;
@@ -14,7 +14,7 @@ use tonic::transport::Endpoint;
 use tower::Service;
 
 use crate::cluster::cluster;
-use crate::identities::ADMIN;
+use crate::identities::{ADMIN, TEAM_USER};
 use crate::kernel::random;
 use crate::server::Off;
 use crate::timeline::{self, note};
@@ -29,6 +29,8 @@ const PREFIX_BYTES: usize = 5;
 pub struct Request {
     body: Bytes,
     caller: &'static str,
+    /// The id of the team's token, if its user sends the request.
+    token: Option<String>,
     /// Hosts that must stay off until the answer has come.
     _off: Vec<Off>,
 }
@@ -54,6 +56,7 @@ impl Request {
         Self {
             body: body.into(),
             caller: ADMIN,
+            token: None,
             _off: Vec::new(),
         }
     }
@@ -61,6 +64,17 @@ impl Request {
     /// The same, as a controller makes it for somebody without a certificate.
     pub fn by_controller(self) -> Self {
         Self { caller: "c1", ..self }
+    }
+
+    /// The same from the team's user, as a controller forwards it after checking the token. `None` changes nothing.
+    pub fn with_token(self, token: Option<String>) -> Self {
+        match token {
+            Some(_) => Self {
+                token,
+                ..self.by_controller()
+            },
+            None => self,
+        }
     }
 
     /// The same, from somebody who has seen that these hosts are off.
@@ -94,13 +108,26 @@ pub async fn call(method: &str, request: &Request, attempts: u32) -> Result<Byte
 
 async fn attempt(method: &str, request: &Request) -> Result<Bytes, ApiError> {
     let unknown = |why: &dyn ToString| ApiError::new(Code::NoLeader, why.to_string());
-    let addr = random::pick(&cluster().controllers())
+    // Only the leader takes a forwarded call.
+    let leader = cluster().leader().filter(|_| request.token.is_some());
+    let addr = random::pick(&leader.map_or_else(|| cluster().controllers(), |(leader, _)| vec![leader]))
         .ok_or_else(|| unknown(&"no controller"))?
         .addr();
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| unknown(&error))?;
     let credentials = cluster().identities.of(request.caller);
     let mut link = credentials.link(&endpoint, &controller_dns(None), move || dial(addr.to_string()))?;
-    let request = http::Request::post(format!("/drover.v1.Controller/{method}"))
+    let mut post = http::Request::post(format!("/drover.v1.Controller/{method}"));
+    if let Some(token) = &request.token {
+        let user = Identity {
+            kind: IdentityKind::User,
+            name: TEAM_USER.to_owned(),
+            ..credentials.identity().clone()
+        };
+        post = post
+            .header("drover-caller", user.to_string())
+            .header("drover-token", token);
+    }
+    let request = post
         .header("content-type", "application/grpc")
         .body(Body::new(axum::body::Body::from(request.body.clone())))
         .map_err(|error| unknown(&error))?;

@@ -4,11 +4,11 @@ use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, Snaps
 use drover_state::access::{list_tokens, list_users, new_secret};
 use drover_state::{drain_phase, occupies};
 
-use super::choices::{Choices, boot_mode, host_name, name, rule, sometimes};
+use super::choices::{Choices, boot_mode, host_name, name, rule, sometimes, team_label};
 use super::client::Request;
 use crate::bmc;
 use crate::cluster::cluster;
-use crate::host::ISO;
+use crate::host::{BRIDGE, ISO};
 use crate::kernel::random::{self, between, chance, one_of};
 
 /// A command.
@@ -79,6 +79,25 @@ fn cloud_init() -> v1::CloudInitChange {
     }
 }
 
+fn network() -> v1::Network {
+    let number = one_of([0, 0, 1, 2]);
+    if number == 0 {
+        return v1::Network {
+            name: BRIDGE.to_owned(),
+            kind: NetworkKind::Bridge.into(),
+            ..Default::default()
+        };
+    }
+    v1::Network {
+        name: format!("n{number}"),
+        kind: NetworkKind::Vxlan.into(),
+        vni: number,
+        subnet: format!("10.{number}.0.0/24"),
+        nat: chance(40),
+        ..Default::default()
+    }
+}
+
 fn user(of: &Choices<'_>) -> Option<String> {
     random::pick(&list_users(of.0)).map(|user| user.name.clone())
 }
@@ -99,13 +118,14 @@ pub const COMMANDS: &[Command] = &[
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
     command!("ChangeVm", 2, |of| ChangeVmRequest {
         vm: of.vm(|vm| !vm.desired_running || chance(30))?, memory_mib: one_of([0, 0, 256]), host: chance(40).then(|| sometimes(50, host_name())),
-        clear_rules: chance(50), rules: sometimes(20, vec![rule()]), set_labels: sometimes(30, vec!["team=a".to_owned()]),
+        clear_rules: chance(50), rules: sometimes(20, vec![rule()]), set_labels: sometimes(30, team_label()),
     }),
     command!("UpdateVm", 4, |of| let spec = of.spec(|_| true)?;
         let offline = if of.0.vm(&spec.name).is_some_and(occupies) { 3 } else { 40 };
         UpdateVmRequest {
             vm: spec.name.clone(), restart: sometimes(50, other_policy(spec.restart())), priority: one_of([0, 1, 3]),
-            memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, vec!["team=a".to_owned()]),
+            autostart: chance(25).then_some(!spec.autostart),
+            memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, team_label()),
             memory_mib: sometimes(offline, 256), cpu_profile: sometimes(offline, "baseline".to_owned()),
             cmdline: chance(offline).then(|| name("try=", 3)), clear_cloud_init: chance(offline), cloud_init: chance(offline).then(cloud_init),
             boot: if spec.kernel.is_empty() { sometimes(offline, boot_mode()) } else { 0 },
@@ -146,10 +166,7 @@ pub const COMMANDS: &[Command] = &[
     // No simulated host reaches Ceph, so these pools stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
     command!("RemovePool", 1, |_| RemovePoolRequest { name: name("ceph", 2) }),
-    command!("CreateNetwork", 1, |_| let number = one_of([1, 2]);
-        CreateNetworkRequest { network: Some(v1::Network {
-            name: format!("n{number}"), kind: NetworkKind::Vxlan.into(), vni: number, subnet: format!("10.{number}.0.0/24"), nat: chance(40), ..Default::default()
-        }) }),
+    command!("CreateNetwork", 1, |_| CreateNetworkRequest { network: Some(network()) }),
     command!("SetNetwork", 1, |of| SetNetworkRequest { name: of.network()?, dns: Some(v1::TextList { values: vec![name("10.9.9.", 3)] }) }),
     command!("DeleteNetwork", 1, |of| DeleteNetworkRequest { name: of.network()? }),
     Command { method: "ImportImage", weight: 1, make: import_image },
@@ -168,6 +185,12 @@ pub const COMMANDS: &[Command] = &[
     Command { method: "ConfirmHostOff", weight: 4, make: confirm_host_off },
     // The cluster.
     command!("SetPolicy", 1, |_| SetPolicyRequest { policy: Some(v1::Policy { failures_to_tolerate: one_of([0, 1, 2]), enforce: chance(30), balance: chance(50) }) }),
+    command!("UpdateSettings", 2, |_| UpdateSettingsRequest {
+        lease_ms: chance(70).then(|| one_of([3_500, 5_000, 12_000])), start_delay_ms: chance(40).then(|| one_of([0, 3_000])),
+    }),
+    command!("ShutdownCluster", 1, |_| ShutdownClusterRequest { force_after_ms: chance(50).then(|| one_of([1_000, 4_000]))? }),
+    command!("StartCluster", 4, |of| let _shutdown = of.0.shutdown()?;
+        StartClusterRequest {}),
     command!("StepDown", 1, |_| StepDownRequest {}),
     command!("SetAuthority", 1, |_| let ca = &cluster().identities.ca;
         SetAuthorityRequest { authority: Some(v1::Authority { certificate: ca.cert_pem().to_owned(), key: ca.key_pem(), ..Default::default() }) }),

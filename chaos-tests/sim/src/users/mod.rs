@@ -4,8 +4,10 @@ mod choices;
 mod client;
 mod commands;
 mod procedures;
+mod shutdown;
+mod teams;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::RwLock;
@@ -14,6 +16,7 @@ use tokio::time::sleep;
 
 use self::choices::Choices;
 use self::commands::{COMMANDS, Command};
+pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
@@ -25,6 +28,13 @@ const ATTEMPTS: u32 = 2;
 
 /// Users hold it for a command. The administrator holds it while new controllers wait for the backup.
 static OPEN: RwLock<()> = RwLock::const_new(());
+
+static HAS_FINISHED_PROCEDURES: AtomicBool = AtomicBool::new(false);
+
+/// Whether the administrator will not change or restore the controllers any more.
+pub fn has_finished_procedures() -> bool {
+    HAS_FINISHED_PROCEDURES.load(Ordering::Relaxed)
+}
 
 /// The methods of the service `Controller` that the workload calls.
 pub fn methods() -> impl Iterator<Item = &'static str> {
@@ -46,6 +56,11 @@ async fn send(command: &Command) {
     let Some(request) = cluster().look(|state| (command.make)(&Choices(state), id.clone())) else {
         return;
     };
+    let token = cluster().look(teams::token).filter(|_| random::chance(35));
+    let request = request.with_token(token);
+    if command.method == "StepDown" {
+        checks::expect_election();
+    }
     let accepted = client::call(command.method, &request, ATTEMPTS).await.is_ok();
     if accepted && command.keeps_id() {
         checks::note_acknowledged(id, command.method);
@@ -69,6 +84,9 @@ pub async fn populate() {
             send(command.expect("the table has it")).await;
         }
     }
+    if random::chance(25) {
+        teams::create_user().await;
+    }
 }
 
 /// Sends commands until `end`, and returns when the administrator has finished. Like faults, a run uses only some kinds
@@ -90,6 +108,7 @@ pub async fn work(end: Duration) {
         users.spawn(keep_sending(vec![(1, *command)], 800, end));
     }
     procedures::administer(end).await;
+    HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);
     users.join_all().await;
 }
 

@@ -129,6 +129,7 @@ fn has_entries(controller: &Controller) -> bool {
 }
 
 async fn admit(new: &Controller, replaces: &str) {
+    new.set_joining(true);
     let request = |request_id| {
         Request::new(v1::AddControllerRequest {
             request_id,
@@ -141,6 +142,7 @@ async fn admit(new: &Controller, replaces: &str) {
     // The repetition of a request that has succeeded is refused once the controller is a member.
     insist("AddController", request, || has_entries(new).then_some(true)).await;
     await_members().await;
+    new.set_joining(false);
 }
 
 /// A controller loses its disk.
@@ -186,6 +188,10 @@ async fn add_and_remove() {
 
 async fn relocate() {
     let (moved, ip) = (cluster().any_controller(), Ipv4Addr::new(10, 0, 0, 9));
+    if moved.shares_machine {
+        return;
+    }
+    moved.set_joining(true);
     note!("admin: moves {} to {ip}", moved.name);
     let down = moved.power_off();
     moved.move_to(ip);
@@ -201,6 +207,7 @@ async fn relocate() {
     };
     insist("MoveController", request, || None).await;
     await_members().await;
+    moved.set_joining(false);
 }
 
 async fn take_backup() -> Vec<u8> {
@@ -222,6 +229,9 @@ async fn restore(backup: &[u8]) {
     timeline::fault("lost controllers", "all controllers are lost");
     checks::note_loss_of_controllers();
     let mut lost = start_new_controllers();
+    // A new controller has taken the place of one that shared its machine.
+    lost.extract_if(.., |(_, down)| down.controller().shares_machine)
+        .for_each(|(_, down)| scrap(down));
     // A controller that restarts before it has an entry cannot know that it has forgotten nothing, and waits to be admitted.
     let end = kernel::now() + STEP_TIMEOUT;
     let has_formed = || {
@@ -266,6 +276,7 @@ async fn restore(backup: &[u8]) {
         sleep(random::millis(2_000, 8_000)).await;
         returned.iter().for_each(|old| scrap(old.power_off()));
     }
+    checks::note_restored();
 }
 
 /// Puts empty controllers in the place of the present ones, and returns those.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use drover_proto::v1::Reason;
 
@@ -22,6 +23,8 @@ pub struct Ending {
     pub guest: u64,
     /// Why it has ended.
     pub cause: Cause,
+    /// For how long its VMM had hung, if it did.
+    pub hung_for: Option<Duration>,
 }
 
 /// Why a guest has ended.

@@ -3,13 +3,14 @@
 //! Every input goes through [`Instance::change`], which first catches up with the time that has passed. So a VM that
 //! just runs needs one timer, for the end of its lease.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use drover_migration::run_permission::RunPermission;
 use drover_migration::snapshot_stage::Snapshots;
-use drover_proto::v1::{GrantRequest, Reason, VmmBuild, VmmInfo};
+use drover_proto::v1::{GrantRequest, Reason, VmmBuild, VmmInfo, VmmState};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::Config;
 use tokio::sync::{Notify, watch};
@@ -38,8 +39,10 @@ pub struct Core {
     counted_ns: u64,
     /// When the main task wakes next, likewise.
     timer_ns: u64,
-    /// Until when it does nothing, by the simulator's clock.
-    hangs_until: Duration,
+    /// When its process has started, by the simulator's clock.
+    started_at: Duration,
+    /// See [`Observed::hangs`].
+    hangs: Vec<Range<Duration>>,
     reason: Option<ApiError>,
     /// `None` if the VM could not be built, or was not received yet.
     pub guest: Option<Guest>,
@@ -59,6 +62,7 @@ pub struct Instance {
     exit_status: watch::Sender<Option<&'static str>>,
     /// Wakes the main task before its timer.
     wake: Notify,
+    is_hung: watch::Sender<bool>,
 }
 
 /// Ends the VMM when its main task is dropped with the process.
@@ -84,6 +88,7 @@ impl Instance {
             info: watch::Sender::new(VmmInfo::default()),
             exit_status: watch::Sender::new(None),
             wake: Notify::new(),
+            is_hung: watch::Sender::new(false),
         });
         living().push(instance.clone());
         instance.change(|_| ());
@@ -178,20 +183,31 @@ impl Instance {
         self.exit_status.send_replace(Some(status));
     }
 
-    /// Lets it do nothing for a while.
-    pub fn hang(&self, duration: Duration) {
-        let mut core = self.core();
-        core.hangs_until = core.hangs_until.max(kernel::now() + duration);
+    /// Begins or ends a period in which it does nothing.
+    pub fn set_hung(&self, is_hung: bool) {
+        let hangs = &mut self.core().hangs;
+        if is_hung {
+            hangs.push(kernel::now()..Duration::MAX);
+        } else if let Some(hang) = hangs.last_mut() {
+            hang.end = kernel::now();
+        }
+        self.is_hung.send_replace(is_hung);
+    }
+
+    /// Whether it hangs now.
+    pub fn is_hung(&self) -> bool {
+        *self.is_hung.borrow()
     }
 
     /// Waits while it hangs. Every task calls it after it has waited for something.
     pub async fn responsive(&self) {
-        loop {
-            let left = self.core().hangs_until.saturating_sub(kernel::now());
-            if left.is_zero() {
-                return;
-            }
+        let left = self.core().started_at.saturating_sub(kernel::now());
+        if !left.is_zero() {
             sleep(left).await;
+        }
+        if self.is_hung() {
+            // This cannot fail: `self` owns the sender.
+            let _ = self.is_hung.subscribe().wait_for(|is_hung| !is_hung).await;
         }
     }
 
@@ -237,6 +253,8 @@ impl Instance {
             epoch: core.config.epoch,
             guest,
             runs,
+            is_frozen: core.has_run && core.permission.state(core.machine.boottime_ns()) == VmmState::Frozen,
+            hangs: core.hangs.clone(),
             writes: if runs { core.devices.written() } else { Vec::new() },
             has_stale_disk: core.has_stale_disk,
             without_lease: core.permission.without_lease(),
@@ -281,7 +299,8 @@ impl Core {
             counted_ns: 0,
             timer_ns: 0,
             // Calls wait until it has started.
-            hangs_until: kernel::now() + random::millis(5, 150),
+            started_at: kernel::now() + random::millis(5, 150),
+            hangs: Vec::new(),
             reason: None,
             guest: None,
             has_stale_disk: false,
@@ -367,6 +386,9 @@ impl Core {
             self.resume();
         }
         let leased = self.is_leased();
+        if self.running && !leased {
+            note_change();
+        }
         self.running = leased && !self.snapshots.is_paused();
         if !leased && !self.permission.is_handed_over() {
             self.devices.release();
@@ -448,6 +470,11 @@ impl Core {
             vm: self.config.vm.clone(),
             guest: guest.id,
             cause,
+            hung_for: self
+                .hangs
+                .last()
+                .filter(|hang| hang.contains(&kernel::now()))
+                .map(|hang| kernel::now() - hang.start),
         };
         fates::drop_copy(self.number, ending);
     }

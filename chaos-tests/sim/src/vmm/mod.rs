@@ -23,6 +23,7 @@ mod snapshots;
 mod source;
 mod target;
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -102,6 +103,10 @@ pub struct Observed {
     pub guest: u64,
     /// Whether the vCPUs execute now.
     pub runs: bool,
+    /// Whether its guest is paused because the lease has ended.
+    pub is_frozen: bool,
+    /// The periods in which it has hung, by true time.
+    pub hangs: Vec<Range<Duration>>,
     /// The contents and exports that it writes to; empty unless it runs.
     pub writes: Vec<String>,
     /// Whether its guest has continued on a disk that another guest has written to since it last ran.
@@ -119,7 +124,7 @@ pub fn observe() -> Vec<Observed> {
     living().iter().map(|instance| instance.observe()).collect()
 }
 
-/// Rises whenever a VMM may have begun to run, has opened a disk or no longer needs a lease; but not when a paused
+/// Rises whenever a VMM may have begun to run or frozen, has opened a disk or no longer needs a lease; but not when a paused
 /// machine continues.
 pub fn changes() -> u64 {
     CHANGES.load(Ordering::Relaxed)
@@ -159,6 +164,20 @@ pub fn power_off_guest() -> Option<String> {
 
 /// Lets a VMM hang: it answers no call, keeps its locks, and its migration stands still. Its vCPUs have timers of their
 /// own, so they run on until the lease ends.
-pub fn hang_one(duration: Duration) -> Option<String> {
-    strike(|_| true, |victim| victim.hang(duration))
+pub fn hang_one() -> Option<(String, Hang)> {
+    let victim = random::pick(&living())
+        .filter(|victim| !victim.is_hung())
+        .cloned()?;
+    victim.set_hung(true);
+    let vm = victim.core().config.vm.clone();
+    Some((vm, Hang(victim)))
+}
+
+/// Keeps a VMM hanging until it is dropped.
+pub struct Hang(Arc<Instance>);
+
+impl Drop for Hang {
+    fn drop(&mut self) {
+        self.0.set_hung(false);
+    }
 }

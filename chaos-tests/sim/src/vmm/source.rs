@@ -244,6 +244,7 @@ impl Driver<'_> {
     /// Pauses the guest, flushes its disks and unlocks them.
     async fn pause(&mut self) -> Result<Event, ApiError> {
         let must_flush = self.instance.change(|core| {
+            storage::check_flush(core.machine, &core.devices.written())?;
             let handed_over = core.permission.hand_over();
             handed_over.map(|()| !core.devices.written().is_empty())
         })?;

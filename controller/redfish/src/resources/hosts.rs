@@ -22,11 +22,13 @@ pub(super) async fn system(call: &Call<'_>, name: &str) -> Result<Resource, Faul
     let host = find(call, name).await?;
     let vms: Vec<_> = vms::uris(call, Some(name)).await?.into_iter().map(link).collect();
     let is_up = host.state() == HostState::Up;
+    let has_problem = host.problem.is_some() || host.outage.is_some();
+    let health = if has_problem { "Warning" } else { "OK" };
     let (word, state, health) = match (is_up, host.quarantined_ms != 0, host.cordon.is_some()) {
         (false, ..) => ("down", "UnavailableOffline", "Critical"),
         (true, true, _) => ("quarantined", "Quiesced", "Warning"),
-        (true, false, true) => ("cordoned", "Quiesced", "OK"),
-        (true, false, false) => ("up", "Enabled", "OK"),
+        (true, false, true) => ("cordoned", "Quiesced", health),
+        (true, false, false) => ("up", "Enabled", health),
     };
     let capacity = host.spec.and_then(|spec| spec.capacity).unwrap_or_default();
     let uri = host_uri(name);

@@ -57,6 +57,14 @@ fn is_uncertain(vm: &Vm) -> bool {
 pub(super) fn status_of(vm: &Vm) -> Value {
     let (state, health) = match vm.state() {
         _ if is_uncertain(vm) => ("UnavailableOffline", "Critical"),
+        VmState::Running
+            if vm
+                .reason
+                .as_ref()
+                .is_some_and(|why| drover_views::impairs_guest(&why.code)) =>
+        {
+            ("Enabled", "Critical")
+        }
         VmState::Running | VmState::Stopping => ("Enabled", "OK"),
         VmState::Starting => ("Starting", "OK"),
         VmState::Pending => ("Starting", if vm.reason.is_some() { "Warning" } else { "OK" }),

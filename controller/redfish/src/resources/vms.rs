@@ -1,6 +1,6 @@
 //! VMs as virtual systems, and the collection of all systems.
 
-use drover_proto::v1::{GetVmRequest, ListHostsRequest, ListVmsRequest, Role, Vm, VmSpec};
+use drover_proto::v1::{GetVmRequest, ListHostsRequest, ListVmsRequest, RestartPolicy, Role, Vm, VmSpec};
 use drover_state::{Revised, host_of, occupies};
 use drover_views::vm_state_word;
 use serde_json::{Value, json};
@@ -91,13 +91,14 @@ pub(super) fn system(call: &Call<'_>, Found { vm, spec }: &Found) -> Result<Reso
     let uri = vm_uri(&spec.name);
     let host = occupies(vm).then(|| host_of(vm));
     let uuid = Some(&spec.uuid).filter(|uuid| !uuid.is_empty());
+    let starts_again = spec.autostart || spec.restart() == RestartPolicy::OnFailure;
     let mut properties = json!({
         "SystemType": "Virtual",
         "Manufacturer": VENDOR,
         "Model": "Virtual machine",
         "UUID": uuid,
         "PowerState": power::state(vm)?,
-        "PowerRestorePolicy": "LastState",
+        "PowerRestorePolicy": if starts_again { "LastState" } else { "AlwaysOff" },
         "Status": power::status_of(vm),
         "ProcessorSummary": {"Count": 1, "CoreCount": spec.vcpus, "LogicalProcessorCount": spec.vcpus},
         "MemorySummary": memory_summary(spec.memory_mib),

@@ -11,19 +11,20 @@ use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
     AbortMigrationRequest, AbortMigrationResponse, AdvanceMigration, BeginRestoreRequest,
     BeginRestoreResponse, CheckHostRequest, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest,
-    DrainPhase, FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostChecks, HostDesired,
-    HostState, HostUp, Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse,
-    RenewCertificateRequest, RenewCertificateResponse, ReportMigrationRequest, ReportMigrationResponse,
-    ReportSnapshotRequest, ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest,
-    ReportVolumeResponse, VmState, WatchDesiredRequest,
+    FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostChecks, HostDesired, HostState, HostUp,
+    Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, ReleaseControllerRequest,
+    ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportMigrationRequest,
+    ReportMigrationResponse, ReportSnapshotRequest, ReportSnapshotResponse, ReportVmRequest,
+    ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS};
+use drover_state::levels::{DEPARTURES, FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS};
 use drover_state::{HostView, State};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
+use super::leave::{leave_host, release_controller};
 use super::lineage::check_call;
 use super::registration::register_host;
 use super::sanitize;
@@ -147,6 +148,19 @@ impl Fleet for Api {
             .await
     }
 
+    async fn release_controller(
+        &self,
+        request: Request<ReleaseControllerRequest>,
+    ) -> Answer<ReleaseControllerResponse> {
+        self.agent_call(
+            paths::RELEASE_CONTROLLER,
+            request,
+            Duration::ZERO,
+            release_controller,
+        )
+        .await
+    }
+
     async fn check_own_host(&self, request: Request<CheckHostRequest>) -> Answer<HostChecks> {
         self.agent_call(
             paths::CHECK_OWN_HOST,
@@ -174,49 +188,17 @@ impl Fleet for Api {
     }
 }
 
-/// A host requests its own drain and polls its progress.
-async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, ApiError> {
-    call.caller.check_speaks_for(&request.name)?;
-    call.linearize().await?;
-    let asked_before = call.api.consensus.read(|state| {
-        let host = state.host(&request.name)?;
-        let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
-        let is_done = match drain.phase() {
-            // A drain that a user has started continues, with this deadline.
-            DrainPhase::Moving => {
-                let now_ms = call.api.consensus.now_ms(state);
-                let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
-                drain.on_stuck() == request.on_stuck() && (request.within_ms == 0 || ends_in_time)
-            }
-            DrainPhase::Empty => drain.boot_id == spec.boot_id,
-            // After a short outage the host may request the drain again.
-            DrainPhase::Failed => {
-                let was_lost = drain
-                    .reason
-                    .as_ref()
-                    .is_some_and(|why| why.code == Code::HostDown.as_str());
-                drain.requested_by == call.caller.audit_name() && drain.boot_id == spec.boot_id && !was_lost
-            }
-            _ => false,
-        };
-        is_done.then(|| host.clone())
-    });
-    if let Some(host) = asked_before {
-        return Ok(host);
-    }
-    let request_id = std::mem::take(&mut request.request_id);
-    call.change(&request_id, Kind::DrainHost(request)).await
-}
-
 /// Renews a host's lease. `leases` explains the order of the steps.
-async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, ApiError> {
+async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<HeartbeatResponse, ApiError> {
     let host = request.host.as_str();
     call.caller.check_speaks_for(host)?;
     known_host(&call, host)?;
     // Check the identity first: another machine must not renew the host's lease.
     let is_known = |state: &State| is_known_as(state, host, &request.boot_id, &request.installation);
     call.api.consensus.read(is_known)?;
-    call.api.memory.leases.note(call.term, host, Instant::now());
+    sanitize::sanitize(request.problem.as_mut());
+    call.api.memory.host_problems.note(host, request.problem.take());
+    let lease_ms_max = note_contact(&call, host);
     call.api.memory.leases.note_pools(call.term, host, &request.pools);
     call.linearize_together().await?;
     may_answer(&call, host)?;
@@ -269,7 +251,7 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
         Ok(HeartbeatResponse {
             revocations: outdated.map(|_| state.revocations().of_daemons()),
             controllers: controllers.clone(),
-            lease_ms: state.settings().lease_ms,
+            lease_ms: state.settings().lease_ms.min(lease_ms_max),
             grants: view.grants(),
             revision: view.revision(),
             base_revision: view.base_revision(),
@@ -279,6 +261,13 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
             feature_level: state.feature_level(),
         })
     })
+}
+
+/// Notes that the host was heard now. Returns the longest lease that the answer may grant, ms.
+fn note_contact(call: &Call, host: &str) -> u64 {
+    let lease_ms = call.api.consensus.read(|state| state.settings().lease_ms);
+    call.api.memory.leases.note(call.term, host, Instant::now());
+    lease_ms
 }
 
 /// A host gets no grants while it is being declared down.
@@ -316,6 +305,11 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     {
         // Older controllers do not know this code and would store something else.
         Code::DiskUnusable.as_str().clone_into(&mut why.code);
+    }
+    request.host_left &= call.api.consensus.read(State::feature_level) >= DEPARTURES;
+    if request.unresponsive.is_some() {
+        let current = call.propose("", Kind::ReportVm(request)).await?.current;
+        return Ok(ReportVmResponse { current });
     }
     let freezes = &call.api.memory.freezes;
     // Only the leader uses this number, so it does not go into the log.
@@ -416,10 +410,7 @@ async fn commit_handover(
 ) -> Result<CommitHandoverResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
     // The response contains a lease, so the call also renews it.
-    call.api
-        .memory
-        .leases
-        .note(call.term, &request.host, Instant::now());
+    let lease_ms_max = note_contact(&call, &request.host);
     reach("controller.before_commit_propose").await;
     let (vm, epoch) = (request.vm.clone(), request.epoch);
     let host = request.host.clone();
@@ -439,7 +430,7 @@ async fn commit_handover(
     let lease_ms = call.api.consensus.read(|state| {
         let grants = drover_state::grants(state, &host);
         if grants.iter().any(|grant| grant.vm == vm && grant.epoch == epoch) {
-            state.settings().lease_ms
+            state.settings().lease_ms.min(lease_ms_max)
         } else {
             0
         }

@@ -5,6 +5,7 @@
 //! | `fleet` | its methods |
 //! | `registration` | registers hosts |
 //! | `watch` | the long poll for the desired state |
+//! | `leave` | hosts that are shutting down |
 //! | `pacing` | bounds the work for many agents |
 //! | `lineage` | refuses agents of another or a later cluster |
 //! | `identity` | checks which agent may act for a host |
@@ -12,6 +13,7 @@
 
 pub(super) mod fleet;
 pub(super) mod identity;
+mod leave;
 pub(super) mod lineage;
 pub(super) mod pacing;
 pub(super) mod registration;

@@ -7,20 +7,18 @@
 //! ```
 //!
 //! The controller that answers checks this in its own state. So the leader refuses a revoked token at once, whichever
-//! controller has forwarded the call.
-
-use std::borrow::Cow;
+//! controller has forwarded the call. The rules are in [`drover_state::access`], where `apply` checks each command again.
 
 use drover_pki::IdentityKind;
 use drover_proto::rpc::Who;
-use drover_proto::v1::{Role, RoleBinding};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Authorization, Role};
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::access::{Permissions, recheck_token};
-use drover_views::role_word;
+use drover_state::access::{Permissions, Principal, Scoped, permissions_of};
+use drover_state::levels::CHECKED_CALLERS;
 
 use super::caller::Caller;
-use super::scope::{Scope, Scoped};
 use crate::api::calls::on_leader::Call;
 use crate::api::{Api, Shared};
 
@@ -38,8 +36,22 @@ impl Shared {
     /// `denied`: its certificate is revoked.
     pub(crate) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
         self.check_fresh_for(caller)?;
-        self.consensus
-            .read(|state| permissions_of(state, caller, self.consensus.now_ms(state)))
+        self.consensus.read(|state| self.permissions_in(state, caller))
+    }
+
+    fn permissions_in(&self, state: &State, caller: &Caller) -> Result<Permissions, ApiError> {
+        let (token, certificate) = (caller.token.as_deref(), caller.certificate.as_deref());
+        permissions_of(
+            state,
+            &caller.audit_name(),
+            token,
+            certificate,
+            self.consensus.now_ms(state),
+        )
+    }
+
+    fn sso_labels(&self) -> &[String] {
+        self.sso_labels.get().map_or(&[], Vec::as_slice)
     }
 
     /// An outdated state may lack the revocation of a token. Certificates still work, to diagnose a cluster without a quorum.
@@ -58,9 +70,14 @@ impl Shared {
         tracing::debug!(rpc = R::METHOD.name, "checking access");
         self.check_fresh_for(caller)?;
         let permissions = self.consensus.read(|state| {
-            let permissions = permissions_of(state, caller, self.consensus.now_ms(state))?;
-            check::<R>(state, caller, &permissions, request)?;
-            Ok::<_, ApiError>(permissions)
+            let principal = Principal {
+                name: &caller.audit_name(),
+                permissions: self.permissions_in(state, caller)?,
+                sso_labels: self.sso_labels(),
+                now_ms: self.consensus.now_ms(state),
+            };
+            check::<R>(state, caller.identity.kind, &principal, request)?;
+            Ok::<_, ApiError>(principal.permissions)
         });
         // The audit log has only what was proposed.
         if let Err(fault) = &permissions
@@ -76,6 +93,11 @@ impl Shared {
 }
 
 impl Api {
+    /// Sets the VM labels that the roles of single sign-on groups name.
+    pub(crate) fn set_sso_labels(&self, labels: impl Iterator<Item = String>) {
+        self.shared.sso_labels.get_or_init(|| labels.collect());
+    }
+
     /// See [`Shared::permissions`].
     pub(crate) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
         self.shared.permissions(caller)
@@ -90,109 +112,68 @@ impl Call {
             permissions: self.api.permissions(&self.caller)?,
         })
     }
+
+    /// The access that `apply` checks for a command of this call, once all controllers can.
+    pub(crate) fn authorization(&self, kind: &Kind) -> Option<Authorization> {
+        let (method, role) = self.needs?;
+        let sso_labels = match kind {
+            Kind::RestoreVm(_) => self.api.sso_labels(),
+            _ => &[],
+        };
+        (self.api.consensus.read(State::feature_level) >= CHECKED_CALLERS).then(|| Authorization {
+            method: method.to_owned(),
+            role: role.into(),
+            certificate: self.caller.certificate.as_deref().cloned(),
+            sso_labels: sso_labels.to_vec(),
+        })
+    }
 }
 
-fn permissions_of(state: &State, caller: &Caller, now_ms: u64) -> Result<Permissions, ApiError> {
-    let Some(id) = &caller.token else {
-        if let Some(certificate) = &caller.certificate {
-            state.revocations().check(certificate)?;
-        }
-        return Ok(Permissions::of_certificate());
-    };
-    let owner = recheck_token(state, id, now_ms)?;
-    if caller.identity.kind != IdentityKind::User || owner.user.name != caller.identity.name {
-        let message = format!("token {id} is not one of {}", caller.identity);
-        return Err(ApiError::new(Code::Unauthenticated, message));
+/// The least role for a request: unspecified if every user may make it, `None` if only controllers may.
+pub(crate) fn role_for<R: Scoped>(request: &R::Request) -> Option<Role> {
+    match R::METHOD.who {
+        Who::Anybody => Some(Role::Unspecified),
+        Who::Role(role) => Some(role.max(R::needs(request))),
+        Who::Controllers => None,
     }
-    Ok(owner.permissions())
 }
 
 fn check<R: Scoped>(
     state: &State,
-    caller: &Caller,
-    permissions: &Permissions,
+    kind: IdentityKind,
+    principal: &Principal<'_>,
     request: &R::Request,
 ) -> Result<(), ApiError> {
     let method = R::METHOD.name;
-    let least = match R::METHOD.who {
-        Who::Anybody => return Ok(()),
-        Who::Controllers if caller.identity.kind == IdentityKind::Controller => return Ok(()),
-        Who::Controllers => {
+    match role_for::<R>(request) {
+        Some(Role::Unspecified) => Ok(()),
+        Some(least) => principal.check(state, method, least, || R::scope(request, state)),
+        None if kind == IdentityKind::Controller => Ok(()),
+        None => {
             let message = format!("{method} is for controllers; log in at the web console or use a token");
-            return Err(ApiError::new(Code::Denied, message));
-        }
-        Who::Role(role) => role.max(R::needs(request)),
-    };
-    if permissions.may(least, None) {
-        return Ok(());
-    }
-    let denied = |for_what: &str| {
-        let message = format!(
-            "{method} needs the role {}{for_what}; {} has {}",
-            role_word(least),
-            caller.audit_name(),
-            in_words(&permissions.roles())
-        );
-        Err(ApiError::new(Code::Denied, message))
-    };
-    match R::scope(request, state) {
-        Scope::Cluster => denied(" for the whole cluster"),
-        Scope::Visible if permissions.may_for_some_vms(least) => Ok(()),
-        Scope::Visible => denied(""),
-        Scope::Vms(targets) => {
-            for target in targets {
-                let may = |role| {
-                    let mut vms = target.vms.iter();
-                    let has_role = |labels: &Cow<'_, [String]>| permissions.may(role, Some(&**labels));
-                    if target.needs_all {
-                        vms.all(has_role)
-                    } else {
-                        vms.any(has_role)
-                    }
-                };
-                if !may(if target.needs_all { least } else { Role::Viewer }) {
-                    return Err(target.refusal);
-                }
-                if !may(least) {
-                    return denied(" for this VM");
-                }
-            }
-            Ok(())
+            Err(ApiError::new(Code::Denied, message))
         }
     }
-}
-
-/// `viewer, operator of VMs with team=web`
-fn in_words(roles: &[RoleBinding]) -> String {
-    let one = |binding: &RoleBinding| match binding.vms.as_str() {
-        "" => role_word(binding.role()).to_owned(),
-        label => format!("{} of VMs with {label}", role_word(binding.role())),
-    };
-    if roles.is_empty() {
-        return "no role".to_owned();
-    }
-    roles.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
 mod tests {
-    use drover_pki::Identity;
     use drover_proto::rpc;
-    use drover_proto::v1::command::Kind;
     use drover_proto::v1::{
-        CreateVm, CreateVmRequest, GetVmRequest, ListHostsRequest, ListVmsRequest, LogInRequest,
+        CreateVm, CreateVmRequest, GetVmRequest, ListHostsRequest, ListVmsRequest, LogInRequest, RoleBinding,
         StartVmRequest, UpdateVmRequest, VmSpec,
     };
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
-    fn caller(kind: IdentityKind) -> Caller {
-        Caller::new(Identity {
-            cluster: "dev".into(),
-            kind,
-            name: "ada".into(),
-        })
+    fn ada(roles: &[RoleBinding]) -> Principal<'static> {
+        Principal {
+            name: "user/ada",
+            permissions: Permissions::new(roles, &[]),
+            sso_labels: &[],
+            now_ms: 0,
+        }
     }
 
     fn role(role: Role, vms: &str) -> RoleBinding {
@@ -223,9 +204,7 @@ mod tests {
     }
 
     fn ask<R: Scoped>(roles: &[RoleBinding], request: &R::Request) -> Result<(), Code> {
-        let (state, caller) = (state(), caller(IdentityKind::User));
-        let permissions = Permissions::new(roles, &[]);
-        check::<R>(&state, &caller, &permissions, request).map_err(|fault| fault.code)
+        check::<R>(&state(), IdentityKind::User, &ada(roles), request).map_err(|fault| fault.code)
     }
 
     #[test]
@@ -350,16 +329,17 @@ mod tests {
         let everything = [role(Role::Admin, "")];
         let request = LogInRequest::default();
         assert_eq!(ask::<rpc::LogIn>(&everything, &request), Err(Code::Denied));
-        let controller = caller(IdentityKind::Controller);
-        let all = Permissions::of_certificate();
-        assert_eq!(check::<rpc::LogIn>(&state(), &controller, &all, &request), Ok(()));
+        assert_eq!(
+            check::<rpc::LogIn>(&state(), IdentityKind::Controller, &ada(&everything), &request),
+            Ok(())
+        );
     }
 
     #[test]
     fn a_refusal_says_what_is_needed_and_what_is_there() {
         let request = ListHostsRequest::default();
-        let permissions = Permissions::new(&[role(Role::Operator, "team=web")], &[]);
-        let refused = check::<rpc::ListHosts>(&state(), &caller(IdentityKind::User), &permissions, &request);
+        let caller = ada(&[role(Role::Operator, "team=web")]);
+        let refused = check::<rpc::ListHosts>(&state(), IdentityKind::User, &caller, &request);
         assert_eq!(
             refused.unwrap_err().message,
             "ListHosts needs the role viewer for the whole cluster; user/ada has operator of VMs with team=web"

@@ -4,8 +4,6 @@
 //! | --- | --- |
 //! | `caller` | identifies callers |
 //! | `access` | who may call what |
-//! | `scope` | the VMs that a request is about |
-//! | `targets` | the VMs that have an object |
 //! | `visible` | what lists show |
 //! | `redact` | removes other teams from answers and refusals |
 //! | `redact_text` | the same for messages |
@@ -25,9 +23,7 @@ pub(super) mod log_in;
 pub(super) mod passwords;
 mod redact;
 mod redact_text;
-pub(super) mod scope;
 pub(super) mod secrets;
-mod targets;
 pub(super) mod tokens;
 pub(super) mod users;
 pub(super) mod visible;

@@ -84,6 +84,12 @@ fn is_administrator(reader: &Reader) -> bool {
     reader.permissions.may(Role::Admin, None)
 }
 
+/// Whether the caller is an administrator. `apply` then requires that for the call's command too.
+fn as_administrator(call: &mut Call, reader: &Reader) -> bool {
+    call.needs = call.needs.map(|(method, _)| (method, Role::Admin));
+    is_administrator(reader)
+}
+
 /// The name of the caller, if it is a user.
 fn own_name(caller: &Caller) -> Option<&str> {
     let Identity { kind, name, .. } = &caller.identity;
@@ -102,21 +108,19 @@ pub(crate) fn list(
     Ok(ListTokensResponse { tokens })
 }
 
-pub(crate) async fn create(call: Call, request: CreateTokenRequest) -> Result<CreatedToken, ApiError> {
+pub(crate) async fn create(mut call: Call, request: CreateTokenRequest) -> Result<CreatedToken, ApiError> {
     let reader = call.reader()?;
     let shown = shown(&call)?;
     let asked = request.token.unwrap_or_default();
     let own = own_name(&reader.caller).unwrap_or_default();
     let user = if asked.user.is_empty() { own } else { &asked.user };
-    if !is_administrator(&reader) {
-        if user != own {
-            let message = format!("only administrators create tokens of others; you are {own}");
-            return Err(ApiError::new(Code::Denied, message).field("token.user"));
-        }
-        if !is_within(&asked.roles, &shown.roles) {
-            let message = "the token that you use has fewer roles than its user: name roles that it has, too";
-            return Err(ApiError::new(Code::Denied, message).field("token.roles"));
-        }
+    if user != own && !as_administrator(&mut call, &reader) {
+        let message = format!("only administrators create tokens of others; you are {own}");
+        return Err(ApiError::new(Code::Denied, message).field("token.user"));
+    }
+    if !is_within(&asked.roles, &shown.roles) && !as_administrator(&mut call, &reader) {
+        let message = "the token that you use has fewer roles than its user: name roles that it has, too";
+        return Err(ApiError::new(Code::Denied, message).field("token.roles"));
     }
     let token = Token {
         user: user.to_owned(),
@@ -190,7 +194,7 @@ pub(crate) async fn propose(
     })
 }
 
-pub(crate) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<Token, ApiError> {
+pub(crate) async fn revoke(mut call: Call, request: RevokeTokenRequest) -> Result<Token, ApiError> {
     let reader = call.reader()?;
     let RevokeTokenRequest { request_id, id } = request;
     call.linearize().await?;
@@ -200,17 +204,15 @@ pub(crate) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<To
             id: id.to_owned(),
         })
     };
-    if is_administrator(&reader)
-        && call
-            .api
-            .consensus
-            .read(|state| valid_join_token(state, &id, call.api.consensus.now_ms(state)).is_ok())
-    {
+    let consensus = &call.api.consensus;
+    let is_join_token = consensus.read(|state| valid_join_token(state, &id, consensus.now_ms(state)).is_ok());
+    if is_join_token && as_administrator(&mut call, &reader) {
         return call.change(&request_id, revoke(&id)).await;
     }
     let known = call.api.consensus.read(|state| state.token(&id).cloned());
-    let is_visible =
-        |token: &Token| is_administrator(&reader) || own_name(&reader.caller) == Some(token.user.as_str());
+    let is_visible = |token: &Token| {
+        own_name(&reader.caller) == Some(token.user.as_str()) || as_administrator(&mut call, &reader)
+    };
     let Some(token) = known.filter(is_visible) else {
         // Not proposed: anybody could fill the audit log with such ids.
         let what = "you have no token with this id; `ctl token list` shows yours";
@@ -219,7 +221,8 @@ pub(crate) async fn revoke(call: Call, request: RevokeTokenRequest) -> Result<To
             .unwrap_or_else(|| Err(not_found(Code::TokenNotFound, "id", &id, what)));
     };
     let shown = shown(&call)?;
-    if !is_administrator(&reader) && token.id != shown.id && !is_within(&token.roles, &shown.roles) {
+    if token.id != shown.id && !is_within(&token.roles, &shown.roles) && !as_administrator(&mut call, &reader)
+    {
         let message = format!("token {id} may do more than the one that you use: log in to revoke it");
         return Err(ApiError::new(Code::Denied, message).field("id"));
     }

@@ -4,7 +4,7 @@
 
 use drover_proto::v1::{Event, Migration, Role, Snapshot, Vm, Volume};
 use drover_state::access::Permissions;
-use drover_state::{State, labels_of_snapshot};
+use drover_state::{State, labels_of, labels_of_snapshot};
 
 /// A caller's view of the state.
 pub(crate) struct Visible<'a> {
@@ -80,10 +80,6 @@ impl<'a> Visible<'a> {
     fn has_owner(&self, vm: Option<&Vm>) -> bool {
         vm.is_some_and(|vm| self.has_vm(vm))
     }
-}
-
-pub(crate) fn labels_of(vm: &Vm) -> &[String] {
-    vm.spec.as_ref().map_or(&[], |spec| &spec.labels)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, dial, host_dns};
+use drover_pki::{Credentials, Link, PING_TIMEOUT, dial_watched, host_dns};
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
@@ -17,12 +17,13 @@ use tonic::{Request, Status};
 
 use crate::request_id;
 
-/// A peer on the same site accepts connections within milliseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a peer's machine may be silent on a shared connection. A new one uses a repaired network at once, whereas TCP
+/// retransmits less and less often.
+const SHARED_SILENCE_MAX: Duration = Duration::from_secs(6);
+/// The same for a stream, which cannot continue on a new connection.
+const STREAM_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings, so that a broken connection is found within seconds.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the response to a ping may take.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client of an agent.
 pub(crate) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;
@@ -66,7 +67,12 @@ impl Channels {
         {
             return Ok(channel.clone());
         }
-        let channel = self.connect(&self.endpoint(dns_name, addr)?, dns_name, addr)?;
+        let channel = self.connect(
+            &self.endpoint(dns_name, addr)?,
+            dns_name,
+            addr,
+            SHARED_SILENCE_MAX,
+        )?;
         if open.len() >= 2 * HOSTS_MAX {
             open.clear();
         }
@@ -78,13 +84,20 @@ impl Channels {
     pub(crate) fn dedicated(&self, host: &str, addr: &str) -> Result<(Agent, DedicatedConnection), ApiError> {
         let (connection, dns_name) = (DedicatedConnection::default(), host_dns(host));
         let endpoint = self.endpoint(&dns_name, addr)?.executor(connection.tasks());
-        Ok((agent_at(self.connect(&endpoint, &dns_name, addr)?), connection))
+        let link = self.connect(&endpoint, &dns_name, addr, STREAM_SILENCE_MAX)?;
+        Ok((agent_at(link), connection))
     }
 
     /// Opens a separate connection through `endpoint`.
-    pub(crate) fn connect(&self, endpoint: &Endpoint, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
+    fn connect(
+        &self,
+        endpoint: &Endpoint,
+        dns_name: &str,
+        addr: &str,
+        silence_max: Duration,
+    ) -> Result<Link, ApiError> {
         let addr = addr.to_owned();
-        let dial = move || dial(addr.clone());
+        let dial = move || dial_watched(addr.clone(), silence_max);
         Ok(self.credentials.link(endpoint, dns_name, dial)?)
     }
 
@@ -98,17 +111,8 @@ impl Channels {
         };
         let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(broken)?;
         Ok(endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true))
-    }
-
-    /// Drops the connection, so that the next call opens a new one instead of waiting for a dead one.
-    pub(crate) fn forget(&self, dns_name: &str) {
-        self.open
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(dns_name);
     }
 }

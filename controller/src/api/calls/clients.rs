@@ -10,6 +10,7 @@ use drover_proto::v1::{
     StartVm, StopVm,
 };
 use drover_state::State;
+use drover_views::requests::check_autostart_supported;
 use tonic::{Request, Streaming};
 
 use super::requests::{Answer, Incoming};
@@ -81,7 +82,6 @@ handlers! {
     // VMs.
     ListVms => read_by(vms::list);
     GetVm => read(vms::get);
-    UpdateVm => call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read(vms::explain_placement);
     ReadConsole => call(console::read);
@@ -159,7 +159,19 @@ impl Handled for rpc::CreateVm {
         if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::uses_boot_options) {
             drover_proto::boot::check_supported(api.shared.consensus.read(State::feature_level))?;
         }
+        if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.autostart) {
+            check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
+        }
         Incoming::<Self>::new(api, request).call(vms::create).await
+    }
+}
+
+impl Handled for rpc::UpdateVm {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        if request.get_ref().autostart.is_some() {
+            check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
+        }
+        Incoming::<Self>::new(api, request).call(vms::update).await
     }
 }
 

@@ -8,6 +8,7 @@
 //! | `channels` | connections to controllers and agents |
 //! | `actions` | audits changes that are made outside the replicated state |
 //! | `overload` | bounds the requests in progress |
+//! | `turns` | a queue that is fair to callers |
 //! | `places` | bounds the screens and exports in use |
 //! | `shown` | builds responses |
 
@@ -19,3 +20,4 @@ pub(super) mod overload;
 pub(super) mod places;
 pub(super) mod requests;
 pub(super) mod shown;
+pub(super) mod turns;

@@ -12,14 +12,15 @@
 //! A forwarded call is never forwarded again: the first controller waits for a leader. Calls and responses of
 //! controllers of another formation are refused.
 
+use std::error::Error;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::controller_dns;
+use drover_pki::{controller_dns, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::lineage::LINEAGE_KEY;
-use drover_proto::v1::{Command, CommandResponse, command::Kind};
+use drover_proto::v1::{Command, CommandResponse, Role, command::Kind};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_state::State;
 use drover_state::levels::{ACCESS, REVISION_LISTS, REVOCATIONS};
@@ -43,7 +44,8 @@ const ELECTION_WAIT: Duration = Duration::from_secs(5);
 /// Shortest interval between two attempts with the same leader. It is a millisecond for each host in a larger cluster, whose
 /// agents' retries would otherwise slow the election down.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a forwarded call may take in addition to its requested wait.
+/// How long the leader may take to begin its response, in addition to the requested wait. A large response may then take any
+/// time to arrive: the connection fails if the leader dies or hangs.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 /// Bytes of a forwarded response; the largest is a backup.
 const ANSWER_BYTES_MAX: usize = BACKUP_MESSAGE_BYTES_MAX;
@@ -55,6 +57,8 @@ pub(crate) struct Call {
     pub(crate) caller: Caller,
     /// The term in which this controller leads.
     pub(crate) term: u64,
+    /// For a user's call: its method, and the role that the caller must still have when a command is applied.
+    pub(crate) needs: Option<(&'static str, Role)>,
 }
 
 impl Call {
@@ -71,7 +75,10 @@ impl Call {
     async fn propose_and_log(&self, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
         // Only users' calls have an id in the log.
         let about = request_id::current().map(|_| drover_state::action_and_subject(&kind));
-        let command = self.command(request_id, Some(kind))?;
+        let command = Command {
+            authorization: self.authorization(&kind),
+            ..self.command(request_id, Some(kind))?
+        };
         let response = drover_state::into_result(self.api.consensus.propose(command).await?)?;
         // Leads from the request to the names under which agents and VMMs log what follows from it.
         if let Some((action, subject)) = about {
@@ -188,6 +195,7 @@ impl Shared {
                         api: self.clone(),
                         caller: caller.clone(),
                         term,
+                        needs: None,
                     };
                     match local(call, message.clone()).await {
                         Ok(answer) => return Ok(Response::new(answer)),
@@ -263,6 +271,7 @@ impl Shared {
             Service::Controller => &self.channels,
         };
         let channel = channels.to(&dns_name, &leader.addr)?;
+        let limit = wait + FORWARD_TIMEOUT + transfer_time(message.len());
         let call = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
@@ -271,23 +280,27 @@ impl Shared {
                 let checked = self.consensus.formation().check_metadata(metadata);
                 checked.map_err(|fault| lost(&fault.message))
             };
-            match grpc
-                .unary(request, PathAndQuery::from_static(path), Encoded)
-                .await
-            {
-                Ok(answer) => ours(answer.metadata()).map(|()| answer.into_inner()),
-                Err(status) if is_transport_error(&status) => Err(lost(status.message())),
-                Err(status) => ours(status.metadata()).and(Err(refusal_by(leader, path, &status))),
+            let failed = |status: Status| match is_transport_error(&status) {
+                true => lost(&transport_cause(&status)),
+                false => refusal_by(leader, path, &status),
+            };
+            let head = grpc.server_streaming(request, PathAndQuery::from_static(path), Encoded);
+            let head = timeout(limit, head).await.map_err(|_| lost("timeout"))?;
+            match &head {
+                Ok(answer) => ours(answer.metadata())?,
+                Err(status) if is_transport_error(status) => {}
+                Err(status) => ours(status.metadata())?,
             }
+            let mut body = head.map_err(failed)?.into_inner();
+            let answer = body.message().await.map_err(failed)?;
+            body.trailers().await.map_err(failed)?;
+            answer.ok_or_else(|| lost("its response is empty"))
         };
         let mut leader_id = self.consensus.leader_id();
         // Its value may still be the previous leader.
         let moved = leader_id.wait_for(|_| self.consensus.leader().is_some_and(|now| now.id != leader.id));
         tokio::select! {
-            answer = timeout(wait + FORWARD_TIMEOUT, call) => answer.unwrap_or_else(|_| {
-                channels.forget(&dns_name);
-                Err(lost("timeout"))
-            }),
+            answer = call => answer,
             Ok(_) = moved => Err(lost("another controller leads now")),
         }
     }
@@ -354,6 +367,12 @@ fn no_leader(known: Option<&Peer>) -> ApiError {
         None => "no leader at the moment: a majority of the controllers may be down; try again".to_owned(),
     };
     ApiError::new(Code::NoLeader, message)
+}
+
+/// Why a connection failed. The message of the status names only the layer, such as "http2 error".
+pub(crate) fn transport_cause(status: &Status) -> String {
+    let innermost = std::iter::successors(status.source(), |&error| error.source()).last();
+    innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 /// Whether the connection failed, rather than a handler: our handlers always send an error code.

@@ -13,6 +13,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
+use drover_state::access::Scoped;
 use futures_util::FutureExt;
 use futures_util::future::Either;
 use prost::Message;
@@ -20,9 +21,8 @@ use tonic::{Request, Response, Status};
 
 use super::on_leader::Call;
 use super::shown::cluster;
-use crate::api::auth::access::Reader;
+use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::auth::scope::Scoped;
 use crate::api::cluster::admission::{AdmissionCheck, check_admission};
 use crate::api::{Api, Shared, wait_of};
 
@@ -135,14 +135,18 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             return Ok(Response::new(
                 shared
                     .overload
-                    .read(move || shared.redact(&reader, look(shared, message, &reader)))
+                    .read(&caller.audit_name(), move || {
+                        shared.redact(&reader, look(shared, message, &reader))
+                    })
                     .await?,
             ));
         }
         self.call(move |call, message| async move {
             call.linearize().await?;
             let (api, reader) = (&call.api, call.reader()?);
-            api.overload.read(move || look(api, &message, &reader)).await
+            api.overload
+                .read(&call.caller.audit_name(), move || look(api, &message, &reader))
+                .await
         })
         .await
     }
@@ -201,8 +205,9 @@ impl<'a, R: Scoped> Incoming<'a, R> {
     {
         let shared = &self.api.shared;
         let admitted =
-            move |call: Call, message: R::Request| match call.api.admit::<R>(&call.caller, &message) {
+            move |mut call: Call, message: R::Request| match call.api.admit::<R>(&call.caller, &message) {
                 Ok(reader) => {
+                    call.needs = role_for::<R>(&message).map(|role| (R::METHOD.name, role));
                     // Each caller up the stack would hold a copy of the handler's future, which can exceed 100 KiB.
                     let handler = Box::pin(local(call, message));
                     Either::Left(handler.map(move |answer| shared.redact(&reader, answer)))
@@ -213,15 +218,9 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                     None => Err(fault),
                 })),
             };
-        let Self {
-            api,
-            mut request,
-            wait,
-        } = self;
-        let is_change = R::request_id(request.get_mut()).is_some();
-        let _counted = is_change
-            .then(|| api.shared.overload.begin_change())
-            .transpose()?;
+        let Self { api, request, wait } = self;
+        let caller = Caller::from_request(&request, &shared.cluster, Service::Controller)?.audit_name();
+        let _counted = shared.overload.begin(&R::METHOD, &caller)?;
         api.shared
             .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
             .await

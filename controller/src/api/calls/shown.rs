@@ -3,6 +3,7 @@
 use drover_proto::v1::{Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, Recovery};
 use drover_proto::{ApiError, Code};
 use drover_state::access::Permissions;
+pub(crate) use drover_state::access::not_found;
 use drover_state::{State, Usage};
 use prost::Message;
 
@@ -69,7 +70,11 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
     });
     // On a copy, so that this blocks nobody.
     let no_spare = copy.as_ref().and_then(drover_state::admission::missing_capacity);
+    let feature_level = api.consensus.read(drover_state::State::feature_level);
     Cluster {
+        feature_level,
+        feature_level_held: api.consensus.holds_feature_level(),
+        supported_feature_level: api.consensus.common_feature_level().max(feature_level),
         id: api.cluster.clone(),
         leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
         members: status.members,
@@ -83,6 +88,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
             ..recovery
         }),
         no_spare,
+        shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),
         spare_known: with_spare,
         ca_until_s: api.consensus.certificates().ca_s,
         renews_certificates,
@@ -102,9 +108,4 @@ pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
         pools: api.memory.leases.pools(name_of(host)),
         ..host.clone()
     }
-}
-
-pub(crate) fn not_found(code: Code, field: &str, value: &str, what: &str) -> ApiError {
-    let shown: String = value.chars().take(80).collect();
-    ApiError::new(code, format!("{field} is {shown:?}; {what}")).field(field)
 }

@@ -12,16 +12,17 @@ use drover_proto::v1::{
     UpdateVmRequest, VmSpec,
 };
 use drover_state::{State, admission, drain_phase};
-use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::api::calls::on_leader::Call;
+use crate::api::calls::turns::Turns;
 use crate::threads::compute;
 
 /// The capacity that a request asks for; `None` if the policy does not concern such requests.
 pub(crate) type AdmissionCheck<Req> = Option<fn(&Req) -> Option<Demand>>;
 
 /// Held until the request is in the log.
-pub(crate) type Turn = Arc<OwnedMutexGuard<()>>;
+pub(crate) type Turn = Arc<OwnedSemaphorePermit>;
 
 #[derive(Clone)]
 pub(crate) enum Demand {
@@ -32,11 +33,19 @@ pub(crate) enum Demand {
     Drain(String),
 }
 
-#[derive(Default)]
 pub(crate) struct Admission {
-    turn: Arc<Mutex<()>>,
+    turns: Turns,
     /// Requests that would share the next turn.
     waiting: std::sync::Mutex<Vec<(Demand, oneshot::Sender<Turn>)>>,
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self {
+            turns: Turns::new(1),
+            waiting: std::sync::Mutex::default(),
+        }
+    }
 }
 
 /// Checks the request, if the policy is enforced.
@@ -51,7 +60,7 @@ pub(crate) async fn check_admission<Req>(
         Some(demand) => call
             .api
             .admission
-            .admit(demand, || consensus.read(State::clone))
+            .admit(&call.caller.audit_name(), demand, || consensus.read(State::clone))
             .await
             .map(Some),
         None => Ok(None),
@@ -59,14 +68,19 @@ pub(crate) async fn check_admission<Req>(
 }
 
 impl Admission {
-    async fn admit(&self, demand: Demand, state: impl FnOnce() -> State) -> Result<Turn, ApiError> {
+    async fn admit(
+        &self,
+        caller: &str,
+        demand: Demand,
+        state: impl FnOnce() -> State,
+    ) -> Result<Turn, ApiError> {
         let waiting = || self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let (share, shared) = oneshot::channel();
         waiting().push((demand.clone(), share));
         let turn = tokio::select! {
             biased;
             Ok(turn) = shared => return Ok(turn),
-            turn = self.turn.clone().lock_owned() => Arc::new(turn),
+            turn = self.turns.take(caller) => Arc::new(turn),
         };
         // This request's own channel is closed by now.
         waiting().retain(|(_, share)| !share.is_closed());
@@ -205,7 +219,10 @@ mod tests {
         };
         let create = async |number| {
             let spec = vm_spec(&format!("vm{number}"), memory_mib);
-            if let Ok(_turn) = admission.admit(Demand::Create(spec.clone()), read).await {
+            if let Ok(_turn) = admission
+                .admit("user/ada", Demand::Create(spec.clone()), read)
+                .await
+            {
                 tokio::task::yield_now().await;
                 apply(
                     &mut state.borrow_mut(),

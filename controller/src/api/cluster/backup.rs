@@ -14,8 +14,9 @@ use crate::api::{Api, Shared};
 
 /// How much longer than other calls a backup may take to get from the leader to a follower.
 pub(crate) const TRANSFER_TIME: Duration = Duration::from_secs(40);
-/// How long the end of a recovery waits for the leases of the lost controllers: enough for the default lease and margin.
-pub(crate) const LEASE_WAIT_MAX: Duration = Duration::from_secs(6);
+/// How long the end of a recovery waits for the leases of the lost controllers: enough for the longest lease that can be
+/// set, with its margin.
+pub(crate) const LEASE_WAIT_MAX: Duration = Duration::from_secs(35);
 
 pub(crate) fn backup(api: &Shared, _asked: &GetBackupRequest) -> Result<Backup, ApiError> {
     let state = api.consensus.read(State::encode);

@@ -14,6 +14,7 @@ use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ConnectPortRequest, ConnectPortResponse, GetVmRequest};
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
+use drover_state::access::Scoped;
 use futures_util::FutureExt;
 use futures_util::stream::unfold;
 use tokio::time::timeout;
@@ -23,7 +24,6 @@ use tonic::{Request, Response, Status};
 
 use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::auth::scope::Scoped;
 use crate::api::calls::on_leader::is_transport_error;
 use crate::api::{Api, Shared};
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::api::calls::channels::{Agent, agent_at};
-use crate::api::calls::on_leader::{Call, is_transport_error};
+use crate::api::calls::on_leader::{Call, is_transport_error, transport_cause};
 use crate::api::wait_of;
 
 /// How long an agent may take in addition to the requested wait.
@@ -120,7 +120,7 @@ pub(crate) fn agent_answer<T>(
     };
     match answer {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(status)) if is_transport_error(&status) => Err(unreachable(status.message())),
+        Ok(Err(status)) if is_transport_error(&status) => Err(unreachable(&transport_cause(&status))),
         Ok(Err(status)) => Err(ApiError::from(&status)),
         Err(_) => Err(unreachable("timeout")),
     }

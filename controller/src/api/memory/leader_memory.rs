@@ -2,6 +2,7 @@
 
 use super::forecasts::Forecasts;
 use super::freezes::Freezes;
+use super::host_problems::HostProblems;
 use super::leases::Leases;
 use super::loads::Loads;
 use super::lost_leases::LostLeases;
@@ -15,6 +16,8 @@ use crate::metrics::finished::MigrationCounters;
 pub struct LeaderMemory {
     /// Time of each host's last heartbeat.
     pub leases: Leases,
+    /// Problems of the hosts' data folders.
+    pub host_problems: HostProblems,
     /// The leases from before a restore.
     pub lost_leases: LostLeases,
     /// VMs that are frozen because their lease has expired.

@@ -10,6 +10,9 @@
 //! expired by then, because `begin_host_down` waits longer. A later heartbeat gets no response until the HostDown entry
 //! is applied, and then it reads a state in which the host is down.
 //!
+//! The lease can be lengthened between these steps. So a heartbeat grants no longer lease than the state had before `note`,
+//! and the watcher reads its clock before the state.
+//!
 //! What it does not do: it reads no clock; callers pass the time.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,6 +19,7 @@ impl LostLeases {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.take_if(|(of, _)| *of != restores);
         let (_, since) = *seen.get_or_insert((restores, now));
-        Duration::from_millis(state.host_timeout_ms()).saturating_sub(now.saturating_duration_since(since))
+        Duration::from_millis(state.host_timeout_ms_max())
+            .saturating_sub(now.saturating_duration_since(since))
     }
 }

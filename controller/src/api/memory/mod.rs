@@ -6,6 +6,7 @@
 //! | `leases` | hosts' leases |
 //! | `lost_leases` | leases of lost controllers |
 //! | `freezes` | frozen guests |
+//! | `host_problems` | problems of hosts' data folders |
 //! | `progress` | progress of migrations |
 //! | `snapshot_progress` | progress of snapshots and imports |
 //! | `forecasts` | recent forecasts |
@@ -13,6 +14,7 @@
 
 pub mod forecasts;
 pub mod freezes;
+pub mod host_problems;
 pub mod leader_memory;
 pub mod leases;
 pub(crate) mod load_series;

@@ -23,7 +23,9 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::ACCESS;
-use drover_state::{State, check_image_name, check_image_unused, image_problem, is_compressed, is_disk_kind};
+use drover_state::{
+    State, check_image_name, check_image_unused, image_on, image_problem, is_compressed, is_disk_kind,
+};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -48,10 +50,11 @@ static IMPORTS: Semaphore = Semaphore::const_new(IMPORTS_MAX);
 const PIECE_BYTES_MAX: usize = 128 << 10;
 /// Messages that may wait for one host.
 const QUEUED_MAX: usize = 8;
-/// How long the client may send nothing, and how long a host may take nothing.
+/// How long the client may send nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an agent may take to sync the file and to compare it with an existing one.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long an agent may take to accept a piece, or to finish. Megabytes may be queued for it, on a link that all hosts share.
+/// A dead agent's connection fails much earlier, and an agent reports storage that hangs.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an agent may take to remove a file.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a deletion waits for the hosts' reports, on which the next import relies.
@@ -215,7 +218,7 @@ async fn pass_on(
             }
         }
     }
-    let until = Instant::now() + FINISH_TIMEOUT;
+    let until = Instant::now() + AGENT_TIMEOUT;
     while let Ok(Some(ended)) = timeout_at(until, tasks.join_next()).await {
         if let Ok((host, outcome)) = ended {
             outcomes.insert(host, outcome);
@@ -223,7 +226,7 @@ async fn pass_on(
     }
     for receiver in receivers {
         outcomes.entry(receiver.location.host).or_insert_with(|| {
-            let message = format!("the agent did not finish within {} s", FINISH_TIMEOUT.as_secs());
+            let message = format!("the agent did not finish within {} s", AGENT_TIMEOUT.as_secs());
             Err(ApiError::new(Code::HostUnreachable, message))
         });
     }
@@ -288,11 +291,6 @@ fn is_replaced(host: &Host, first: &ImportImageRequest) -> bool {
     first.replace && existing.is_some_and(|image| image.blake3.is_empty() || image.blake3 != first.blake3)
 }
 
-pub(crate) fn image_on<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
-    let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
-    images.unwrap_or_default().iter().find(|image| image.name == name)
-}
-
 fn start(
     api: &Api,
     tasks: &mut JoinSet<(String, Result<bool, ApiError>)>,
@@ -337,7 +335,7 @@ impl Receiver {
         let Some(queue) = &self.queue else {
             return Ok(());
         };
-        let sent = timeout(STALL_TIMEOUT, queue.send(piece.clone())).await;
+        let sent = timeout(AGENT_TIMEOUT, queue.send(piece.clone())).await;
         if piece.finished || !matches!(sent, Ok(Ok(()))) {
             self.queue = None;
         }
@@ -346,7 +344,7 @@ impl Receiver {
             return Ok(());
         }
         self.task.abort();
-        let message = format!("the agent took no data for {} s", STALL_TIMEOUT.as_secs());
+        let message = format!("the agent took no data for {} s", AGENT_TIMEOUT.as_secs());
         Err(ApiError::new(Code::HostUnreachable, message))
     }
 }

@@ -6,11 +6,16 @@
 //! ```
 //!
 //! A caller with a certificate of a user is an administrator: [`Permissions::of_certificate`].
+//!
+//! [`Principal::check`] compares the permissions with the [`Scope`] of a request.
 
 mod lists;
 mod permissions;
+mod principal;
+mod scope;
 mod secrets;
 mod sign_on;
+mod targets;
 mod tokens;
 
 pub use lists::{
@@ -18,7 +23,10 @@ pub use lists::{
     user_without_secrets,
 };
 pub use permissions::{Permissions, check_roles, without_implied};
+pub use principal::{Principal, permissions_of};
+pub use scope::{Scope, Scoped};
 pub(crate) use secrets::id_of;
 pub use secrets::{HASH_BYTES, check_secret, hash_secret, new_secret, parse_token, token_text};
 pub use sign_on::{name_of_new_user, subject_of};
+pub use targets::{Target, not_found};
 pub use tokens::{TokenOwner, check_join_token, check_token, recheck_token, valid_join_token};

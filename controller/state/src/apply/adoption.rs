@@ -352,6 +352,8 @@ impl Tx<'_> {
         let vm = self.vm_mut(name);
         if let Some(known) = vm.spec.as_mut() {
             (known.restart, known.priority) = (spec.restart, spec.priority);
+            // An older agent drops the field.
+            known.autostart |= spec.autostart;
         }
         vm.left_alone = left_alone;
         vm.seed = desired.seed.clone().or(vm.seed.take());

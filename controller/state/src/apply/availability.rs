@@ -7,14 +7,16 @@
 use drover_proto::v1::{FailOverVm, Reason, RestartPolicy, SetVmAvailabilityRequest, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
-use super::grace_period::fails_over;
 use super::{Applied, Tx, bounded, reason};
+use crate::fencing::awaits_power_cut;
 use crate::fields;
-use crate::hosts::is_being_switched_off;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
 use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
-use crate::vm_checks::{check_not_deleting, is_highly_available, stale_epoch, wrong_vm_state};
+use crate::vm_checks::{
+    check_not_deleting, fails_over, has_autostart, has_reason, is_highly_available, stale_epoch,
+    wrong_vm_state,
+};
 
 impl Tx<'_> {
     /// The host's lease has expired, so the VM no longer runs there and the next run may begin. One entry does both
@@ -94,6 +96,13 @@ impl Tx<'_> {
         }
     }
 
+    /// The failure was probably the host's, so the VM's earlier failures do not delay its restart.
+    pub(super) fn shorten_backoff(&mut self, name: &str) {
+        if let Some(vm) = self.state.vms.get_mut(name) {
+            vm.next_start_ms = vm.next_start_ms.min(self.now_ms.saturating_add(RESTART_PAUSE_MS));
+        }
+    }
+
     /// Schedules the restart of a failed run, if there is one.
     pub(super) fn plan_restart(&mut self, name: &str, why: &Reason) {
         if self.state.feature_level < FAILOVER {
@@ -104,7 +113,8 @@ impl Tx<'_> {
         if now_ms.saturating_sub(vm.started_ms) >= HEALTHY_MS {
             vm.restarts = 0;
         }
-        let tries_again = is_highly_available(vm) && !is_permanent(why);
+        let tries_again =
+            is_highly_available(vm) && !is_permanent(why) || is_disk_locked(why) && waits_for_locks(vm);
         let pause_ms = if is_disk_locked(why) {
             LOCK_PAUSE_MS
         } else {
@@ -152,9 +162,15 @@ pub fn is_disk_locked(why: &Reason) -> bool {
     why.code == Code::DiskLocked.as_str()
 }
 
+/// Whether the VM retries while its disk is locked. After a power cut the storage server may still hold the old locks.
+pub(super) fn waits_for_locks(vm: &Vm) -> bool {
+    is_highly_available(vm) || has_autostart(vm)
+}
+
 /// Whether the failed VM may be restarted.
 pub fn may_restart(state: &State, vm: &Vm) -> bool {
     is_highly_available(vm) && (state.feature_level >= FAILOVER || vm.restarts < RESTARTS_MAX)
+        || has_autostart(vm) && has_reason(vm, Code::DiskLocked)
 }
 
 /// Whether the VM must start on another host: its own is down, and neither a grace period nor a hand-over in progress can
@@ -168,7 +184,7 @@ pub fn needs_failover(state: &State, vm: &Vm) -> bool {
         && fails_over(vm)
         && state.grace_period().is_none()
         && !state.host_is_up(host_of(vm))
-        && !is_being_switched_off(state, host_of(vm))
+        && !awaits_power_cut(state, vm)
         && !may_be_saved()
 }
 

@@ -1,9 +1,10 @@
-//! Lost hosts that have a BMC and VMs are switched off before the VMs start elsewhere.
+//! Lost hosts that have a BMC and VMs are switched off. `fencing` says when, and which VMs wait for it.
 //!
 //! ```text
 //!   host down ──> switch-off scheduled ── ordered ──> BMC reports "off" ──> all its VMs may start elsewhere
 //!                      │ host returns       └─ result unknown ───────────> as without a BMC: leases or a user decide
-//!                      └──> host is up
+//!                      ├──> host is up
+//!                      └── all its VMs have failed over ──> cancelled
 //! ```
 //!
 //! The order is a log entry. Only the leader can switch a host off, and only if the host has not returned before that
@@ -16,10 +17,11 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded};
+use crate::fencing::{is_needed, power_cut};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
 use crate::labels::changed_labels;
-use crate::levels::SWITCH_ONS;
+use crate::levels::{SELECTIVE_FENCING, SWITCH_ONS};
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::State;
 use crate::vm_checks::is_highly_available;
@@ -61,7 +63,9 @@ pub fn power_orders(state: &State) -> Vec<PowerOrder> {
         let change = match bmc.switching_off_ms {
             0 if bmc.switching_on => PowerChange::On,
             0 => return None,
-            _ if !bmc.ordered && state.grace_period().is_some() => return None,
+            _ if !bmc.ordered && (state.grace_period().is_some() || state.shutdown().is_some()) => {
+                return None;
+            }
             since_ms => PowerChange::Off { since_ms },
         };
         Some(PowerOrder {
@@ -141,23 +145,12 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// Refused if the host is up again, during a grace period, or if most hosts are down: then the controllers are probably the
-    /// ones that are cut off.
+    /// The leader has waited for as long as [`power_cut`] requires.
     pub(super) fn order_switch_off(&mut self, order: &OrderSwitchOff) -> Applied {
         let name = &order.host;
-        let (lost, all) = (self.state.hosts_down(), self.state.hosts.len());
-        let in_grace_period = self.state.grace_period().is_some();
+        let allowed = power_cut(self.state, name, order.since_ms);
         let bmc = self.pending_switch_off(name, order.since_ms)?;
-        if !bmc.ordered && in_grace_period {
-            let message = format!("most hosts were lost together: {name} may return during the grace period");
-            return Err(ApiError::new(Code::HostDown, message).field("host"));
-        }
-        if !bmc.ordered && lost * 2 > all {
-            let message = format!(
-                "{lost} of {all} hosts are lost: this may be a network failure, and their VMs may still be running"
-            );
-            return Err(ApiError::new(Code::BmcFailed, message).field("host"));
-        }
+        allowed?;
         if !std::mem::replace(&mut bmc.ordered, true) {
             // A later leader repeats the order, and may find the result of the first.
             bmc.found_off = order.found_off;
@@ -180,6 +173,13 @@ impl Tx<'_> {
 
     pub(super) fn end_switch_off(&mut self, end: &EndSwitchOff) -> Applied {
         let name = &end.host;
+        let is_cancelled = end
+            .reason
+            .as_ref()
+            .is_some_and(|why| why.code == Code::Cancelled.as_str());
+        if is_cancelled && self.state.feature_level >= SELECTIVE_FENCING {
+            return self.cancel_switch_off(name, end.since_ms);
+        }
         let records_switch_on = self.state.feature_level >= SWITCH_ONS;
         let bmc = self.pending_switch_off(name, end.since_ms)?;
         let found_off = std::mem::take(&mut bmc.found_off);
@@ -211,6 +211,19 @@ impl Tx<'_> {
                 self.release_lost_run(&vm, name, BMC);
             }
         }
+        Ok(self.host_response(name))
+    }
+
+    fn cancel_switch_off(&mut self, name: &str, since_ms: u64) -> Applied {
+        let is_needed = is_needed(self.state, name);
+        let bmc = self.pending_switch_off(name, since_ms)?;
+        if is_needed || bmc.ordered {
+            let message = format!("{name} must still be switched off");
+            return Err(ApiError::new(Code::HostDown, message).field("host"));
+        }
+        bmc.switching_off_ms = 0;
+        let message = format!("{name} is not switched off, because no VM depends on it any more");
+        self.host_event("host.left_on", name, message);
         Ok(self.host_response(name))
     }
 
@@ -352,17 +365,15 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_hosts_vms_wait_until_it_is_off_and_then_all_of_them_may_start_elsewhere() {
+    fn a_vm_without_a_lease_waits_until_its_lost_host_is_off() {
         let mut state = host1_is_lost();
         let orders = power_orders(&state);
         assert_eq!(
             (orders.len(), orders[0].change, orders[0].login.password.as_str()),
             (1, PowerChange::Off { since_ms: 7 }, "secret")
         );
-        assert!(
-            !needs_failover(&state, state.vm("a").unwrap()),
-            "the host may still be on"
-        );
+        assert!(needs_failover(&state, state.vm("a").unwrap()), "it has no disk");
+        assert_eq!(state.vm("b").unwrap().state(), VmState::Unknown);
         let back = HostUp {
             host: "host1".into(),
             ..HostUp::default()

@@ -89,6 +89,7 @@ impl Tx<'_> {
     /// The specification with all changes except those of availability and balloon target.
     fn changed(&self, now: &VmSpec, asked: &UpdateVmRequest) -> Result<VmSpec, ApiError> {
         let mut spec = now.clone();
+        spec.autostart = asked.autostart.unwrap_or(now.autostart);
         if asked.vcpus != 0 {
             fields::vcpus("vcpus", asked.vcpus)?;
             spec.vcpus = asked.vcpus;
@@ -153,7 +154,8 @@ impl Tx<'_> {
         cloud::check_growth(self.state, now, spec)
     }
 
-    /// Whether any host could run the VM with `spec`. Labels, the boot order and the CD may change even if none could.
+    /// Whether any host could run the VM with `spec`. Labels, autostart, the boot order and the CD may change even if none
+    /// could.
     fn check_still_feasible(
         &self,
         vm: &Vm,
@@ -163,6 +165,7 @@ impl Tx<'_> {
         let now = spec_of(vm);
         let without_those = VmSpec {
             labels: now.labels.clone(),
+            autostart: now.autostart,
             boot_order: now.boot_order.clone(),
             boot_once: now.boot_once,
             cdrom: now.cdrom.clone(),
@@ -190,6 +193,7 @@ impl Tx<'_> {
             ("pinned host", now.host != spec.host),
             ("placement rules", now.rules != spec.rules),
             ("labels", now.labels != spec.labels),
+            ("autostart", now.autostart != spec.autostart),
             (
                 "UEFI variables",
                 now.variables_volume() != spec.variables_volume(),

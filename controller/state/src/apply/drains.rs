@@ -76,6 +76,8 @@ impl Tx<'_> {
         let name = &uncordon.name;
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
+        self.end_departure(name);
+        let host = self.known_host("name", name)?;
         if drain_phase(host) != DrainPhase::Returning {
             host.drain = None;
         }
@@ -102,6 +104,8 @@ impl Tx<'_> {
             let what = "is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it";
             return Err(ApiError::new(Code::HostDown, format!("{name} {what}")).field("name"));
         }
+        self.end_departure(name);
+        let host = self.known_host("name", name)?;
         let boot_id = host.spec.as_ref().map(|spec| spec.boot_id.clone());
         let is_draining = drain_phase(host) == DrainPhase::Moving;
         let drain = host.drain.get_or_insert_default();
@@ -203,6 +207,8 @@ impl Tx<'_> {
             let is_asked_for = restore.only.is_empty() || restore.only.contains(&vm.vm);
             !restore.none && !vm.to.is_empty() && is_asked_for
         };
+        self.end_departure(name);
+        let host = self.known_host("name", name)?;
         host.cordon = None;
         let mut drain = host.drain.take().unwrap_or_default();
         drain.vms.retain(is_chosen);
@@ -248,17 +254,9 @@ impl Tx<'_> {
             if phase != DrainPhase::Moving || !self.state.vm(&note.vm).is_some_and(is_due) {
                 return Ok(self.host_response(name));
             }
-            self.shut_down(&ShutdownVm {
-                name: note.vm.clone(),
-                force_after_ms: SHUTDOWN_MS,
-            })?;
-            let message = format!("{} is shut down for the drain of {name}", note.vm);
-            self.abort_uncommitted(&note.vm, reason(Code::VmStopped, message));
+            self.shut_down_for_drain(name, &note.vm)?;
         }
         let entry = self.drained_vm_mut(name, &note.vm);
-        if note.stops {
-            (entry.stopped, entry.since_ms) = (true, now_ms);
-        }
         // Compare the codes: the text changes with other hosts, although the reason is the same.
         let code = |why: &Option<Reason>| why.as_ref().map(|why| why.code.clone());
         if code(&entry.reason) != code(&note.reason) && !note.stops {
@@ -269,6 +267,20 @@ impl Tx<'_> {
             }
         }
         Ok(self.host_response(name))
+    }
+
+    /// Asks the guest to shut down, and records in the host's drain that the VM must start again.
+    pub(super) fn shut_down_for_drain(&mut self, host: &str, vm: &str) -> Result<(), ApiError> {
+        self.shut_down(&ShutdownVm {
+            name: vm.to_owned(),
+            force_after_ms: SHUTDOWN_MS,
+        })?;
+        let message = format!("{vm} is shut down for the drain of {host}");
+        self.abort_uncommitted(vm, reason(Code::VmStopped, message));
+        let now_ms = self.now_ms;
+        let entry = self.drained_vm_mut(host, vm);
+        (entry.stopped, entry.since_ms) = (true, now_ms);
+        Ok(())
     }
 
     pub(super) fn end_drain(&mut self, end: &EndDrain) -> Applied {
@@ -305,7 +317,7 @@ impl Tx<'_> {
 
     /// Starts the VMs again that were shut down only for the drain: on another host, or here after the host is
     /// uncordoned.
-    fn restart_stopped_vms(&mut self, name: &str) {
+    pub(super) fn restart_stopped_vms(&mut self, name: &str) {
         let Some(drain) = self
             .state
             .hosts

@@ -14,20 +14,14 @@ use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, HostState, MassLoss, Vm, VmState};
 
 use super::{Applied, Tx, reason};
+use crate::fencing::explain_wait;
 use crate::state::{State, host_of};
-use crate::vm_checks::is_highly_available;
+use crate::vm_checks::fails_over;
 
 impl State {
     /// The id of the current grace period, if there is one.
     pub fn grace_period(&self) -> Option<u64> {
         self.mass_loss.map(|loss| loss.grace_period).filter(|id| *id != 0)
-    }
-
-    /// How long a host may be silent before it is declared down, ms.
-    pub fn host_timeout_ms(&self) -> u64 {
-        self.settings
-            .lease_ms
-            .saturating_add(self.settings.drift_margin_ms)
     }
 
     /// The length of a grace period, ms. It elapses only while the leader hears of some host. Longer than the host timeout, so
@@ -36,7 +30,7 @@ impl State {
         self.host_timeout_ms().saturating_mul(2)
     }
 
-    pub(super) fn hosts_down(&self) -> usize {
+    pub(crate) fn hosts_down(&self) -> usize {
         self.hosts()
             .filter(|host| host.state() == HostState::Down)
             .count()
@@ -105,16 +99,11 @@ impl Tx<'_> {
     }
 }
 
-/// Whether the VM starts elsewhere by itself when its host is lost.
-pub(super) fn fails_over(vm: &Vm) -> bool {
-    is_highly_available(vm) && !vm.without_lease
-}
-
 /// Explains the state of a VM with a lease whose host is down.
 pub(super) fn host_down_message(state: &State, vm: &Vm) -> String {
     let host = host_of(vm);
     if state.grace_period().is_none() || !fails_over(vm) {
-        return format!("{host} is down");
+        return explain_wait(state, vm).unwrap_or_else(|| format!("{host} is down"));
     }
     format!(
         "{host} is down, and most hosts were lost together: the VM continues if {host} returns, or starts elsewhere {} s after the first host is back",
@@ -122,7 +111,7 @@ pub(super) fn host_down_message(state: &State, vm: &Vm) -> String {
     )
 }
 
-fn applied() -> CommandResponse {
+pub(super) fn applied() -> CommandResponse {
     CommandResponse {
         current: true,
         ..CommandResponse::default()

@@ -15,7 +15,7 @@ use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
 use crate::hosts::{check_not_switching_off, id_changed};
 use crate::identity::{check_host_ids, check_takeover};
-use crate::levels::{GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
+use crate::levels::{AUTOSTART, GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
 use crate::state::{epoch_of, spec_of};
 use crate::{fields, validate};
@@ -176,6 +176,7 @@ impl Tx<'_> {
         let message = format!("{} is down: lease expired", down.host);
         self.host_event("host.down", &down.host, message);
         self.record_host_loss(&down.host);
+        self.end_departure(&down.host);
         for name in self.vms_on(&down.host) {
             self.on_host_lost(&name, &down.host);
         }
@@ -197,6 +198,9 @@ impl Tx<'_> {
                 self.fail_snapshot_of(name, why.clone());
                 self.set_vm_state(name, VmState::Unknown, Some(why));
                 self.vm_event("vm.unknown", name, format!("{name}: its host {host} is down"));
+                // The loss of most hosts may be a power cut.
+                self.vm_mut(name).ordered_start =
+                    self.state.feature_level >= AUTOSTART && self.state.grace_period().is_some();
                 self.count_host_loss(name);
             }
             VmState::Stopping if without_lease => self.set_vm_state(name, state, Some(why)),
@@ -248,6 +252,7 @@ impl Tx<'_> {
                     // If it has run in this epoch, it continues with the host's next lease; otherwise its agent reports
                     // it.
                     let seen = vm.seen_epoch == epoch_of(vm);
+                    (vm.ordered_start, vm.autostart_once) = (false, false);
                     self.set_vm_state(
                         &name,
                         if seen { VmState::Running } else { VmState::Starting },
@@ -278,7 +283,9 @@ impl Tx<'_> {
             host,
             format!("{host} was rebooted: its VMs have ended"),
         );
+        self.note_reboot_in_shutdown(host);
         self.fail_runs(self.vms_on(host), host, "was rebooted");
+        self.end_departure(host);
     }
 
     /// Whether the VM runs without a lease, and was started by the installation that has just taken the host over.
@@ -302,7 +309,7 @@ impl Tx<'_> {
             }
             match self.vm_mut(&name).state() {
                 VmState::Starting | VmState::Running | VmState::Paused | VmState::Unknown => {
-                    self.run_failed(&name, reason(Code::VmmDied, format!("{host} {became}")));
+                    self.on_run_gone(&name, reason(Code::VmmDied, format!("{host} {became}")));
                 }
                 VmState::Stopping => self.finish_run(&name, &format!("its host {became}")),
                 _ => {}

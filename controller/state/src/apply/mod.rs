@@ -5,21 +5,26 @@
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
-//! `revocations`; `audit` writes the audit log.
+//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`; `authorization` checks the caller, and `audit` writes the audit log.
 
 mod access;
 mod adoption;
 mod audit;
+mod authorization;
+mod autostart;
 mod availability;
 mod bmc;
 mod bmc_checks;
 mod boot;
 mod changes;
 mod clock;
+mod cluster_shutdown;
 mod conflicts;
 mod controllers;
+mod departures;
 mod devices;
 mod drains;
+mod failed_starts;
 mod grace_period;
 mod hosts;
 mod join_tokens;
@@ -28,6 +33,7 @@ mod leases;
 mod memory;
 mod migrations;
 mod networks;
+mod outages;
 mod policy;
 mod pool_reports;
 mod pools;
@@ -35,7 +41,9 @@ mod quarantine;
 mod recovery;
 mod restarts;
 mod revocations;
+mod settings;
 mod snapshots;
+mod unresponsive;
 mod vm_uuids;
 mod vms;
 mod volume_moves;
@@ -56,6 +64,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use prost::Message;
 
+use crate::access::Principal;
 use crate::cloud::without_secrets;
 use crate::digest::digest;
 use crate::fields;
@@ -116,11 +125,17 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         caller: &command.caller,
         token: &command.token,
         in_use: &command.in_use,
+        principal: None,
         effects: Vec::new(),
     };
-    let response = match known_answer(tx.state, command) {
+    let admitted = match known_answer(tx.state, command) {
         Ok(Some(answer)) => return (answer, tx.effects),
-        Ok(None) => {
+        Ok(None) => tx.authorize(command),
+        Err(fault) => Err(fault),
+    };
+    // A refusal of the caller is not stored, so that it can repeat the request with new credentials.
+    let response = match admitted {
+        Ok(()) => {
             let response = tx
                 .check_unchanged(command)
                 .and_then(|()| tx.kind(command.kind.as_ref()))
@@ -244,6 +259,8 @@ struct Tx<'a> {
     /// The id of the caller's token; empty for a certificate.
     token: &'a str,
     in_use: &'a [CertificateInfo],
+    /// The caller, if the command asks for a check of its access.
+    principal: Option<Principal<'a>>,
     effects: Vec<Effect>,
 }
 
@@ -263,6 +280,7 @@ impl Tx<'_> {
 
     fn kind(&mut self, kind: Option<&Kind>) -> Applied {
         self.refuse_in_recovery(kind)?;
+        self.refuse_in_shutdown(kind)?;
         // An entry of a newer version: all controllers of this version refuse it in the same way.
         let unknown = || ApiError::new(Code::Internal, "the entry has no command that this version knows");
         // Each command is applied by the method that is named like its field in `Command`.
@@ -305,6 +323,10 @@ impl Tx<'_> {
 
     fn host_event(&mut self, kind: &str, host: &str, message: String) {
         self.event(kind, format!("host/{host}"), message);
+    }
+
+    fn cluster_event(&mut self, kind: &str, message: String) {
+        self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
     }
 
     /// A response with the VM's current state.

@@ -4,11 +4,11 @@
 use drover_proto::Code;
 use drover_proto::v1::{Host, HostState, ReleaseHostRequest, VmState};
 
-use super::grace_period::fails_over;
 use super::{Applied, Tx, reason};
 use crate::levels::{FAILOVER, GRACE_PERIODS};
 use crate::limits::{HOST_LOSSES_MAX, LOSSES_WITHIN_MS, SUSPECT_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{State, host_of};
+use crate::vm_checks::fails_over;
 
 impl State {
     /// Whether any host is up and neither cordoned nor in quarantine.
@@ -24,7 +24,7 @@ impl State {
     }
 
     fn counts_losses(&self) -> bool {
-        self.feature_level >= FAILOVER && self.grace_period().is_none()
+        self.feature_level >= FAILOVER && self.grace_period().is_none() && self.shutdown().is_none()
     }
 }
 

@@ -252,6 +252,7 @@ impl Tx<'_> {
         backup.tokens.retain(|_, token| !token.session);
         backup.join_tokens.clear();
         backup.mass_loss = None;
+        *backup.shutdown = None;
         // Derived from the time, so that a later restore always has a higher number, whichever backup it uses.
         let now_s = u32::try_from(self.now_ms / 1_000).unwrap_or(u32::MAX);
         backup.lineage.restores = now_s.max(backup.lineage.restores.saturating_add(1));

@@ -19,7 +19,7 @@ use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
     VOLUMES_MAX,
 };
-use crate::snapshots::{is_unchanged, labels_of_snapshot, snapshot_number, snapshot_spec};
+use crate::snapshots::{is_unchanged, snapshot_number, snapshot_spec};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::vm_checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
 use crate::{addresses, cloud, cpu, fields, placement, snapshots, volumes};
@@ -363,7 +363,7 @@ impl Tx<'_> {
         let saved = snapshot_spec(snapshot);
         let mut spec = VmSpec {
             name: name.to_owned(),
-            labels: labels_of_snapshot(self.state, snapshot).to_vec(),
+            labels: self.labels_of_clone(snapshot),
             rules: rules_of_clone(self.state, snapshot).to_vec(),
             host: String::new(),
             memory_revision: saved.memory_revision + 1,
@@ -648,6 +648,7 @@ fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
         // They decide who may use the VM now, whoever could at the time of the snapshot.
         labels: now.labels.clone(),
         restart: now.restart().into(),
+        autostart: now.autostart,
         boot_order: now.boot_order.clone(),
         boot_once: now.boot_once,
         cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),

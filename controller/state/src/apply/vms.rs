@@ -19,11 +19,12 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::availability::is_disk_locked;
+use super::availability::{is_disk_locked, waits_for_locks};
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
 use super::leases::{host_lost_message, is_left_alone};
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
+use crate::cluster_shutdown::check_not_shut_down;
 use crate::dependents::left_behind;
 use crate::fields::{listed, quoted};
 use crate::hosts::is_drained;
@@ -31,7 +32,7 @@ use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::purpose::Purpose;
 use crate::snapshots::{snapshot_number, start_purpose};
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
-use crate::vm_checks::{check_not_deleting, is_highly_available, stale_epoch, wrong_vm_state};
+use crate::vm_checks::{check_not_deleting, stale_epoch, wrong_vm_state};
 use crate::{addresses, boot, cloud, cpu, fields, images, placement, serials, validate, volumes};
 
 impl Tx<'_> {
@@ -300,6 +301,12 @@ impl Tx<'_> {
         if !matches_epoch || host_of(vm) != report.host {
             return Ok(self.vm_response(name, false));
         }
+        if let Some(unresponsive) = report.unresponsive {
+            return self.on_liveness_report(name, unresponsive);
+        }
+        if report.host_left && matches!(report.state(), VmState::Stopped | VmState::Failed) {
+            return self.on_host_left(name);
+        }
         let state = vm.state();
         let over = !occupies(vm);
         match report.state() {
@@ -331,9 +338,7 @@ impl Tx<'_> {
             self.on_guest_ran(name);
         }
         match (state, report.state()) {
-            (VmState::Stopping, VmState::Stopped | VmState::Failed) => {
-                self.finish_run(name, "its VMM has ended")
-            }
+            (VmState::Stopping, VmState::Stopped | VmState::Failed) => self.on_stop_confirmed(name),
             (VmState::Stopping, _) => {}
             (_, VmState::Failed) => {
                 let why = report.reason.as_ref().map_or_else(
@@ -345,12 +350,14 @@ impl Tx<'_> {
                 } else if asks_for_firmware(self.vm_mut(name), &why) {
                     self.choose_firmware(name, &why);
                 } else {
-                    self.run_failed(name, why);
+                    self.on_failure_reported(name, why);
                 }
             }
             (_, VmState::Stopped) => {
+                // During a cluster shutdown a guest may react to the same UPS before it is asked.
+                let in_shutdown = self.state.shutdown().is_some();
                 let vm = self.vm_mut(name);
-                if !vm.restarting && std::mem::take(&mut vm.desired_running) {
+                if !vm.restarting && !in_shutdown && std::mem::take(&mut vm.desired_running) {
                     // Nobody asked the guest for it.
                     self.cancel_restart_after_drain(name);
                 }
@@ -422,7 +429,7 @@ impl Tx<'_> {
     fn start_on_own_host(&mut self, name: &str, spec: &VmSpec) {
         let Some(vm) = self.state.vm(name) else { return };
         let host = host_of(vm).to_owned();
-        let leaves = self.state.host(&host).is_some_and(is_drained);
+        let leaves = self.state.host(&host).is_some_and(is_drained) || self.state.shutdown().is_some();
         let purpose = start_purpose(self.state, vm);
         if !leaves && placement::check_current_host(self.state, spec, purpose, &host).is_ok() {
             let _ = self.begin_run(name, &host, spec);
@@ -439,11 +446,12 @@ impl Tx<'_> {
 
     /// The run failed, and its migration with it.
     pub(super) fn run_failed(&mut self, name: &str, mut why: Reason) {
-        if self.vm_mut(name).restarting && !is_permanent(&why) {
+        let starts_again = self.state.shutdown().is_some() || self.vm_mut(name).restarting;
+        if starts_again && !is_permanent(&why) {
             return self.finish_run(name, &why.message);
         }
-        if is_disk_locked(&why) && !is_highly_available(self.vm_mut(name)) {
-            // Without high availability the VM does not wait for the lock; report an unusable disk.
+        if is_disk_locked(&why) && !waits_for_locks(self.vm_mut(name)) {
+            // Without high availability or autostart the VM does not wait for the lock; report an unusable disk.
             Code::DiskUnusable.as_str().clone_into(&mut why.code);
         }
         self.end_run_tasks(name, format!("{name} failed: {}", why.message), &why);
@@ -476,7 +484,10 @@ impl Tx<'_> {
         } else {
             VmState::Stopped
         };
-        self.set_vm_state(name, next, None);
+        let awaited = check_not_shut_down(self.state)
+            .err()
+            .filter(|_| next == VmState::Pending);
+        self.set_vm_state(name, next, awaited.map(Reason::from));
         self.vm_event("vm.stopped", name, format!("{name} has stopped: {why}"));
         if was_restarting {
             let spec = spec_of(self.vm_mut(name)).clone();
@@ -513,7 +524,11 @@ impl Tx<'_> {
             self.remove_detached(name, |_, _| true);
         }
         self.clear_devices(name);
+        self.forget_failed_hosts(name);
         let vm = self.vm_mut(name);
+        // A lost VM keeps its place in the order for the next run.
+        vm.ordered_start &= vm.desired_running && vm.state() == VmState::Unknown;
+        vm.autostart_once = false;
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
         vm.restarting = false;
         vm.seed = None;

@@ -11,14 +11,14 @@ use drover_proto::{ApiError, Code};
 use drover_state::levels::DRAINS_YIELD;
 use drover_state::{State, drain, drain_phase};
 
-fn drain_host(name: &str) -> Kind {
+pub fn drain_host(name: &str) -> Kind {
     Kind::DrainHost(DrainHostRequest {
         name: name.into(),
         ..DrainHostRequest::default()
     })
 }
 
-fn restore(only: &[&str], none: bool) -> Kind {
+pub fn restore(only: &[&str], none: bool) -> Kind {
     Kind::RestoreHost(RestoreHostRequest {
         name: "host1".into(),
         only: only.iter().map(|vm| (*vm).into()).collect(),
@@ -27,14 +27,14 @@ fn restore(only: &[&str], none: bool) -> Kind {
     })
 }
 
-fn uncordon(name: &str) -> Kind {
+pub fn uncordon(name: &str) -> Kind {
     Kind::UncordonHost(UncordonHostRequest {
         name: name.into(),
         ..UncordonHostRequest::default()
     })
 }
 
-fn ended(host: &str) -> Kind {
+pub fn ended(host: &str) -> Kind {
     Kind::EndDrain(EndDrain {
         host: host.into(),
         reason: None,

@@ -11,7 +11,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use drover_state::limits::SUSPECT_MS;
 use drover_state::{desired, grants, needs_failover};
 
-fn agent(host: &str, boot_id: &str, installation: &str) -> Kind {
+pub fn agent(host: &str, boot_id: &str, installation: &str) -> Kind {
     Kind::RegisterHost(HostSpec {
         installation: installation.into(),
         boot_id: boot_id.into(),
@@ -43,7 +43,7 @@ fn create_with(restart: RestartPolicy) -> Kind {
 }
 
 /// Hosts whose agents name their installations, and vm1 running on host1.
-fn running(restart: RestartPolicy) -> Cluster {
+pub fn running(restart: RestartPolicy) -> Cluster {
     let mut c = Cluster::new();
     let level = FEATURE_LEVEL;
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

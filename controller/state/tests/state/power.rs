@@ -65,6 +65,8 @@ fn on_a_lost_host_a_stop_is_off_only_with_a_lease_and_after_the_bmc() {
     assert!(!drover_state::needs_failover(&c.state, c.vm("vm1")));
 
     let mut c = running(highly_available(create("vm1")));
+    c.ok(create_volume("data", "default", 1 << 20));
+    c.ok(attach_disk("vm1", "data"));
     c.ok(Kind::SetHostBmc(SetHostBmcRequest {
         name: "host1".into(),
         url: "http://bmc1".into(),

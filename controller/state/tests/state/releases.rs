@@ -92,7 +92,9 @@ fn the_logs_contain_the_situations_whose_rules_have_changed_since() {
         "vm.adopted",
         "vm.failover",
     ];
-    let expected = of_all.iter().flat_map(|kind| [(0, *kind), (1, *kind)]);
+    let expected = of_all
+        .iter()
+        .flat_map(|kind| [(0, *kind), (1, *kind), (2, *kind)]);
     for (level, kind) in expected.chain(of_level_1.map(|kind| (1, kind))) {
         assert!(
             seen.contains(&(level, kind.to_owned())),

@@ -85,16 +85,24 @@ impl Release {
         let snapshot = store.snapshot().unwrap().unwrap();
         let last = v1::SnapshotMeta::decode(snapshot.meta.as_slice()).unwrap().last;
         let mut log = Vec::new();
-        for entry in store.read(0..last.unwrap().index + 1, usize::MAX).unwrap() {
-            let entry = v1::LogEntry::decode(entry.bytes.as_slice()).unwrap();
-            if let Some(Payload::Command(command)) = entry.payload {
-                prost::encode_length_delimiter(command.len(), &mut log).unwrap();
-                log.extend(command);
-            }
+        for command in commands_in(&store, last.unwrap().index + 1) {
+            prost::encode_length_delimiter(command.len(), &mut log).unwrap();
+            log.extend(command);
         }
         std::fs::write(to.with_extension("log"), log).unwrap();
         std::fs::write(to.with_extension("state"), snapshot.data).unwrap();
     }
+}
+
+/// The encoded commands in a controller's log, before the index `end`.
+pub fn commands_in(store: &RocksStore, end: u64) -> impl Iterator<Item = Vec<u8>> {
+    let entries = store.read(0..end, usize::MAX).unwrap().into_iter();
+    entries.filter_map(
+        |entry| match v1::LogEntry::decode(entry.bytes.as_slice()).unwrap().payload {
+            Some(Payload::Command(command)) => Some(command),
+            _ => None,
+        },
+    )
 }
 
 impl Drop for Release {

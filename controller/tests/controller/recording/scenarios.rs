@@ -95,6 +95,37 @@ pub async fn daily_work(r: &mut Release) {
     snapshots(r).await;
     drains(r).await;
     administration(r).await;
+    commands_of_level_2(r).await;
+}
+
+async fn commands_of_level_2(r: &mut Release) {
+    for host in &mut r.hosts {
+        host.spec.pools.push("fast".into());
+        host.spec.supports_volume_moves = true;
+        host.register().await;
+    }
+    r.create(vm("shop", &[])).await;
+    ask!(r.update_vm(UpdateVmRequest {
+        vm: "shop",
+        set_labels: ["team=web".to_owned()],
+        priority: v1::VmPriority::High
+    }));
+    for force in [false, true] {
+        ask!(r.restart_vm(RestartVmRequest { name: "shop", force }));
+    }
+    r.create_volume("moved").await;
+    ask!(r.move_volume(MoveVolumeRequest {
+        name: "moved",
+        pool: "fast"
+    }));
+    ask!(r.cancel_volume_move(CancelVolumeMoveRequest { name: "moved" }));
+    ask!(r.add_pool(AddPoolRequest {
+        name: "ceph",
+        conf: "/etc/ceph/ceph.conf",
+        rbd_pool: "vms"
+    }));
+    ask!(r.remove_pool(RemovePoolRequest { name: "ceph" }));
+    ask!(r.revoke_certificates(RevokeCertificatesRequest { subject: "user/ada" }));
 }
 
 async fn devices_and_migrations(r: &mut Release) {

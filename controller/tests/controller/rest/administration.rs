@@ -96,6 +96,25 @@ async fn invalid_changes_of_controllers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn invalid_settings_and_shutdowns_are_refused() {
+    let (_cluster, admin) = cluster_with_host().await;
+    for (key, value) in [
+        ("lease_ms", 0),
+        ("lease_ms", u64::MAX),
+        ("start_delay_ms", u64::MAX),
+    ] {
+        let refused = admin.patch("/cluster/settings", json!({key: value})).await;
+        assert_eq!(refused.refusal(400).1, key);
+    }
+    for value in [0, u64::MAX] {
+        let refused = admin
+            .post("/cluster/shutdown", json!({"force_after_ms": value}))
+            .await;
+        assert_eq!(refused.refusal(400).1, "force_after_ms");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_removal_of_a_controller_gets_the_first_answer() {
     let (_cluster, admin) = cluster_with_host().await;
     let new = json!({"name": "c2", "addr": reserved_addr()});

@@ -97,6 +97,25 @@ async fn a_change_of_a_vm_is_applied_whole_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn redfish_reports_whether_a_vm_starts_again_after_a_power_cut() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let program = with_vms(&cluster, 0, &["web"]).await;
+    for (change, autostart, policy) in [
+        (json!({"autostart": true}), true, "LastState"),
+        (json!({"priority": "high"}), true, "LastState"),
+        (json!({"autostart": false}), false, "AlwaysOff"),
+        (json!({"restart": "on-failure"}), false, "LastState"),
+    ] {
+        let vm = program.patch("/vms/web", change).await.done();
+        assert_eq!(vm["spec"]["autostart"], autostart);
+        let system = program
+            .call(axum::http::Method::GET, "/redfish/v1/Systems/web", "")
+            .await;
+        assert_eq!(system.json()["PowerRestorePolicy"], policy);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn boot_and_cloud_init_options_are_set_kept_and_removed() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &["web"]).await;

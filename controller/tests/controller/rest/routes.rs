@@ -475,7 +475,27 @@ async fn the_cluster(program: &mut Program) {
     assert_eq!(program.read("GET /cluster/policy", &[]).await, cluster["policy"]);
     let cluster = program.read("GET /cluster?spare=true", &[]).await;
     assert_eq!(cluster["spare_known"], true);
+    settings_and_shutdown(program).await;
     program.read("POST /cluster/step-down", &[]).await;
     let cluster = program.read("GET /cluster", &[]).await;
     assert!(cluster["leader"].is_string(), "another one leads: {cluster}");
+}
+
+async fn settings_and_shutdown(program: &mut Program) {
+    let change = json!({"lease_ms": 30_000, "start_delay_ms": 1_000});
+    let cluster = program.done("PATCH /cluster/settings", &[], change).await;
+    assert_eq!(cluster["settings"]["lease_ms"], 30_000);
+    assert_eq!(cluster["settings"]["start_delay_ms"], 1_000);
+    for held in [true, true, false, false] {
+        let cluster = program
+            .done("PATCH /cluster/feature-level", &[], json!({"held": held}))
+            .await;
+        assert_eq!(cluster["feature_level"]["held"], held);
+    }
+    let cluster = program
+        .done("POST /cluster/shutdown", &[], json!({"force_after_ms": 60_000}))
+        .await;
+    assert_eq!(cluster["shutdown"]["force_after_ms"], 60_000);
+    let cluster = program.read("POST /cluster/start", &[]).await;
+    assert!(cluster["shutdown"].is_null(), "{cluster}");
 }

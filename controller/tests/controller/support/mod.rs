@@ -114,6 +114,13 @@ impl Files {
         self.folder.path().join(name(at))
     }
 
+    /// Each sync of the controller's log takes `delay` longer, until the next call.
+    pub fn delay_syncs(&self, at: usize, delay: Duration) {
+        let folder = self.home(at).join("data/raft");
+        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::write(folder.join("sync-delay-ms"), delay.as_millis().to_string()).unwrap();
+    }
+
     pub fn config_file(&self, at: usize) -> PathBuf {
         self.home(at).join("controller.json")
     }

@@ -50,7 +50,7 @@ impl Host {
         }
     }
 
-    async fn register(&mut self) {
+    pub async fn register(&mut self) {
         let run = |vm: &v1::VmDesired| v1::VmRun {
             vm: vm.vm.clone(),
             epoch: vm.epoch,

@@ -11,7 +11,10 @@ macro_rules! message {
     }};
 }
 
+mod labels;
 mod operations;
+mod overload;
+mod overtaken;
 mod sharing;
 
 use std::fmt::Debug;
@@ -123,7 +126,11 @@ struct Teams {
 
 impl Teams {
     async fn start() -> Self {
-        let cluster = Cluster::start(1, &patient()).await;
+        Self::start_with(&patient()).await
+    }
+
+    async fn start_with(config: &serde_json::Value) -> Self {
+        let cluster = Cluster::start(1, config).await;
         let level = || cluster.node(0).read(State::feature_level);
         until("all features", || (level() == FEATURE_LEVEL).then_some(())).await;
         let certificate = std::fs::read(cluster.files.home(0).join("data/api/cert.pem")).unwrap();

@@ -53,6 +53,7 @@ impl Tour {
         denied! { self:
             GetCluster AddController RemoveController MoveController StepDown GetBackup RestoreCluster EndRecovery
             SetAuthority IssueAdminCertificate RevokeCertificates ListRevocations SetPolicy PlanBalance
+            UpdateSettings ShutdownCluster StartCluster
             ListHosts GetHost CheckHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
@@ -256,4 +257,5 @@ async fn no_operation_names_or_changes_the_objects_of_another_team() {
     let names = METHODS.iter().map(|method| method.name);
     let missing: Vec<&str> = names.filter(|name| !tour.called.contains(name)).collect();
     assert!(missing.is_empty(), "this test lacks a case for {missing:?}");
+    super::overtaken::assert_each_command_is_checked_again(&mut tour.teams).await;
 }

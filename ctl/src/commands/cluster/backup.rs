@@ -19,8 +19,8 @@ use crate::units::instant;
 const FILE_BYTES_MAX: u64 = drover_proto::BACKUP_MESSAGE_BYTES_MAX as u64;
 /// A backup of a large cluster takes a while.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The leader waits up to 6 s for the leases of the lost controllers.
-const END_RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
+/// The leader waits up to 35 s for the leases of the lost controllers.
+const END_RECOVERY_TIMEOUT: Duration = Duration::from_secs(41);
 
 /// `ctl cluster backup`
 pub async fn backup(session: &Session, file: &Path, stale: bool) -> Result<()> {

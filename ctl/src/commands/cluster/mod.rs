@@ -1,13 +1,15 @@
 //! `ctl cluster …`: the cluster as a whole.
 
 mod backup;
+mod set;
+mod shutdown;
 
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use drover_proto::{Code, rpc, v1};
-use drover_views::ClusterView;
+use drover_views::{ClusterView, HostView};
 
 use super::token::{JoinTokenArgs, create_join_token};
 use super::{Global, Session, host};
@@ -29,9 +31,12 @@ pub enum ClusterCommand {
     JoinToken(JoinTokenArgs),
     /// Show the controllers, and whether all VMs could restart if a host was lost
     Status,
-    /// Change the placement policy
-    #[command(subcommand)]
-    Set(PolicyCommand),
+    /// Change the placement policy, the lease or the start delay, or hold the feature level
+    Set(set::SetArgs),
+    /// Shut all guests down so that the machines can be powered off; the same VMs start after the next boot
+    Shutdown(shutdown::ShutdownArgs),
+    /// End a cluster shutdown without rebooting the hosts, and start its VMs again
+    Start,
     /// Save the controllers' state to a file, to recover if all controllers are lost
     Backup {
         /// File to create
@@ -51,34 +56,6 @@ pub enum ClusterCommand {
     },
 }
 
-/// `ctl cluster set …`
-#[derive(Debug, Subcommand)]
-pub enum PolicyCommand {
-    /// Check that all VMs could restart after losing this many hosts
-    FailuresToTolerate {
-        /// Number of hosts; 0 turns the check off
-        hosts: u32,
-        /// Refuse starts, resizes and drains that would violate this (admission control)
-        #[arg(long)]
-        enforce: bool,
-    },
-    /// Balance the hosts' load automatically
-    Balance {
-        /// on: balance automatically; off: only by `ctl balance`
-        #[arg(hide_possible_values = true)]
-        balance: Switch,
-    },
-}
-
-/// On or off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Switch {
-    /// Balance automatically
-    On,
-    /// Balance only by `ctl balance`
-    Off,
-}
-
 /// `ctl cluster …`
 pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
     let open = || Session::open(global);
@@ -86,33 +63,15 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
         ClusterCommand::Init(args) => setup::init(&args, global.out()).await,
         ClusterCommand::JoinToken(args) => create_join_token(&open().await?, args).await,
         ClusterCommand::Status => status(&open().await?).await,
-        ClusterCommand::Set(command) => set_policy(&open().await?, &command).await,
+        ClusterCommand::Set(args) => set::run(&open().await?, &args).await,
+        ClusterCommand::Shutdown(args) => shutdown::shutdown(&open().await?, &args).await,
+        ClusterCommand::Start => shutdown::start(&open().await?).await,
         ClusterCommand::Backup { file, stale } => backup::backup(&open().await?, &file, stale).await,
         ClusterCommand::Restore { file, .. } => match file {
             Some(file) => backup::restore(&open().await?, &file).await,
             None => backup::end_recovery(&open().await?).await,
         },
     }
-}
-
-/// `ctl cluster set`
-async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
-    let mut change = v1::PolicyChange::default();
-    match command {
-        PolicyCommand::FailuresToTolerate { hosts, enforce } => {
-            (change.failures_to_tolerate, change.enforce) = (Some(*hosts), Some(*enforce));
-        }
-        PolicyCommand::Balance { balance } => change.balance = Some(*balance == Switch::On),
-    }
-    // Every release that knows `SetPolicy` also knows `change`.
-    let request = v1::SetPolicyRequest {
-        request_id: String::new(),
-        policy: None,
-        change: Some(change),
-    };
-    let view = ClusterView::from(session.client.ask::<rpc::SetPolicy>(request).await?);
-    let sentence = view.policy_line();
-    session.out.done(&view, &sentence)
 }
 
 /// `ctl cluster status`. Without a leader it shows what the controller that answers knows, and fails with `no_leader`.
@@ -134,14 +93,21 @@ async fn status(session: &Session) -> Result<()> {
     let cluster = ClusterView::from(cluster);
     show_cluster(session, &cluster)?;
     if trouble.is_none() {
-        remark_on_certificates(session, &cluster).await?;
+        let hosts = host::views(session).await?;
+        for host in &hosts {
+            for problem in host.problem.iter().chain(&host.outage) {
+                session
+                    .out
+                    .note(&format!("Host {}: {}", host.name, problem.line()));
+            }
+        }
+        remark_on_certificates(session, &cluster, &hosts);
     }
     trouble.map_or(Ok(()), |failure: CliError| Err(failure))
 }
 
 /// Says which certificates end soon.
-async fn remark_on_certificates(session: &Session, cluster: &ClusterView) -> Result<()> {
-    let hosts = host::views(session).await?;
+fn remark_on_certificates(session: &Session, cluster: &ClusterView, hosts: &[HostView]) {
     let of_hosts = hosts
         .iter()
         .map(|host| (host.name.as_str(), host.certificate_until_s));
@@ -173,7 +139,6 @@ async fn remark_on_certificates(session: &Session, cluster: &ClusterView) -> Res
             .out
             .note(&format!("The certificate of {name} expires at {ends}; {remedy}"));
     }
-    Ok(())
 }
 
 fn show_cluster(session: &Session, cluster: &ClusterView) -> Result<()> {

@@ -3,7 +3,6 @@
 pub mod check;
 pub mod drain;
 
-use std::io::{IsTerminal, Write};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +14,8 @@ use drover_views::HostView;
 
 use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
-use crate::failure::{CliError, Exit, Result};
+use crate::confirm::confirm;
+use crate::failure::{CliError, Result};
 use crate::setup;
 use crate::units::parse_duration;
 use crate::wait::WAIT_DEFAULT;
@@ -272,13 +272,6 @@ fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
 }
 
 fn ask(host: &str, vms: &[Vm]) -> Result<()> {
-    let mut stderr = std::io::stderr().lock();
-    if !std::io::stdin().is_terminal() {
-        let message = format!(
-            "cannot ask whether {host} is powered off, standard input is not a terminal; add --yes if it is"
-        );
-        return Err(CliError::new(Exit::Usage, "confirmation", message));
-    }
     let may_run = |vm: &&Vm| {
         let is_there = vm
             .placement
@@ -299,13 +292,8 @@ fn ask(host: &str, vms: &[Vm]) -> Result<()> {
     let question = format!(
         "{host} is down. {which}\nIf a host is only disconnected, its VMs run twice and damage their disks.\nType {host} to confirm that it is powered off: "
     );
-    let mut answer = String::new();
-    let asked = write!(stderr, "{question}")
-        .and_then(|()| stderr.flush())
-        .and_then(|()| std::io::stdin().read_line(&mut answer));
-    if asked.is_err() || answer.trim() != host {
-        let message = "not confirmed, nothing was changed".to_owned();
-        return Err(CliError::new(Exit::Usage, "confirmation", message));
-    }
-    Ok(())
+    let without_terminal = format!(
+        "cannot ask whether {host} is powered off, standard input is not a terminal; add --yes if it is"
+    );
+    confirm(&question, host, &without_terminal)
 }

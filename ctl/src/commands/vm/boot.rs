@@ -2,7 +2,8 @@
 
 use clap::Args;
 use drover_proto::boot::check_supported;
-use drover_proto::{Code, rpc, v1};
+use drover_proto::{rpc, v1};
+use drover_views::requests::check_autostart_supported;
 use drover_views::{BootDevice, BootMode, VmView};
 
 use super::devices::until;
@@ -32,17 +33,15 @@ pub struct BootArgs {
     pub boot_once: Option<BootDevice>,
 }
 
-/// Refuses a new VM whose boot options an older controller would drop without a word.
+/// Refuses a new VM whose boot options or autostart an older controller would drop without a word.
 pub(super) async fn check_known(session: &Session, spec: Option<&v1::VmSpec>) -> Result<()> {
-    if !spec.is_some_and(v1::VmSpec::uses_boot_options) {
-        return Ok(());
+    if spec.is_some_and(v1::VmSpec::uses_boot_options) {
+        check_supported(session.client.feature_level().await?)?;
     }
-    let level = match session.client.ask::<rpc::WhoAmI>(Default::default()).await {
-        Ok(who) => who.feature_level,
-        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => 0,
-        Err(failure) => return Err(failure),
-    };
-    Ok(check_supported(level)?)
+    if spec.is_some_and(|spec| spec.autostart) {
+        check_autostart_supported(session.client.feature_level().await?)?;
+    }
+    Ok(())
 }
 
 /// `ctl vm insert`, or `ctl vm eject` without an image.

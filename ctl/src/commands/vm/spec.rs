@@ -6,7 +6,8 @@ use clap::{Args, ValueEnum};
 use drover_proto::{Code, rpc, v1};
 use drover_views::PlacementRuleKind::{self, Affinity, AntiAffinity, HostLabel};
 use drover_views::requests::{
-    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, fallback_steps,
+    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, check_autostart_supported,
+    fallback_steps,
 };
 use drover_views::{Priority, RestartPolicy, VmView};
 
@@ -83,6 +84,9 @@ pub struct CreateArgs {
     /// Restart policy: never, or on-failure (highly available: also if its host is lost) [default: never]
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
+    /// Start the VM again if it was running when its host lost power or rebooted, even with --restart never
+    #[arg(long, help_heading = PLACEMENT)]
+    pub autostart: bool,
     /// Restart priority if capacity is short: low, normal or high [default: normal]
     #[arg(long, value_enum, hide_possible_values = true, value_name = "PRIORITY", help_heading = PLACEMENT)]
     pub priority: Option<Priority>,
@@ -119,9 +123,9 @@ options for kernel and cloud-init require a stopped VM.";
 
 /// The options of `ctl vm set`, of which at least one is required.
 #[rustfmt::skip]
-const SETTINGS: [&str; 33] = [
+const SETTINGS: [&str; 35] = [
     "memory", "memory_size", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
-    "boot", "cdrom", "boot_order", "boot_once", "no_boot_once",
+    "boot", "cdrom", "boot_order", "boot_once", "no_boot_once", "autostart", "no_autostart",
     "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels",
     "user_data", "hostname", "ssh_keys", "network_config", "no_cloud_init",
     "no_user_data", "no_hostname", "no_ssh_keys", "no_network_config",
@@ -174,6 +178,12 @@ pub struct SetArgs {
     /// Restart policy: never, or on-failure (highly available: also if its host is lost)
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
+    /// Start the VM again if it was running when its host lost power or rebooted, even with --restart never
+    #[arg(long, help_heading = PLACEMENT)]
+    pub autostart: bool,
+    /// Turn --autostart off
+    #[arg(long, conflicts_with = "autostart", help_heading = PLACEMENT)]
+    pub no_autostart: bool,
     /// Restart priority if capacity is short: low, normal or high
     #[arg(long, value_enum, hide_possible_values = true, value_name = "PRIORITY", help_heading = PLACEMENT)]
     pub priority: Option<Priority>,
@@ -260,6 +270,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         virtio_console,
         vsock,
         restart,
+        autostart,
         priority,
         host,
         rules,
@@ -279,6 +290,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         cmdline,
         cpu_profile,
         restart,
+        autostart,
         priority,
         host,
         rules: None,
@@ -327,6 +339,8 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         no_initrd,
         cmdline,
         restart,
+        autostart,
+        no_autostart,
         priority,
         host,
         any_host,
@@ -354,6 +368,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         cloud_init: cloud::change(&cloud, clear_cloud, before.cloud_init.is_some())?,
         memory_target_mib,
         restart,
+        autostart: (autostart || no_autostart).then_some(autostart),
         priority,
         host: host.or(any_host.then(String::new)),
         rules: None,
@@ -361,6 +376,9 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         keep_rules: !no_rules,
         labels: LabelChange::new(&labels, remove_labels)?,
     };
+    if change.autostart.is_some() {
+        check_autostart_supported(session.client.feature_level().await?)?;
+    }
     let changes_cd = change.cdrom.is_some();
     // The rows of `ctl vm show` that the answer repeats.
     let shown = [

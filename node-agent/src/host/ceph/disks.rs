@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::CephPools;
 use super::volumes::Scratch;
+use crate::host::priority;
 use crate::vmm_id::is_name;
 
 /// Longest name of a disk, bytes.
@@ -115,9 +116,10 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
         .arg(data_dir.join(name.to_string()))
         .stdin(OwnedFd::from(stream))
         .stdout(Stdio::null());
-    // SAFETY: between fork and exec the closure makes only two system calls, which are async-signal-safe.
+    // SAFETY: between fork and exec the closure makes only a few system calls, which are async-signal-safe.
     unsafe {
         command.pre_exec(|| {
+            priority::reset();
             // It must not inherit the agent's right to change the host's networks.
             if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
                 return Err(io::Error::last_os_error());

@@ -28,6 +28,7 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch};
 
 use super::Program;
 use crate::host::copy;
+use crate::host::priority;
 use crate::host::process::reset_oom_score;
 use crate::sandbox::Ids;
 
@@ -214,6 +215,7 @@ impl ChildLimits {
         ];
         // Another user could not change the score.
         reset_oom_score();
+        priority::reset();
         // SAFETY: system calls with constants, own descriptors and pointers to locals.
         unsafe {
             if let Some(Ids { uid, gid }) = self.user {

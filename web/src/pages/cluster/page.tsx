@@ -5,6 +5,8 @@ import { BackupPanel } from "./backup";
 import { BalancePanel } from "./balance";
 import { CertificatesPanel } from "./certificates";
 import { PolicyPanel } from "./policy";
+import { SettingsPanel } from "./settings";
+import { ShutdownPanel } from "./shutdown";
 
 export function ClusterPage() {
   return (
@@ -13,6 +15,7 @@ export function ClusterPage() {
         <PolicyPanel />
         <BackupPanel />
       </div>
+<div class="columns"><SettingsPanel /><ShutdownPanel /></div>
       <BalancePanel />
       <CertificatesPanel />
     </Page>

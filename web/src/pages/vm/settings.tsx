@@ -10,7 +10,7 @@ import { bytes, counted, mib } from "../../lib/format";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
-import { Choice, TextField } from "../../parts/field";
+import { Check, Choice, TextField } from "../../parts/field";
 import { Facts, Panel } from "../../parts/panel";
 import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
@@ -50,6 +50,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
         facts={[
           ["Size", `${counted(spec.vcpus, "vCPU")}, ${mib(spec.memory_mib)}`],
           ["Restart policy", spec.restart === "on-failure" ? "on failure (highly available)" : "never"],
+          ["Autostart", spec.autostart && "yes"],
           ["Priority", spec.priority !== "normal" && spec.priority],
           ["Pinned to host", spec.host],
           ["Placement", spec.rules.join(", ")],
@@ -139,6 +140,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         />
       )}
       <Choice label="Restart policy" value={form.restart} onValue={set("restart")} options={RESTARTS} />
+<Check checked={form.autostart} onValue={set("autostart")}>Autostart: start again after its host lost power or rebooted</Check>
       <Choice label="Priority" value={form.priority} onValue={set("priority")} options={PRIORITIES} />
       <TextField
         label="Pin to host"

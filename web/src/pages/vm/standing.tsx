@@ -2,6 +2,7 @@
 
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
+import { impairment } from "../../lib/states";
 import { ButtonLink } from "../../parts/button-link";
 import { Because, Notice } from "../../parts/notice";
 import { Ago } from "../../parts/time";
@@ -25,7 +26,7 @@ export function Standing({ vm }: { vm: Vm }) {
             : "The VM restarts as soon as a suitable host is available."}
         </Notice>
       )}
-      {vm.reason && vm.state !== "running" && (
+      {vm.reason && (vm.state !== "running" || impairment(vm)) && (
         <Notice tone={vm.state === "failed" ? "bad" : "warn"}>
           <Because reason={vm.reason} />
           {vm.next_start_ms !== null && (

@@ -85,6 +85,35 @@ impl Drop for Impairment {
     }
 }
 
+/// How well two machines can call each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quality {
+    /// No call is answered.
+    Cut,
+    /// Calls are slow or fail.
+    Poor,
+    /// Small delays or rare resets, which a cluster must tolerate.
+    Good,
+    /// No fault.
+    Perfect,
+}
+
+/// The quality of the link between two machines, by its worst fault in either direction.
+pub fn quality(one: MachineId, other: MachineId) -> Quality {
+    let net = lock(&NET);
+    let is_between = |rule: &&Rule| {
+        let covers = |from, to| rule.from.contains(from) && rule.to.contains(to);
+        one != other && (covers(&one, &other) || covers(&other, &one))
+    };
+    let qualities = net.rules.iter().filter(is_between).map(|rule| match rule.effect {
+        Effect::Cut | Effect::CutCalls => Quality::Cut,
+        Effect::Delay(most) if most < Duration::from_millis(100) => Quality::Good,
+        Effect::Reset(..=2) => Quality::Good,
+        Effect::Delay(_) | Effect::Stall(_) | Effect::Reset(_) => Quality::Poor,
+    });
+    qualities.min().unwrap_or(Quality::Perfect)
+}
+
 /// What happens to one attempt to send a message.
 enum Fate {
     Arrives(Duration),

@@ -15,13 +15,13 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_screen::{InputQueue, InvalidPicture, Picture};
+use drover_state::access::Scoped;
 use drover_state::{State, uuid_of};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::off_runtime;
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::auth::scope::Scoped;
 use crate::api::calls::channels::{Agent, agent_at};
 use crate::api::calls::places::Place;
 use crate::api::guests::connect::refused;

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use drover_proto::v1::HostState;
-use drover_state::{State, check_image_unused};
+use drover_state::{State, check_image_unused, is_download};
 use tokio::time::{Instant, sleep};
 
-use super::is_download;
 use crate::api::Api;
 
 /// An import waits up to five minutes for its slowest host; the image is inserted only then.
@@ -67,9 +66,9 @@ impl Api {
 mod tests {
     use drover_proto::v1::command::Kind;
     use drover_proto::v1::{CreateVm, DeleteVm, Image, RaiseFeatureLevel, VmSpec};
+    use drover_state::download_name;
 
     use super::*;
-    use crate::api::storage::downloads::new_name;
     use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
     #[test]
@@ -77,7 +76,7 @@ mod tests {
         let mut state = cluster();
         let level = drover_state::levels::FEATURE_LEVEL;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
-        let (inserted, left_over) = (new_name("1"), new_name("2"));
+        let (inserted, left_over) = (download_name("1"), download_name("2"));
         let mut host = state.host("host1").unwrap().spec.clone().unwrap();
         (host.supports_firmware, host.device_model) = (true, drover_state::limits::MODEL_FIRMWARE);
         host.images

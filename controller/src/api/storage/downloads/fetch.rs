@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::header::{LOCATION, USER_AGENT};
 use axum::http::{Method, Response};
+use drover_pki::transfer_time;
 use drover_proto::download::{DOWNGRADE, Interruption, KEEP_ALIVE_INTERVAL, Progress, STALL_TIMEOUT};
 use drover_proto::v1::ImportImageRequest;
 use drover_proto::{ApiError, Code};
@@ -23,7 +24,7 @@ use crate::api::storage::images::Pieces;
 use crate::http_client::{self, HttpError};
 
 const REDIRECTS_MAX: usize = 5;
-/// How long a whole download may take.
+/// How long a download may take in addition to the [`transfer_time`] of the bytes received.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Downloads what the configuration allows.
@@ -194,10 +195,14 @@ impl Download {
     }
 
     async fn next_message(&mut self) -> Result<ImportImageRequest, ApiError> {
-        if Instant::now() >= self.until {
+        let received = usize::try_from(self.hasher.count()).unwrap_or(usize::MAX);
+        if Instant::now() >= self.until + transfer_time(received) {
             return Err(failed(
                 &self.url,
-                &format!("needed more than {} s", TOTAL_TIMEOUT.as_secs()),
+                &format!(
+                    "is too slow: it sent only {received} bytes in over {} s",
+                    TOTAL_TIMEOUT.as_secs()
+                ),
             ));
         }
         if self.unread.is_empty() {

@@ -14,8 +14,7 @@ mod cleanup;
 mod fetch;
 mod import;
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::controller_server::Controller;
@@ -25,8 +24,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::limits::URL_BYTES_MAX;
-use drover_state::{Revised, State, occupies};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+use drover_state::{Revised, State, download_name, image_on, is_download, occupies};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Status};
 use url::Url;
@@ -34,13 +32,10 @@ use url::Url;
 pub use self::allowed::{MediaConfig, UrlPrefix};
 use self::fetch::Fetcher;
 pub(crate) use self::import::UrlImport;
-use super::images::image_on;
 use crate::api::calls::actions::to_the_end;
+use crate::api::calls::turns::{NamedLocks, Turns};
 use crate::api::{Api, Caller};
 
-const NAME_PREFIX: &str = "download-";
-const NAME_SUFFIX: &str = ".iso";
-const NAME_DIGITS: usize = 32;
 /// Downloads of one controller at the same time; others wait. Users' own imports keep the other places.
 const AT_ONCE_MAX: usize = 2;
 /// How long a download waits for its turn.
@@ -53,23 +48,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The downloads of one controller.
 pub(crate) struct Downloads {
     fetcher: Fetcher,
-    turns: Semaphore,
+    turns: Turns,
     /// By the UUID of the VM. A client that repeats its request after a timeout waits for the first one.
-    locks: Mutex<HashMap<String, Weak<AsyncMutex<()>>>>,
-}
-
-fn new_name(unique: &str) -> String {
-    let digits = blake3::hash(unique.as_bytes()).to_hex();
-    format!("{NAME_PREFIX}{}{NAME_SUFFIX}", &digits[..NAME_DIGITS])
-}
-
-pub(crate) fn is_download(name: &str) -> bool {
-    let digits = name
-        .strip_prefix(NAME_PREFIX)
-        .and_then(|rest| rest.strip_suffix(NAME_SUFFIX));
-    digits.is_some_and(|digits| {
-        digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
-    })
+    locks: NamedLocks,
 }
 
 fn from<T>(caller: Caller, message: T) -> Request<T> {
@@ -88,21 +69,13 @@ impl Downloads {
     pub(crate) fn new(config: MediaConfig) -> anyhow::Result<Self> {
         Ok(Self {
             fetcher: Fetcher::new(config)?,
-            turns: Semaphore::new(AT_ONCE_MAX),
-            locks: Mutex::default(),
+            turns: Turns::new(AT_ONCE_MAX),
+            locks: NamedLocks::default(),
         })
     }
 
     fn is_running(&self, uuid: &str) -> bool {
-        self.lock_of(uuid).try_lock().is_err()
-    }
-
-    fn lock_of(&self, uuid: &str) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(uuid).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(uuid.to_owned(), Arc::downgrade(&lock));
-        lock
+        self.locks.of(uuid).try_lock().is_err()
     }
 }
 
@@ -134,7 +107,7 @@ impl Api {
     ) -> Result<(), ApiError> {
         let asked = self.spec_for_cd_change(caller, vm).await?;
         let allowed = downloads.fetcher.config.allow(url, None)?;
-        let guard = downloads.lock_of(&asked.uuid).lock_owned().await;
+        let guard = downloads.locks.of(&asked.uuid).lock_owned().await;
         // Clients compare the URL with their own spelling.
         let is_printable = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
         let url = if is_printable { url } else { allowed.as_str() }.to_owned();
@@ -150,9 +123,9 @@ impl Api {
         let (api, downloads, caller) = (self.clone(), downloads.clone(), caller.clone());
         to_the_end(async move {
             let _guard = guard;
-            let name = new_name(&api.new_request_id());
+            let name = download_name(&api.new_request_id());
             let inserted = async {
-                api.download(&downloads, allowed, &name).await?;
+                api.download(&downloads, &caller, allowed, &name).await?;
                 api.insert_download(caller, &before, &name, &url).await
             }
             .await;
@@ -178,8 +151,14 @@ impl Api {
         Ok(found.into_inner().spec.unwrap_or_default())
     }
 
-    async fn download(&self, downloads: &Downloads, url: Url, name: &str) -> Result<(), ApiError> {
-        let _turn = timeout(TURN_TIMEOUT, downloads.turns.acquire())
+    async fn download(
+        &self,
+        downloads: &Downloads,
+        caller: &Caller,
+        url: Url,
+        name: &str,
+    ) -> Result<(), ApiError> {
+        let _turn = timeout(TURN_TIMEOUT, downloads.turns.take(&caller.audit_name()))
             .await
             .map_err(|_| {
                 let message = format!(

@@ -1,5 +1,7 @@
 //! A small cluster's state and short words for its commands.
 
+mod starts;
+
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortMigrationRequest, AdvanceMigration, BeginRestoreRequest, Command, CommandResponse,

@@ -65,6 +65,9 @@ pub struct ImportArgs {
     /// Memory in MiB or with a unit, e.g. 1.5G [default: from the descriptor]
     #[arg(long, value_parser = parse_mib, value_name = "SIZE")]
     pub memory: Option<u64>,
+    /// Start the VM again if it was running when its host lost power or rebooted
+    #[arg(long)]
+    pub autostart: bool,
     /// Show what would be created and what is ignored, check the digests, and change nothing
     #[arg(long)]
     pub dry_run: bool,

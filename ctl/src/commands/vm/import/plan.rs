@@ -31,6 +31,8 @@ pub struct Plan {
     pub configuration: Option<String>,
     pub vcpus: u32,
     pub memory_mib: u64,
+    /// Whether the VM starts again after its host has lost power or rebooted.
+    pub autostart: bool,
     pub boot: BootMode,
     pub pool: String,
     pub disks: Vec<PlannedDisk>,
@@ -159,6 +161,7 @@ impl Plan {
             configuration: machine.configuration,
             vcpus: args.vcpus.or(machine.vcpus).unwrap_or_else(NewVm::default_vcpus),
             memory_mib: memory_mib.ok_or_else(|| missing("memory size", "--memory"))?,
+            autostart: args.autostart,
             boot,
             pool: args.pool.clone(),
             disks,
@@ -193,6 +196,7 @@ impl Plan {
             name: self.name.clone(),
             vcpus: self.vcpus,
             memory_mib: self.memory_mib,
+            autostart: self.autostart,
             boot: v1::BootMode::from(self.boot).into(),
             disks: (1..).zip(&self.disks).map(disk).collect(),
             nics: self.nics.iter().map(nic).collect(),
@@ -247,6 +251,7 @@ impl Detailed for Plan {
         fields.extend(self.configuration.clone().map(|id| ("configuration", id)));
         fields.push(("vcpus", self.vcpus.to_string()));
         fields.push(("memory", bytes(self.memory_mib.saturating_mul(1 << 20))));
+        fields.extend(self.autostart.then(|| ("autostart", "yes".to_owned())));
         fields.push(("boot", self.boot.to_string()));
         for disk in &self.disks {
             let content = disk

@@ -4,17 +4,21 @@ use std::borrow::Cow;
 
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::{PlacementRule, Role, UpdateVmRequest};
-use drover_state::limits::{DISKS_MAX, NICS_MAX};
-use drover_state::{State, changed_labels, exported_snapshot, labels_of_snapshot, rules_of_clone};
 
 use super::targets::{
     Target, cd, disk, groups, initrd, migration, moved_volumes, network, new_vm, of_snapshot, readers,
     restored_devices, snapshot, vm, volume,
 };
-use super::visible::labels_of;
+use crate::affinity::rules_of_clone;
+use crate::labels::{changed_labels, labels_of};
+use crate::levels::CHECKED_CALLERS;
+use crate::limits::{DISKS_MAX, NICS_MAX};
+use crate::snapshots::labels_of_snapshot;
+use crate::state::State;
+use crate::volume_content::exported_snapshot;
 
 /// What a request is about.
-pub(crate) enum Scope<'a> {
+pub enum Scope<'a> {
     /// Hosts, networks, images, users, the cluster: it takes a role for everything.
     Cluster,
     /// The handler looks at each object itself.
@@ -24,7 +28,8 @@ pub(crate) enum Scope<'a> {
 }
 
 /// A method of the service `Controller`. Only those with the scope `CUSTOM` implement this by hand.
-pub(crate) trait Scoped: Rpc {
+pub trait Scoped: Rpc {
+    /// The objects of the request.
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a>;
 
     /// The role that this request needs, if it is higher than the method's.
@@ -83,7 +88,7 @@ impl Scoped for rpc::CreateVm {
             .nics
             .iter()
             .map(|nic| network(state, "spec.nics", &nic.network));
-        let new = new_vm("spec.labels", Cow::Borrowed(spec.labels.as_slice()));
+        let new = new_vm("spec.labels", &[], Cow::Borrowed(spec.labels.as_slice()));
         let mut targets: Vec<Target<'a>> = [new].into_iter().chain(disks).chain(nics).collect();
         targets.extend(groups(state, "spec.rules", &spec.rules, &[]));
         targets.extend(initrd(state, "spec.initrd", &spec.initrd));
@@ -197,7 +202,14 @@ impl Scoped for rpc::RestoreVm {
         {
             // A restore in place keeps the VM's labels and rules.
             if !request.clone.is_empty() {
-                targets.push(new_vm("clone", Cow::Borrowed(labels_of_snapshot(state, source))));
+                let labels = labels_of_snapshot(state, source);
+                // From this level on, `apply` leaves out the labels that the caller may not give.
+                let exempt = if state.feature_level() >= CHECKED_CALLERS {
+                    labels
+                } else {
+                    &[]
+                };
+                targets.push(new_vm("clone", exempt, Cow::Borrowed(labels)));
                 targets.extend(groups(state, "snapshot", rules_of_clone(state, source), &[]));
             }
             targets.extend(restored_devices(state, saved, request.clone.is_empty()));
@@ -240,7 +252,7 @@ fn changed<'a>(
     if let Ok(labels) = changed_labels(known, ("set_labels", set), ("remove_labels", remove))
         && labels != known
     {
-        targets.push(new_vm("set_labels", Cow::Owned(labels)));
+        targets.push(new_vm("set_labels", known, Cow::Owned(labels)));
     }
     let now = state.vm(name).and_then(|vm| vm.spec.as_ref());
     targets.extend(groups(state, "rules", rules, now.map_or(&[], |spec| &spec.rules)));

@@ -8,22 +8,25 @@ use std::collections::BTreeSet;
 
 use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, VmNic, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
-use drover_state::levels::SAFE_RESTORES;
-use drover_state::{State, group_members, host_of, labels_of_snapshot, snapshot_reads};
 
-use super::visible::labels_of;
-use crate::api::calls::shown::not_found;
-use crate::api::storage::downloads::is_download;
-use crate::api::storage::images::image_on;
+use crate::affinity::group_members;
+use crate::dependents::snapshot_reads;
+use crate::images::{image_on, is_download};
+use crate::labels::labels_of;
+use crate::levels::SAFE_RESTORES;
+use crate::snapshots::labels_of_snapshot;
+use crate::state::{State, host_of};
 
 /// A VM, or something that VMs have.
-pub(crate) struct Target<'a> {
+pub struct Target<'a> {
     /// The labels of each VM that has it.
     pub(crate) vms: Vec<Cow<'a, [String]>>,
     /// Whether the caller needs its role for all of them, or for one.
     pub(crate) needs_all: bool,
     /// For callers who see none of the VMs, or with `needs_all` lack the role for any. It names none of them.
     pub(crate) refusal: ApiError,
+    /// For a VM that gets labels: those that it has already. The caller must be allowed to give it the others.
+    pub(crate) labels_before: Option<&'a [String]>,
 }
 
 fn one_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) -> Target<'a> {
@@ -31,6 +34,7 @@ fn one_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) ->
         vms: vms.into_iter().map(Cow::Borrowed).collect(),
         needs_all: false,
         refusal,
+        labels_before: None,
     }
 }
 
@@ -39,6 +43,12 @@ fn all_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) ->
         needs_all: true,
         ..one_of(vms, refusal)
     }
+}
+
+/// The refusal of a request whose `field` names an unknown object. `what` explains it.
+pub fn not_found(code: Code, field: &str, value: &str, what: &str) -> ApiError {
+    let shown: String = value.chars().take(80).collect();
+    ApiError::new(code, format!("{field} is {shown:?}; {what}")).field(field)
 }
 
 /// The same refusal for an object of others as for a name that nothing has.
@@ -58,12 +68,13 @@ pub(super) fn vm<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
 }
 
 /// A VM as it is to be.
-pub(super) fn new_vm<'a>(field: &str, labels: Cow<'a, [String]>) -> Target<'a> {
+pub(super) fn new_vm<'a>(field: &str, before: &'a [String], labels: Cow<'a, [String]>) -> Target<'a> {
     let message = "your roles are for VMs with certain labels, and this VM would have none of them";
     Target {
         vms: vec![labels],
         needs_all: false,
         refusal: denied(field, message),
+        labels_before: Some(before),
     }
 }
 

@@ -37,6 +37,19 @@ pub fn check() -> Outcome<()> {
     Err(format!("broken references:\n{}", problems.join("\n")))
 }
 
+/// The destinations of the links and images in a page.
+pub fn links(text: &str) -> Vec<String> {
+    let link = |(_, reference)| match reference {
+        Reference::Link(link) => Some(link),
+        _ => None,
+    };
+    Page::parse(text)
+        .references
+        .into_iter()
+        .filter_map(link)
+        .collect()
+}
+
 /// Something in a page that may name a file.
 #[derive(Debug)]
 enum Reference {
@@ -238,12 +251,12 @@ impl Repository {
     }
 }
 
-fn folder_of(file: &str) -> &str {
+pub fn folder_of(file: &str) -> &str {
     file.rsplit_once('/').map_or("", |(folder, _)| folder)
 }
 
 /// `path` below `folder`, without `.`, `..` and empty names; `None` if it leads out of the root.
-fn join(folder: &str, path: &str) -> Option<String> {
+pub fn join(folder: &str, path: &str) -> Option<String> {
     let mut names = Vec::new();
     for name in folder.split('/').chain(path.split('/')) {
         match name {

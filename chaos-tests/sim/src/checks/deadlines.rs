@@ -1,0 +1,240 @@
+//! Rules for a cluster with permanent faults: it must bring its VMs back in time, without a repair.
+//!
+//! A deadline applies while a quorum exists and a healthy host has room. Its clock stops during the waits that the manual
+//! describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use drover_proto::Code;
+use drover_proto::v1::{PlacementRuleKind, Vm, VmDisk, VmState};
+use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING};
+use drover_state::{State, epoch_of, host_of, is_permanent, occupies};
+use tokio::time::sleep;
+
+use super::causes::PATIENCE;
+use super::health::Quorum;
+use super::room::{fit, healthy_hosts, is_highly_available, is_in_group, spec_of};
+use super::{SAMPLE_INTERVAL, with};
+use crate::cluster::cluster;
+use crate::host::{BRIDGE, Defect};
+use crate::kernel::{self, lock};
+use crate::storage::POOLS;
+use crate::timeline::{self, violation};
+use crate::vmm::{self, Observed};
+
+/// Time for a failover besides the lease: 15 s with the default lease.
+const FAILOVER_TIME: Duration = Duration::from_secs(10);
+/// How long an agent waits for a VMM that does not answer.
+pub const HANG_TIME: Duration = Duration::from_secs(30);
+/// How long agents and the leader take to be sure of a lost uplink.
+const UPLINK_TIME: Duration = Duration::from_secs(15);
+/// Longer than two grace periods and the time limits of a BMC together.
+const WAIT_TIME_MAX: Duration = Duration::from_secs(240);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trouble {
+    DeadHost,
+    HungVmm,
+    LostPool,
+    LostUplink,
+}
+
+/// A VM that the cluster must bring back.
+struct Duty {
+    trouble: Trouble,
+    host: String,
+    epoch: u64,
+    /// The VM, and the lost VMs that must run on one host with it.
+    group: Vec<String>,
+    began: Duration,
+    elapsed: Duration,
+}
+
+/// The cluster at one moment.
+struct Scene<'a> {
+    state: &'a State,
+    quorum: &'a Quorum,
+    vmms: Vec<Observed>,
+}
+
+/// Returns when the cluster has done all that it can do without a repair.
+pub async fn await_recovery() {
+    let mut duties = BTreeMap::new();
+    loop {
+        sleep(SAMPLE_INTERVAL).await;
+        let quorum = Quorum::now();
+        let Some(newest) = cluster().newest().filter(|_| quorum.exists()) else {
+            return;
+        };
+        newest.read(|state| {
+            let scene = Scene {
+                state,
+                quorum: &quorum,
+                vmms: vmm::observe(),
+            };
+            let mut earlier = std::mem::take(&mut duties);
+            for vm in state.vms() {
+                let name = &spec_of(vm).name;
+                let duty = earlier.remove(name).or_else(|| scene.new_duty(vm));
+                duties.extend(
+                    duty.and_then(|duty| scene.advance(vm, duty))
+                        .map(|duty| (name.clone(), duty)),
+                );
+            }
+        });
+        if duties.is_empty() {
+            return;
+        }
+    }
+}
+
+fn has_reason(vm: &Vm, code: Code) -> bool {
+    vm.reason
+        .as_ref()
+        .is_some_and(|reason| reason.code == code.as_str())
+}
+
+impl Trouble {
+    /// The rule, and how long the cluster may watch the trouble before it acts.
+    fn rule(self) -> (&'static str, Duration) {
+        match self {
+            Self::DeadHost => ("failover-in-time", Duration::ZERO),
+            Self::HungVmm => ("hung-vmm-is-handled", HANG_TIME),
+            Self::LostPool => ("lost-pool-is-left", PATIENCE),
+            Self::LostUplink => ("lost-uplink-is-left", UPLINK_TIME),
+        }
+    }
+}
+
+impl Scene<'_> {
+    fn vmm_of(&self, vm: &Vm) -> Option<&Observed> {
+        let mut vmms = self.vmms.iter();
+        vmms.find(|vmm| {
+            vmm.vm == spec_of(vm).name && vmm.epoch == epoch_of(vm) && vmm.machine.name() == host_of(vm)
+        })
+    }
+
+    fn trouble_of(&self, vm: &Vm) -> Option<Trouble> {
+        let server = cluster().server(host_of(vm)).filter(|_| occupies(vm))?;
+        if self.quorum.has_lost(server) {
+            return Some(Trouble::DeadHost);
+        }
+        let vmm = self.vmm_of(vm).filter(|_| self.quorum.is_reached_by(server))?;
+        let (state, spec) = (self.state, spec_of(vm));
+        let is_alone_with = |defect| {
+            let affected = cluster()
+                .servers
+                .iter()
+                .filter(|other| lock(&other.host).defects().has(defect));
+            state.feature_level() >= EVACUATIONS && affected.map(|other| other.name).eq([server.name])
+        };
+        let is_in_pool = |disk: &VmDisk| {
+            state
+                .volume(&disk.volume)
+                .is_some_and(|volume| volume.pool == POOLS[0])
+        };
+        if vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())) {
+            Some(Trouble::HungVmm)
+        } else if spec.disks.iter().any(is_in_pool) && is_alone_with(Defect::LostPool) {
+            Some(Trouble::LostPool)
+        } else {
+            let is_connected = spec
+                .nics
+                .iter()
+                .any(|nic| nic.network == BRIDGE && !nic.unplugged);
+            (is_connected && is_alone_with(Defect::LostUplink)).then_some(Trouble::LostUplink)
+        }
+    }
+
+    fn new_duty(&self, vm: &Vm) -> Option<Duty> {
+        let trouble = self.trouble_of(vm)?;
+        let is_companion = |other: &&Vm| {
+            let mut rules = spec_of(vm).rules.iter();
+            is_highly_available(other)
+                && self.trouble_of(other) == Some(Trouble::DeadHost)
+                && rules.any(|rule| {
+                    rule.kind() == PlacementRuleKind::Affinity && !rule.preferred && is_in_group(other, rule)
+                })
+        };
+        let group = self
+            .state
+            .vms()
+            .filter(|other| *other == vm || is_companion(other));
+        Some(Duty {
+            trouble,
+            host: host_of(vm).to_owned(),
+            epoch: epoch_of(vm),
+            group: group.map(|member| spec_of(member).name.clone()).collect(),
+            began: kernel::now(),
+            elapsed: Duration::ZERO,
+        })
+    }
+
+    fn applies(&self, vm: &Vm, duty: &Duty) -> bool {
+        let state = self.state;
+        let group: Vec<_> = duty.group.iter().filter_map(|name| state.vm(name)).collect();
+        // Without high availability a VM is never restarted, but it migrates, and its user is told of a hang.
+        let is_covered = match duty.trouble {
+            Trouble::DeadHost | Trouble::LostPool => is_highly_available(vm),
+            Trouble::HungVmm | Trouble::LostUplink => {
+                is_highly_available(vm) || (vm.desired_running && vm.state() == VmState::Running)
+            }
+        };
+        is_covered
+            && state.shutdown().is_none()
+            && !vm.reason.as_ref().is_some_and(is_permanent)
+            && healthy_hosts(state, self.quorum)
+                .iter()
+                .any(|server| fit(state, &group, server, &[]))
+    }
+
+    fn must_wait(&self, vm: &Vm) -> bool {
+        let bmc = self.state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+        // No simulated storage fences a writer.
+        let needs_fencing = spec_of(vm).disks.iter().any(|disk| !disk.read_only)
+            || self.state.feature_level() < SELECTIVE_FENCING;
+        self.state.grace_period().is_some()
+            || (needs_fencing && bmc.is_some_and(|bmc| bmc.switching_off_ms != 0))
+            || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
+    }
+
+    fn is_met(&self, vm: &Vm, trouble: Trouble) -> bool {
+        match trouble {
+            Trouble::HungVmm if !is_highly_available(vm) && has_reason(vm, Code::VmmUnresponsive) => true,
+            // The guest decides how long its migration takes.
+            Trouble::LostUplink if !vm.migration.is_empty() || has_reason(vm, Code::NetworkLost) => true,
+            _ => self.trouble_of(vm) != Some(trouble) && self.vmm_of(vm).is_some_and(|vmm| vmm.runs),
+        }
+    }
+
+    /// Returns the duty unless it has ended.
+    fn advance(&self, vm: &Vm, mut duty: Duty) -> Option<Duty> {
+        let (rule, patience) = duty.trouble.rule();
+        if self.is_met(vm, duty.trouble) {
+            if !duty.elapsed.is_zero() {
+                timeline::met(rule);
+            }
+            return None;
+        }
+        if !self.applies(vm, &duty) {
+            return None;
+        }
+        if !self.must_wait(vm) {
+            duty.elapsed += SAMPLE_INTERVAL;
+        }
+        let lease = with(|memory| memory.outages.leases.last().copied()).unwrap_or_default();
+        if duty.elapsed > patience + lease + FAILOVER_TIME || kernel::now() > duty.began + WAIT_TIME_MAX {
+            let Duty {
+                host, epoch, elapsed, ..
+            } = duty;
+            let (name, why) = (&spec_of(vm).name, vm.reason.clone().unwrap_or_default().message);
+            let now = format!("it is {:?} on {} ({why})", vm.state(), host_of(vm));
+            violation(
+                rule,
+                format!("{name}, which had epoch {epoch} on {host}, is not back after {elapsed:?}: {now}"),
+            );
+        }
+        Some(duty)
+    }
+}

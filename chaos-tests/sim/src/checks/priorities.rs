@@ -1,0 +1,102 @@
+//! The rule `priority-gets-room`: no VM takes room that a waiting VM of higher priority needs.
+//!
+//! A waiting VM must never lack room only because of VMs of lower priority that were placed during its wait. The
+//! controllers cannot foresee changes, so the wait begins anew whenever hosts, rivals or freed room change its prospects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use drover_proto::v1::{Vm, VmPriority, VmSpec, VmState};
+use drover_state::{State, host_of};
+
+use super::causes::Outages;
+use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, spec_of};
+use crate::timeline::violation;
+
+/// A start that is committed this soon after a change may have been planned before it.
+const PLAN_TIME: Duration = Duration::from_millis(500);
+
+struct Wait {
+    /// Its start, in [`Outages::prompt_time`].
+    since: Duration,
+    /// The usable hosts and their labels.
+    hosts: Vec<(&'static str, Vec<String>)>,
+    /// The VMs of the same or a higher priority that are to run, this one included.
+    rivals: Vec<VmSpec>,
+    overtaken_by: Vec<String>,
+}
+
+#[derive(Default)]
+pub struct Priorities {
+    waits: BTreeMap<String, Wait>,
+    /// The VMs that took room in the last state, and the hosts.
+    places: BTreeSet<(String, String)>,
+}
+
+fn rank(vm: &Vm) -> u8 {
+    match spec_of(vm).priority() {
+        VmPriority::Low => 0,
+        VmPriority::Unspecified | VmPriority::Normal => 1,
+        VmPriority::High => 2,
+    }
+}
+
+fn is_waiting(state: &State, vm: &Vm) -> bool {
+    match vm.state() {
+        VmState::Pending => vm.desired_running && !vm.deleting,
+        VmState::Unknown => is_highly_available(vm) && !state.host_is_up(host_of(vm)),
+        _ => false,
+    }
+}
+
+impl Priorities {
+    pub fn follow(&mut self, state: &State, outages: &Outages) {
+        let places_of = |vm| hosts_of(state, vm).map(move |host| (spec_of(vm).name.clone(), host.to_owned()));
+        let before = std::mem::replace(&mut self.places, state.vms().flat_map(places_of).collect());
+        let placed: Vec<_> = self
+            .places
+            .difference(&before)
+            .filter_map(|(vm, _)| state.vm(vm))
+            .collect();
+        let has_shifted = before
+            .difference(&self.places)
+            .any(|(_, host)| state.host_is_up(host))
+            || placed.iter().any(|vm| !vm.migration.is_empty());
+        let mut earlier = std::mem::take(&mut self.waits);
+        for vm in state.vms().filter(|vm| is_waiting(state, vm)) {
+            let mut servers = healthy_hosts(state, &outages.quorum);
+            servers.retain(|server| state.host_is_up(server.name));
+            let labels = |name| Some((name, state.host(name)?.labels.clone()));
+            let rivals = state
+                .vms()
+                .filter(|other| other.desired_running && rank(other) >= rank(vm));
+            let new = Wait {
+                since: outages.prompt_time,
+                hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
+                rivals: rivals.map(|other| spec_of(other).clone()).collect(),
+                overtaken_by: Vec::new(),
+            };
+            let name = &spec_of(vm).name;
+            let continues =
+                |wait: &Wait| !has_shifted && wait.hosts == new.hosts && wait.rivals == new.rivals;
+            let mut wait = earlier.remove(name).filter(continues).unwrap_or(new);
+            if outages.prompt_time >= wait.since + PLAN_TIME {
+                let lower = placed.iter().filter(|other| rank(other) < rank(vm));
+                wait.overtaken_by
+                    .extend(lower.map(|other| spec_of(other).name.clone()));
+            }
+            let room_without = |absent| servers.iter().find(|server| fit(state, &[vm], server, absent));
+            if let (None, Some(server)) = (room_without(&[]), room_without(&wait.overtaken_by)) {
+                violation(
+                    "priority-gets-room",
+                    format!(
+                        "{name} has lost its room on {} to {}, of lower priority",
+                        server.name,
+                        wait.overtaken_by.join(", ")
+                    ),
+                );
+            }
+            self.waits.insert(name.clone(), wait);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Where a VM has room. The rules do not ask the controllers' placement, whose mistakes they are to find.
+
+use drover_proto::v1::{PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmSpec};
+use drover_state::{State, host_of, occupies};
+
+use super::health::Quorum;
+use crate::cluster::cluster;
+use crate::kernel::lock;
+use crate::server::Server;
+
+pub fn spec_of(vm: &Vm) -> &VmSpec {
+    vm.spec.as_ref().expect("every VM has a specification")
+}
+
+/// Whether the cluster must restart the VM by itself.
+pub fn is_highly_available(vm: &Vm) -> bool {
+    spec_of(vm).restart() == RestartPolicy::OnFailure
+        && vm.desired_running
+        && !vm.deleting
+        && !vm.without_lease
+}
+
+/// The hosts that work, and that may get VMs.
+pub fn healthy_hosts(state: &State, quorum: &Quorum) -> Vec<&'static Server> {
+    let is_healthy = |server: &&Server| {
+        let is_open = state
+            .host(server.name)
+            .is_some_and(|host| host.cordon.is_none() && host.quarantined_ms == 0);
+        is_open && quorum.is_reached_by(server) && !lock(&server.host).defects().any()
+    };
+    cluster()
+        .servers
+        .iter()
+        .map(AsRef::as_ref)
+        .filter(is_healthy)
+        .collect()
+}
+
+/// The hosts on which the VM takes room: during a migration two.
+pub fn hosts_of<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a str> {
+    let migration = state.migration(&vm.migration);
+    let other = migration.map(|it| if it.to == host_of(vm) { &*it.from } else { &*it.to });
+    occupies(vm).then(|| host_of(vm)).into_iter().chain(other)
+}
+
+pub fn is_in_group(vm: &Vm, rule: &PlacementRule) -> bool {
+    spec_of(vm)
+        .rules
+        .iter()
+        .any(|own| own.kind == rule.kind && own.name == rule.name)
+}
+
+/// Whether all of `vms` could start on the host, if the VMs `absent` took no memory. No simulated host runs out of vCPUs.
+pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bool {
+    let others = || {
+        state
+            .vms()
+            .filter(|vm| vms.iter().all(|own| spec_of(own).name != spec_of(vm).name))
+    };
+    let places = || others().flat_map(|vm| hosts_of(state, vm).map(move |host| (vm, host)));
+    let present = || {
+        places()
+            .filter(|(_, host)| *host == server.name)
+            .map(|(vm, _)| vm)
+    };
+    let counted = present().filter(|vm| !absent.contains(&spec_of(vm).name));
+    let needed_mib: u64 = counted
+        .chain(vms.iter().copied())
+        .map(|vm| spec_of(vm).memory_mib)
+        .sum();
+    let is_met = |rule: &PlacementRule| match rule.kind() {
+        PlacementRuleKind::Unspecified => true,
+        PlacementRuleKind::HostLabel => state
+            .host(server.name)
+            .is_some_and(|host| host.labels.contains(&rule.name)),
+        PlacementRuleKind::AntiAffinity => {
+            present()
+                .chain(vms.iter().copied())
+                .filter(|vm| is_in_group(vm, rule))
+                .count()
+                == 1
+        }
+        PlacementRuleKind::Affinity => {
+            present().any(|vm| is_in_group(vm, rule))
+                || !places().any(|(vm, host)| is_in_group(vm, rule) && state.host_is_up(host))
+        }
+    };
+    let is_allowed = |spec: &VmSpec| {
+        (spec.host.is_empty() || spec.host == server.name)
+            && spec.rules.iter().all(|rule| rule.preferred || is_met(rule))
+    };
+    needed_mib <= lock(&server.host).memory_mib() && vms.iter().all(|vm| is_allowed(spec_of(vm)))
+}

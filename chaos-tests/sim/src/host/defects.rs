@@ -1,0 +1,49 @@
+//! Parts of a host that are broken while its agent still answers.
+
+use tokio::sync::watch;
+
+/// A broken part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    /// Writes to the data folder fail.
+    FullDisk,
+    /// Syncs in the data folder do not return.
+    HungDisk,
+    /// The host does not reach the first pool.
+    LostPool,
+    /// The guests' bridge has no carrier.
+    LostUplink,
+}
+
+/// The defects of one host; they outlast a boot. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Defects(watch::Sender<Vec<Defect>>);
+
+impl Defects {
+    /// Whether the host has this defect.
+    pub fn has(&self, defect: Defect) -> bool {
+        self.0.borrow().contains(&defect)
+    }
+
+    /// Whether the host has any.
+    pub fn any(&self) -> bool {
+        !self.0.borrow().is_empty()
+    }
+
+    /// Faults can overlap, so a defect lasts until it was removed as often as added.
+    pub(super) fn set(&self, defect: Defect, is_present: bool) {
+        self.0.send_modify(|all| {
+            if is_present {
+                all.push(defect);
+            } else if let Some(at) = all.iter().position(|known| *known == defect) {
+                all.remove(at);
+            }
+        });
+    }
+
+    /// Waits until `holds`, which may depend only on the defects.
+    pub(super) async fn until(&self, holds: impl Fn() -> bool) {
+        let mut changes = self.0.subscribe();
+        while !holds() && changes.changed().await.is_ok() {}
+    }
+}

@@ -1,0 +1,242 @@
+//! Hosts that are shutting down: first their drain, then the release of the controller on their machine.
+//!
+//! Drains and leases need a quorum, so a machine with a controller must not go just because it is empty. The answers are
+//! derived from the state and from which members answer, so they survive a change of the leader.
+
+use std::net::{IpAddr, SocketAddr};
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    Drain, DrainHostRequest, DrainPhase, Host, HostState, Member, OnStuck, ReleaseControllerRequest,
+    ReleaseControllerResponse, ShutdownPhase, StopLeasedVms,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::State;
+use drover_state::levels::DEPARTURES;
+
+use crate::api::calls::on_leader::Call;
+
+/// A host requests its own drain and polls its progress.
+pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, ApiError> {
+    call.caller.check_speaks_for(&request.name)?;
+    call.linearize().await?;
+    let asked_before = call.api.consensus.read(|state| {
+        let host = state.host(&request.name)?;
+        if let Some(shutdown) = state.shutdown() {
+            return Some(during_cluster_shutdown(shutdown.phase(), host));
+        }
+        let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
+        let is_done = match drain.phase() {
+            // A drain that a user has started continues, with this deadline.
+            DrainPhase::Moving => {
+                let now_ms = call.api.consensus.now_ms(state);
+                let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
+                drain.on_stuck() == request.on_stuck() && (request.within_ms == 0 || ends_in_time)
+            }
+            DrainPhase::Empty => drain.boot_id == spec.boot_id,
+            // After a short outage the host may request the drain again.
+            DrainPhase::Failed => {
+                let was_lost = drain
+                    .reason
+                    .as_ref()
+                    .is_some_and(|why| why.code == Code::HostDown.as_str());
+                drain.requested_by == call.caller.audit_name() && drain.boot_id == spec.boot_id && !was_lost
+            }
+            _ => false,
+        };
+        is_done.then(|| host.clone())
+    });
+    if let Some(host) = asked_before {
+        return Ok(host);
+    }
+    let request_id = std::mem::take(&mut request.request_id);
+    call.change(&request_id, Kind::DrainHost(request)).await
+}
+
+/// The host with a drain that is not stored, and that ends when all guests of the cluster have stopped.
+fn during_cluster_shutdown(phase: ShutdownPhase, host: &Host) -> Host {
+    let mut drain = Drain::default();
+    drain.set_phase(match phase {
+        ShutdownPhase::Stopped => DrainPhase::Empty,
+        _ => DrainPhase::Moving,
+    });
+    Host {
+        drain: Some(drain),
+        ..host.clone()
+    }
+}
+
+/// A drained host asks whether its machine may shut down.
+pub(super) async fn release_controller(
+    call: Call,
+    ReleaseControllerRequest { host, stop_guests }: ReleaseControllerRequest,
+) -> Result<ReleaseControllerResponse, ApiError> {
+    call.caller.check_speaks_for(&host)?;
+    call.linearize().await?;
+    let consensus = &call.api.consensus;
+    let members = consensus.status().members;
+    // The connection's address, not a registered one: only a controller's machine may have other hosts' guests shut down.
+    let is_controllers = |ip: &IpAddr| members.iter().any(|member| ip_of(&member.addr) == Some(*ip));
+    let Some(machine) = call.caller.from.filter(is_controllers) else {
+        return Ok(ReleaseControllerResponse::default());
+    };
+    let (answer, can_stop) = consensus.read(|state| {
+        let has_leases = state.leased_vms().next().is_some();
+        let can_stop = state.feature_level() >= DEPARTURES && state.leased_vms().any(|vm| vm.desired_running);
+        (
+            need(&members, machine, &other_drains(state, &host), has_leases),
+            can_stop,
+        )
+    });
+    if stop_guests && answer.ends_quorum && can_stop {
+        call.propose("", Kind::StopLeasedVms(StopLeasedVms { host }))
+            .await?;
+    }
+    Ok(answer)
+}
+
+fn ip_of(addr: &str) -> Option<IpAddr> {
+    addr.parse::<SocketAddr>()
+        .ok()
+        .map(|addr| addr.ip().to_canonical())
+}
+
+/// The progress of another host's drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Its VMs are being moved or shut down.
+    Leaving,
+    /// It drained itself before the caller, so it goes first.
+    Released,
+    /// A user drained it before the caller, so it can go at any time.
+    Maintenance,
+}
+
+/// The other hosts that are up and may soon be off, by address.
+fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
+    let own = state.host(name).and_then(|host| host.drain.as_ref());
+    let turn = (own.map_or(u64::MAX, |drain| drain.changed_ms), name);
+    let stage_of = |host: &Host| {
+        let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
+        if spec.name == name || host.state() != HostState::Up || drain.boot_id != spec.boot_id {
+            return None;
+        }
+        let is_earlier = (drain.changed_ms, spec.name.as_str()) < turn;
+        let by_itself = drain.requested_by == format!("host/{}", spec.name);
+        let stage = match drain.phase() {
+            DrainPhase::Moving if drain.on_stuck() == OnStuck::Stop => Stage::Leaving,
+            DrainPhase::Empty | DrainPhase::Failed if is_earlier && by_itself => Stage::Released,
+            DrainPhase::Empty if is_earlier => Stage::Maintenance,
+            _ => return None,
+        };
+        Some((ip_of(&spec.agent_addr)?, stage))
+    };
+    state.hosts_with_drains().filter_map(stage_of).collect()
+}
+
+/// Whether the cluster needs the controller at `machine`. `has_leases`: some guest would freeze without a quorum.
+fn need(
+    members: &[Member],
+    machine: IpAddr,
+    others: &[(IpAddr, Stage)],
+    has_leases: bool,
+) -> ReleaseControllerResponse {
+    let answers = |member: &&Member| matches!(member.role.as_str(), "leader" | "follower");
+    let absent = members
+        .iter()
+        .filter(|member| member.role == "unreachable")
+        .count();
+    let present: Vec<IpAddr> = members
+        .iter()
+        .filter(answers)
+        .filter_map(|member| ip_of(&member.addr))
+        .collect();
+    if !present.contains(&machine) {
+        return ReleaseControllerResponse::default();
+    }
+    let has_quorum_without = |stages: &[Stage]| {
+        let stays =
+            |ip: &&IpAddr| **ip != machine && !stages.iter().any(|stage| others.contains(&(**ip, *stage)));
+        present.iter().filter(stays).count() * 2 > present.len() + absent
+    };
+    let is_spare = has_quorum_without(&[Stage::Released]);
+    let (needed_for, ends_quorum, brief) = if others.iter().any(|(_, stage)| *stage == Stage::Leaving) {
+        (
+            "other hosts are still moving or stopping their VMs",
+            false,
+            is_spare,
+        )
+    } else if !has_leases || has_quorum_without(&[Stage::Released, Stage::Maintenance]) {
+        ("", false, false)
+    } else if has_quorum_without(&[]) {
+        (
+            "another controller's machine is drained, and highly available guests need a quorum",
+            false,
+            is_spare,
+        )
+    } else {
+        // If no controller is absent, none can come back and take its place.
+        (
+            "without it there is no quorum, and highly available guests freeze",
+            true,
+            absent == 0,
+        )
+    };
+    ReleaseControllerResponse {
+        needed_for: needed_for.to_owned(),
+        ends_quorum,
+        brief,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: [&str; 3] = ["leader", "follower", "follower"];
+    const ONE_ABSENT: [&str; 3] = ["leader", "follower", "unreachable"];
+
+    /// `(ends_quorum, brief)` if the first member is needed. `second`: the drain on the second member's machine.
+    fn held(roles: &[&str], second: Option<Stage>, has_leases: bool) -> Option<(bool, bool)> {
+        let member = |(role, number): (&&str, u8)| Member {
+            role: (*role).to_owned(),
+            addr: format!("192.0.2.{number}:7001"),
+            ..Member::default()
+        };
+        let members: Vec<Member> = roles.iter().zip(1..).map(member).collect();
+        let other = second.map(|stage| (IpAddr::from([192, 0, 2, 2]), stage));
+        let answer = need(&members, [192, 0, 2, 1].into(), other.as_slice(), has_leases);
+        (!answer.needed_for.is_empty()).then_some((answer.ends_quorum, answer.brief))
+    }
+
+    #[test]
+    fn a_controller_that_no_guest_needs_is_released() {
+        assert_eq!(held(&ALL, None, true), None);
+        assert_eq!(held(&ONE_ABSENT, None, false), None);
+        assert_eq!(
+            held(&["unreachable", "leader", "follower"], Some(Stage::Leaving), true),
+            None
+        );
+    }
+
+    #[test]
+    fn a_controller_stays_for_other_drains() {
+        assert_eq!(
+            held(&ONE_ABSENT, Some(Stage::Leaving), false),
+            Some((false, false))
+        );
+        assert_eq!(held(&ALL, Some(Stage::Leaving), false), Some((false, true)));
+    }
+
+    #[test]
+    fn a_drained_machine_holds_the_next_but_stops_no_guest() {
+        assert_eq!(held(&ALL, Some(Stage::Released), true), Some((false, false)));
+        assert_eq!(held(&ALL, Some(Stage::Maintenance), true), Some((false, true)));
+    }
+
+    #[test]
+    fn the_last_controller_of_a_quorum_waits_long_only_if_another_can_return() {
+        assert_eq!(held(&ONE_ABSENT, None, true), Some((true, false)));
+        assert_eq!(held(&["leader", "joining"], None, true), Some((true, true)));
+    }
+}

@@ -1,0 +1,46 @@
+//! The problems that hosts have reported in their latest heartbeats. The task `host_problems` copies them into the state, so
+//! that no heartbeat waits for a disk.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use drover_proto::Code;
+use drover_proto::v1::Reason;
+use drover_state::State;
+
+/// Characters of a message. Placement repeats it for several hosts in one reason.
+const MESSAGE_CHARS_MAX: usize = 256;
+
+/// The problems by host.
+#[derive(Debug, Default)]
+pub struct HostProblems(Mutex<BTreeMap<String, Reason>>);
+
+impl HostProblems {
+    /// A heartbeat of the host had this problem, or none.
+    pub fn note(&self, host: &str, problem: Option<Reason>) {
+        let is_known = |why: &Reason| {
+            matches!(
+                Code::parse(&why.code),
+                Some(Code::DataFolderSlow | Code::DataFolderUnusable)
+            )
+        };
+        match problem.filter(is_known) {
+            Some(mut why) if !drover_failpoints::seeded_bug("broken-host-attracts-vms") => {
+                why.message = why.message.chars().take(MESSAGE_CHARS_MAX).collect();
+                self.lock().insert(host.to_owned(), why)
+            }
+            _ => self.lock().remove(host),
+        };
+    }
+
+    /// The problems of all hosts. Forgets the hosts that were removed.
+    pub fn all(&self, state: &State) -> BTreeMap<String, Reason> {
+        let mut problems = self.lock();
+        problems.retain(|host, _| state.host(host).is_some());
+        problems.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Reason>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,100 @@
+//! The election that follows a successful pre-vote.
+//!
+//! openraft writes the candidate's vote, then asks the voters, and gives them only its lease to write theirs. A longer
+//! lease would delay every election. So the candidate asks its supporters in advance, with a longer timeout. They then
+//! grant openraft's identical request without a write. Only openraft counts votes.
+//!
+//! ```text
+//!   first attempt   own write and the supporters' writes at the same time ──> openraft asks
+//!   later attempts  the supporters' writes ──> own write ──> openraft asks      works however the disks differ
+//! ```
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::disk::waits_for_syncs;
+use super::peer::Peer;
+use super::peer_calls::PeerCalls;
+use super::state_machine::Shared;
+use super::types::{LogId, Raft, Vote};
+
+/// How often the time for the writes doubles with failed attempts.
+const DOUBLINGS_MAX: u32 = 3;
+/// Renewals of the promises in one leader timeout, after which they would expire.
+const RENEWALS: u32 = 3;
+
+/// One attempt to be elected.
+pub(crate) struct Campaign<'a> {
+    pub(crate) raft: &'a Raft,
+    pub(crate) shared: &'a Shared,
+    /// This member's vote for itself in the next term.
+    pub(crate) vote: Vote,
+    pub(crate) last: Option<LogId>,
+    /// The peers that granted the pre-vote.
+    pub(crate) supporters: Vec<Peer>,
+    /// Failed attempts since this member last heard a leader.
+    pub(crate) failures: u32,
+    pub(crate) leader_timeout: Duration,
+}
+
+impl Campaign<'_> {
+    /// Returns when a leader is elected or the attempt has failed. `promise` renews this member's promise to itself, and
+    /// fails if a leader was heard.
+    pub(crate) async fn run(&self, calls: &mut PeerCalls, promise: impl Fn() -> bool) {
+        let before = self.shared.vote.get().vote;
+        let attempt = async {
+            let votes = calls.request_votes(self.vote, self.last, &self.supporters);
+            let limit = self.leader_timeout * (2 << self.failures.min(DOUBLINGS_MAX));
+            tokio::select! {
+                () = self.write_votes(votes, limit, &promise) => {}
+                () = self.renew_promises(calls, &promise) => {}
+            }
+            // openraft asks after the write. Its requests must have ended before the next attempt.
+            self.shared.disk.idle().await;
+            sleep(self.leader_timeout).await;
+        };
+        tokio::select! {
+            _ = self.shared.vote.until(|known| known.vote > before && known.vote.committed) => {}
+            () = attempt => {}
+        }
+    }
+
+    async fn write_votes(
+        &self,
+        votes: impl Future<Output = ()>,
+        limit: Duration,
+        promise: &impl Fn() -> bool,
+    ) {
+        let mut votes = Some(votes).filter(|_| !waits_for_syncs());
+        if let Some(votes) = votes.take_if(|_| self.failures > 0) {
+            // Also after a refusal: openraft's own request tells it of a higher term.
+            let _ = timeout(limit, votes).await;
+        }
+        if !promise() || self.raft.trigger().elect().await.is_err() {
+            return;
+        }
+        let written = async {
+            let known = self.shared.vote.until(|known| known.vote >= self.vote).await;
+            if let Some(votes) = votes.filter(|_| known.vote == self.vote) {
+                votes.await;
+            }
+            self.shared.disk.idle().await;
+        };
+        let _ = timeout(limit, written).await;
+    }
+
+    /// Keeps a quorum from supporting a rival during the writes. Never returns.
+    async fn renew_promises(&self, calls: &mut PeerCalls, promise: &impl Fn() -> bool) {
+        let (interval, id) = (self.leader_timeout / RENEWALS, self.vote.leader_id);
+        loop {
+            sleep(interval).await;
+            if promise() {
+                let peers = self.supporters.iter();
+                calls
+                    .pre_vote(id.node_id, id.term - 1, self.last, peers, |_| false, interval)
+                    .await;
+            }
+        }
+    }
+}

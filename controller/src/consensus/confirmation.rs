@@ -1,0 +1,228 @@
+//! The leader asks the other members to confirm its lead: for each round of linearizable reads, and at least once per
+//! heartbeat interval. Both sides work from memory, on connections of their own, so no lease waits for a disk.
+//!
+//! ```text
+//!   round n is wanted ──> one call to each peer that has none open ──> a quorum knows no higher vote ──> n is confirmed
+//! ```
+//!
+//! These calls also keep followers from starting an election. So a leader whose disk stalls must resign by itself. It
+//! does once a quorum without it has much faster disks; otherwise an election would only interrupt the leases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use openraft::RaftNetworkFactory;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::interval;
+
+use super::disk::waits_for_syncs;
+use super::network::Network;
+use super::peer::is_quorum;
+use super::state_machine::Shared;
+use super::types::{Membership, Raft, StoredMembership, Vote};
+
+/// The numbered rounds of confirmation.
+#[derive(Default)]
+pub(crate) struct Rounds {
+    wanted: watch::Sender<u64>,
+    confirmed: watch::Sender<(Vote, u64)>,
+    /// No calls are made, because the leader hands over.
+    pub(crate) paused: AtomicBool,
+}
+
+impl Rounds {
+    /// Returns when a quorum has confirmed `vote` in calls that were sent after this one began.
+    pub(crate) async fn confirm(&self, vote: Vote) {
+        let (round, mut confirmed) = (self.want(), self.confirmed.subscribe());
+        // The sender outlives the call.
+        let _ = confirmed
+            .wait_for(|(of, newest)| *of == vote && *newest >= round)
+            .await;
+    }
+
+    fn want(&self) -> u64 {
+        self.wanted.send_modify(|round| *round += 1);
+        *self.wanted.borrow()
+    }
+}
+
+/// A member's latest confirmation.
+#[derive(Clone, Copy, Debug)]
+struct Confirmation {
+    round: u64,
+    sent: Instant,
+}
+
+/// The newest confirmation that a quorum has reached.
+fn of_quorum(membership: &Membership, latest: &BTreeMap<u64, Confirmation>) -> Option<Confirmation> {
+    let is_reached = |one: &Confirmation| {
+        let covers = |other: &Confirmation| other.round >= one.round && other.sent >= one.sent;
+        is_quorum(membership, |id| latest.get(&id).is_some_and(covers))
+    };
+    latest
+        .values()
+        .copied()
+        .filter(is_reached)
+        .max_by_key(|one| one.round)
+}
+
+/// What the tasks that confirm the lead have in common.
+#[derive(Clone)]
+pub(crate) struct LeadContext {
+    pub(crate) me: u64,
+    pub(crate) raft: Raft,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) rounds: Arc<Rounds>,
+    /// The term in which this member is established.
+    pub(crate) leading: watch::Receiver<Option<u64>>,
+}
+
+/// The task that makes the calls.
+pub(crate) struct Confirmer {
+    pub(crate) context: LeadContext,
+    pub(crate) network: Network,
+    pub(crate) heartbeat: Duration,
+    /// The age from which a disk write is overdue.
+    pub(crate) window: Duration,
+}
+
+impl Confirmer {
+    pub(crate) async fn run(mut self) {
+        let (shared, me) = (self.context.shared.clone(), self.context.me);
+        loop {
+            let elected = shared.vote.until(|known| known.leader() == Some(me)).await;
+            tokio::select! {
+                _ = shared.vote.until(|known| *known != elected) => {}
+                () = self.confirm(elected.vote) => {}
+            }
+        }
+    }
+
+    /// Never returns.
+    async fn confirm(&mut self, vote: Vote) {
+        let (mut wanted, mut beat) = (self.context.rounds.wanted.subscribe(), interval(self.heartbeat));
+        let (mut calls, mut latest) = (JoinSet::new(), BTreeMap::new());
+        // The last round that each peer was asked for; `u64::MAX` while its call is open.
+        let mut asked = BTreeMap::new();
+        let mut faster = BTreeSet::new();
+        loop {
+            tokio::select! {
+                _ = beat.tick() => {
+                    self.context.rounds.want();
+                }
+                _ = wanted.changed() => {}
+                Some(Ok(ended)) = calls.join_next() => {
+                    let (peer, call, answer): (u64, Confirmation, Option<bool>) = ended;
+                    asked.insert(peer, call.round);
+                    latest.extend(answer.map(|_| (peer, call)));
+                    match answer {
+                        Some(true) => faster.insert(peer),
+                        _ => faster.remove(&peer),
+                    };
+                }
+            }
+            let round = *wanted.borrow_and_update();
+            if asked.insert(self.context.me, round) != Some(round) {
+                beat.reset();
+            }
+            let call = Confirmation {
+                round,
+                sent: Instant::now(),
+            };
+            let Some(membership) = self.membership(vote) else {
+                continue;
+            };
+            let membership = membership.membership();
+            latest.insert(self.context.me, call);
+            self.publish(vote, of_quorum(membership, &latest));
+            let stall = self
+                .context
+                .shared
+                .disk
+                .pending_for()
+                .filter(|age| *age >= self.window);
+            if stall.is_some() && is_quorum(membership, |id| faster.contains(&id)) {
+                self.context
+                    .shared
+                    .vote
+                    .resign(vote, "its disk is much slower than those of the others");
+            }
+            for (&peer, address) in membership.nodes() {
+                if asked.get(&peer) < Some(&round) {
+                    asked.insert(peer, u64::MAX);
+                    let client = self.network.new_client(peer, address).await;
+                    calls.spawn(async move { (peer, call, client.check_lead(vote, stall).await) });
+                }
+            }
+        }
+    }
+
+    /// The members to ask, if this member itself confirms `vote`. The metrics lag by at most one step of a membership
+    /// change, and the quorums of consecutive steps overlap.
+    fn membership(&self, vote: Vote) -> Option<Arc<StoredMembership>> {
+        let metrics = self.context.raft.metrics();
+        let (now, known) = (metrics.borrow(), self.context.shared.vote.get());
+        let is_paused = self.context.rounds.paused.load(Ordering::SeqCst)
+            || (waits_for_syncs() && self.context.shared.disk.pending_for().is_some());
+        let has_members = now.membership_config.nodes().next().is_some();
+        (known.vote == vote && !known.resigned && !is_paused && has_members && now.running_state.is_ok())
+            .then(|| now.membership_config.clone())
+    }
+
+    fn publish(&self, vote: Vote, confirmed: Option<Confirmation>) {
+        let Some(Confirmation { round, sent }) = confirmed else {
+            return;
+        };
+        if *self.context.leading.borrow() == Some(vote.leader_id.term) {
+            let (committed, applied) = (
+                self.context.shared.disk.committed(),
+                self.context.shared.applied_index(),
+            );
+            self.context.shared.freshness.on_quorum(committed, applied, sent);
+        }
+        let replace = |newest: &mut (Vote, u64)| std::mem::replace(newest, (vote, round)) != (vote, round);
+        self.context.rounds.confirmed.send_if_modified(replace);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_round_needs_a_majority_of_each_configuration() {
+        let sent = Instant::now();
+        let confirmed = |configs: &[[u64; 3]], rounds: &[(u64, u64)]| {
+            let membership = Membership::new(configs.iter().map(|ids| (*ids).into()).collect(), ());
+            let latest = rounds
+                .iter()
+                .map(|&(id, round)| (id, Confirmation { round, sent }));
+            of_quorum(&membership, &latest.collect()).map(|one| one.round)
+        };
+        assert_eq!(confirmed(&[[1, 2, 3]], &[(1, 9), (4, 9)]), None);
+        assert_eq!(confirmed(&[[1, 2, 3]], &[(1, 9), (2, 5), (3, 8)]), Some(8));
+        assert_eq!(
+            confirmed(&[[1, 2, 3], [1, 2, 4]], &[(1, 9), (2, 5), (3, 8)]),
+            Some(5)
+        );
+    }
+
+    #[test]
+    fn an_earlier_round_or_another_vote_confirms_nothing() {
+        let (rounds, vote) = (Rounds::default(), Vote::new_committed(2, 1));
+        let earlier = rounds.want();
+        let mut waiting = Box::pin(rounds.confirm(vote));
+        let mut returns_after = |confirmed| {
+            rounds.confirmed.send_replace(confirmed);
+            waiting.as_mut().now_or_never().is_some()
+        };
+        assert!(!returns_after((vote, earlier)));
+        assert!(!returns_after((Vote::new_committed(3, 1), earlier + 1)));
+        assert!(returns_after((vote, earlier + 1)));
+    }
+}

@@ -1,0 +1,154 @@
+//! The progress of this member's disk writes. openraft's core handles nothing while it waits for a write, so it cannot
+//! say whether the disk is slow or hangs.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use drover_storage::{OnDurable, StorageError};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
+
+/// A disk with a write of this age counts as hung.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
+/// Writes that one operation can wait for in a row: its own and one before it, at the leader and at a follower.
+const WRITES_PER_OPERATION: u32 = 4;
+/// How many times faster than the leader's a disk must be to justify an election, which takes three writes.
+const SPEED_UP_MIN: u32 = 4;
+
+/// Seeded bug: confirmations and votes wait for the members' disks, with timeouts that suit only fast ones.
+pub(crate) fn waits_for_syncs() -> bool {
+    drover_failpoints::seeded_bug("slow-syncs-depose-leader")
+}
+
+/// The writes to this member's store.
+#[derive(Default)]
+pub(crate) struct Disk {
+    writes: watch::Sender<Writes>,
+    committed: AtomicU64,
+    /// The leader wants to know how long a write takes now.
+    pub(crate) probe_wanted: Notify,
+}
+
+#[derive(Default)]
+struct Writes {
+    /// The start of each pending write, oldest first.
+    pending: Vec<Instant>,
+    /// The start and the duration of the last finished write.
+    last: Option<(Instant, Duration)>,
+}
+
+impl Writes {
+    fn pending_for(&self, now: Instant) -> Option<Duration> {
+        self.pending.first().map(|begun| now - *begun)
+    }
+
+    /// Only a write during the leader's stall counts, because the members may share their storage.
+    fn outpaces(&self, stall: Duration, now: Instant) -> bool {
+        let pending = self.pending_for(now).unwrap_or_default();
+        self.last.is_some_and(|(begun, took)| {
+            now - begun <= stall / 2 && took.max(pending) <= stall / SPEED_UP_MIN
+        })
+    }
+}
+
+/// A write is pending until this is dropped.
+struct Pending<'a>(&'a Disk, Instant);
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        let Self(disk, begun) = *self;
+        disk.writes.send_modify(|writes| {
+            if let Some(at) = writes.pending.iter().position(|other| *other == begun) {
+                writes.pending.remove(at);
+            }
+            writes.last = Some((begun, begun.elapsed()));
+        });
+    }
+}
+
+impl Disk {
+    /// Starts a write and waits until it is durable, without blocking the worker.
+    pub(crate) async fn durable(&self, write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
+        let pending = Pending(self, Instant::now());
+        self.writes.send_modify(|writes| writes.pending.push(pending.1));
+        let (done, durable) = oneshot::channel();
+        // The receiver is gone only if openraft dropped the call, and then nobody needs the result.
+        write(Box::new(move |result| drop(done.send(result))));
+        durable.await.unwrap_or_else(|_| {
+            Err(StorageError::Io {
+                doing: "writing the store",
+                problem: "the store was closed".to_owned(),
+            })
+        })
+    }
+
+    /// The age of the oldest pending write.
+    pub(crate) fn pending_for(&self) -> Option<Duration> {
+        self.writes.borrow().pending_for(Instant::now())
+    }
+
+    pub(crate) fn hangs(&self) -> bool {
+        self.pending_for() >= Some(HUNG_AFTER)
+    }
+
+    /// Waits until no write is pending.
+    pub(crate) async fn idle(&self) {
+        // The sender outlives the call.
+        let _ = self
+            .writes
+            .subscribe()
+            .wait_for(|writes| writes.pending.is_empty())
+            .await;
+    }
+
+    /// Whether this disk is much faster than that of a leader whose write has been pending for `stall`.
+    pub(crate) fn outpaces(&self, stall: Duration) -> bool {
+        self.writes.borrow().outpaces(stall, Instant::now())
+    }
+
+    /// A timeout for `work` that waits for the log. A slow disk extends `limit`; a hung one does not.
+    pub(crate) async fn timeout<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        let mut work = pin!(work);
+        if let Ok(done) = timeout(limit, &mut work).await {
+            return Ok(done);
+        }
+        let took = self.writes.borrow().last.map_or(Duration::ZERO, |(_, took)| took);
+        timeout(took.min(HUNG_AFTER) * WRITES_PER_OPERATION, work).await
+    }
+
+    /// The commit index. openraft saves it before it applies the entries.
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn on_committed(&self, index: u64) {
+        self.committed.fetch_max(index, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recent_and_much_faster_write_outpaces_the_leader() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let outpaces = |begun, took, pending: &[u64]| {
+            let writes = Writes {
+                pending: pending.iter().map(|begun| start + ms(*begun)).collect(),
+                last: Some((start + ms(begun), ms(took))),
+            };
+            writes.outpaces(ms(4_000), start + ms(10_000))
+        };
+        assert!(outpaces(8_500, 1_000, &[]));
+        assert!(!outpaces(8_500, 1_100, &[]), "too slow");
+        assert!(!outpaces(5_000, 1, &[]), "before the stall");
+        assert!(!outpaces(8_500, 1, &[8_600]), "the next write is overdue");
+    }
+}

@@ -1,0 +1,50 @@
+//! Probes this member's disk when the leader asks, and ends the member if its disk hangs.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use drover_proto::{ApiError, Code};
+use drover_storage::LogStore;
+use tokio::time::sleep;
+
+use super::fatal_error::FatalError;
+use super::freshness::ignores_hung_disk;
+use super::state_machine::Shared;
+use super::types::Raft;
+
+/// A member ends after a write has been pending for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two probes, and between two checks.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Measures a sync on request.
+pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_error: FatalError) {
+    loop {
+        shared.disk.probe_wanted.notified().await;
+        let Some(store) = store.upgrade() else { return };
+        if shared.disk.pending_for().is_none()
+            && let Err(error) = shared.disk.durable(|done| store.append(&[], done)).await
+        {
+            return fatal_error.raise(ApiError::new(Code::Internal, error.to_string()));
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Ends a member with a hung write, once the others have committed an entry without it. Until then they may need it to
+/// confirm the leader, which keeps the leases of guests alive.
+pub(crate) async fn end_if_hung(shared: Arc<Shared>, raft: Raft, fatal_error: FatalError) {
+    let mut hung = Duration::ZERO;
+    // The metrics are from before the write.
+    let is_left_behind = || Some(shared.freshness.leader_index()) > raft.metrics().borrow().last_log_index;
+    while hung < WRITE_TIMEOUT || !is_left_behind() || ignores_hung_disk() {
+        sleep(INTERVAL).await;
+        // Counted in checks, so that a pause of the process does not count.
+        hung = shared.disk.pending_for().unwrap_or_default().min(hung + INTERVAL);
+    }
+    let message = format!(
+        "a disk write has been pending for {} s: check the disk of data_dir",
+        hung.as_secs()
+    );
+    fatal_error.raise(ApiError::new(Code::Internal, message));
+}

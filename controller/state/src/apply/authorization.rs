@@ -1,0 +1,110 @@
+//! Checks a user's access again when its command is applied.
+//!
+//! Labels, devices, roles, tokens and revocations can change between the leader's check and the commit. The rules are those
+//! of [`crate::access`]; this module only finds the request that a command stands for.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Authorization, Command, Role, Snapshot};
+use drover_proto::{ApiError, rpc};
+
+use super::Tx;
+use crate::access::{Principal, Scope, Scoped, permissions_of};
+use crate::snapshots::labels_of_snapshot;
+use crate::state::State;
+
+impl<'a> Tx<'a> {
+    /// Refuses the command if its caller has lost the access that it needs. Otherwise sets `principal`.
+    pub(super) fn authorize(&mut self, command: &'a Command) -> Result<(), ApiError> {
+        let (Some(needed), Some(kind)) = (&command.authorization, &command.kind) else {
+            return Ok(());
+        };
+        let (token, certificate) = (
+            Some(self.token).filter(|id| !id.is_empty()),
+            needed.certificate.as_ref(),
+        );
+        let principal = Principal {
+            name: self.caller,
+            permissions: permissions_of(self.state, self.caller, token, certificate, self.now_ms)?,
+            sso_labels: &needed.sso_labels,
+            now_ms: self.now_ms,
+        };
+        if needed.role != i32::from(Role::Unspecified) {
+            check_role(self.state, &principal, needed, kind)?;
+        }
+        self.principal = Some(principal);
+        Ok(())
+    }
+
+    /// The labels of the snapshot's VM, without those that would give the clone to a role that its creator does not have.
+    pub(super) fn labels_of_clone(&self, snapshot: &Snapshot) -> Vec<String> {
+        let of_source = labels_of_snapshot(self.state, snapshot);
+        let mut labels = of_source.to_vec();
+        if let Some(principal) = &self.principal {
+            labels.retain(|label| principal.may_give(self.state, label, of_source));
+        }
+        labels
+    }
+}
+
+/// A command that is not listed here needs its role for the whole cluster.
+fn check_role(
+    state: &State,
+    principal: &Principal<'_>,
+    needed: &Authorization,
+    kind: &Kind,
+) -> Result<(), ApiError> {
+    let (method, role) = (needed.method.as_str(), needed.role());
+    /// Checks a request, or makes one from the fields of the command that its scope depends on.
+    macro_rules! check {
+        ($method:ident, $request:expr) => {
+            principal.check(state, method, role, || rpc::$method::scope($request, state))
+        };
+        ($method:ident { $($field:ident: $value:expr),+ }) => {{
+            let mut request = <rpc::$method as rpc::Rpc>::Request::default();
+            $(request.$field.clone_from(&$value);)+
+            check!($method, &request)
+        }};
+    }
+    match kind {
+        Kind::UpdateVm(request) => check!(UpdateVm, request),
+        Kind::ChangeVm(request) => check!(ChangeVm, request),
+        Kind::RestartVm(request) => check!(RestartVm, request),
+        Kind::SetVmAvailability(request) => check!(SetVmAvailability, request),
+        Kind::CreateVm(of) => check!(CreateVm { spec: of.spec }),
+        Kind::StartVm(of) => check!(StartVm { name: of.name }),
+        Kind::StopVm(of) => check!(StopVm { name: of.name }),
+        Kind::ShutdownVm(of) => check!(ShutdownVm { name: of.name }),
+        Kind::DeleteVm(of) => check!(DeleteVm { name: of.name }),
+        Kind::SetVmMemory(of) => check!(SetVmMemory { vm: of.vm }),
+        Kind::AttachDisk(of) => check!(AttachDisk {
+            vm: of.vm,
+            disk: of.disk
+        }),
+        Kind::DetachDisk(of) => check!(DetachDisk { vm: of.vm }),
+        Kind::AttachNic(of) => check!(AttachNic {
+            vm: of.vm,
+            nic: of.nic
+        }),
+        Kind::DetachNic(of) => check!(DetachNic { vm: of.vm }),
+        Kind::ResizeVolume(of) => check!(ResizeVolume { name: of.name }),
+        Kind::CreateSnapshot(of) => check!(CreateSnapshot { vm: of.vm }),
+        Kind::DeleteSnapshot(of) => check!(DeleteSnapshot {
+            vm: of.vm,
+            name: of.name
+        }),
+        Kind::RestoreVm(of) => check!(RestoreVm {
+            vm: of.vm,
+            snapshot: of.snapshot,
+            clone: of.clone
+        }),
+        Kind::PlanMigration(of) => check!(MigrateVm {
+            vm: of.vm,
+            to: of.to,
+            pool: of.pool,
+            upgrade: of.upgrade
+        }),
+        Kind::AbortMigration(of) => check!(CancelMigration { id: of.migration }),
+        Kind::RequestPostCopy(of) => check!(PostcopyMigration { id: of.id }),
+        _ => principal.check(state, method, role, || Scope::Cluster),
+    }
+}

@@ -1,0 +1,27 @@
+//! The VMs of a host that has rebooted, for example after a power cut. The new boot proves that their runs are over, so even
+//! VMs without a lease can start again. `start_queue` decides when and where.
+
+use drover_proto::v1::{Reason, VmState};
+
+use super::Tx;
+use crate::levels::AUTOSTART;
+use crate::vm_checks::{has_autostart, is_highly_available};
+
+impl Tx<'_> {
+    /// Ends a run that its host no longer has. `why` is the cause.
+    pub(super) fn on_run_gone(&mut self, name: &str, why: Reason) {
+        if self.state.feature_level < AUTOSTART {
+            return self.run_failed(name, why);
+        }
+        let vm = self.vm_mut(name);
+        if is_highly_available(vm) || !has_autostart(vm) {
+            self.run_failed(name, why);
+            self.shorten_backoff(name);
+        } else if !self.block_if_suspect(name) {
+            self.finish_run(name, &why.message);
+        }
+        if let Some(vm) = self.state.vms.get_mut(name) {
+            vm.ordered_start = vm.state() == VmState::Pending || vm.next_start_ms != 0;
+        }
+    }
+}

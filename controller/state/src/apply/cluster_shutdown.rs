@@ -1,0 +1,166 @@
+//! The commands of a cluster shutdown. [`crate::cluster_shutdown`] explains the steps.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AdvanceShutdown, ClusterShutdown, DrainPhase, EndDrain, ShutdownClusterRequest, ShutdownPhase,
+    StartClusterRequest, VmState,
+};
+use drover_proto::{ApiError, Code};
+
+use super::grace_period::applied;
+use super::restarts::explain_restart;
+use super::{Applied, Tx, reason};
+use crate::cluster_shutdown::{Step, check_not_shut_down, next_step};
+use crate::fields::invalid;
+use crate::hosts::{drain_phase, host_name};
+use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
+use crate::vm_checks::{awaits_first_report, has_reason};
+
+impl Tx<'_> {
+    /// Refuses commands that would begin a run or keep a host busy. Migrations are refused by their preflight.
+    pub(super) fn refuse_in_shutdown(&self, kind: Option<&Kind>) -> Result<(), ApiError> {
+        match kind {
+            Some(Kind::FailOverVm(fail_over)) if fail_over.host.is_empty() => Ok(()),
+            Some(
+                Kind::PlaceVm(_)
+                | Kind::FailOverVm(_)
+                | Kind::DrainHost(_)
+                | Kind::CreateSnapshot(_)
+                | Kind::RestartVm(_),
+            ) => check_not_shut_down(self.state),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn shutdown_cluster(&mut self, asked: &ShutdownClusterRequest) -> Applied {
+        if asked.force_after_ms > SHUTDOWN_MS_MAX {
+            let message = format!(
+                "force_after_ms is {}, at most {SHUTDOWN_MS_MAX} (a day) is allowed",
+                asked.force_after_ms
+            );
+            return Err(invalid("force_after_ms", message));
+        }
+        let force_after_ms = Some(asked.force_after_ms).filter(|ms| *ms != 0);
+        if let Some(shutdown) = self.state.shutdown.as_mut() {
+            shutdown.force_after_ms = force_after_ms.unwrap_or(shutdown.force_after_ms);
+            // The power may have failed again while the hosts were booting.
+            shutdown.rebooted_hosts.clear();
+            return Ok(applied());
+        }
+        *self.state.shutdown = Some(ClusterShutdown {
+            phase: ShutdownPhase::Stopping.into(),
+            started_ms: self.now_ms,
+            requested_by: self.caller.to_owned(),
+            force_after_ms: force_after_ms.unwrap_or(SHUTDOWN_MS),
+            ..ClusterShutdown::default()
+        });
+        let message = format!("{} requested a shutdown of the cluster", self.caller);
+        self.cluster_event("cluster.shutdown", message.clone());
+        let why = reason(Code::ClusterShutdown, message);
+        let migrating: Vec<String> = self
+            .state
+            .active_migrations()
+            .map(|migration| migration.vm.clone())
+            .collect();
+        for vm in migrating {
+            self.abort_uncommitted(&vm, why.clone());
+        }
+        let draining = self
+            .state
+            .hosts_with_drains()
+            .filter(|host| drain_phase(host) == DrainPhase::Moving);
+        let draining: Vec<String> = draining.map(|host| host_name(host).to_owned()).collect();
+        for host in draining {
+            let reason = Some(why.clone());
+            self.end_drain(&EndDrain { host, reason })?;
+        }
+        Ok(applied())
+    }
+
+    pub(super) fn advance_shutdown(&mut self, advance: &AdvanceShutdown) -> Applied {
+        match next_step(self.state, advance.has_waited) {
+            Some(Step::ShutDown(vms)) => vms.iter().for_each(|vm| self.shut_down_with_cluster(vm)),
+            Some(Step::Enter(phase)) => {
+                if let Some(shutdown) = self.state.shutdown.as_mut() {
+                    shutdown.set_phase(phase);
+                }
+                let (kind, message) = match phase {
+                    ShutdownPhase::Stopped => (
+                        "cluster.stopped",
+                        "no VM runs on a host that is up: the machines can be powered off",
+                    ),
+                    _ => (
+                        "cluster.shutdown",
+                        "a lost host has returned: its guests are shut down",
+                    ),
+                };
+                self.cluster_event(kind, message.to_owned());
+            }
+            Some(Step::Start) => self.end_shutdown("the hosts have rebooted"),
+            None => {}
+        }
+        Ok(applied())
+    }
+
+    /// Like a restart, whose next run has to wait.
+    fn shut_down_with_cluster(&mut self, name: &str) {
+        let force_after_ms = self
+            .state
+            .shutdown()
+            .map_or(SHUTDOWN_MS, |shutdown| shutdown.force_after_ms);
+        self.vm_event(
+            "vm.shutdown",
+            name,
+            format!("{name} is shut down with the cluster"),
+        );
+        let vm = self.vm_mut(name);
+        if awaits_first_report(vm) {
+            return self.end_run(name);
+        }
+        vm.restarting = vm.desired_running;
+        let message = format!(
+            "the cluster is shutting down: the guest has {} s to power off",
+            force_after_ms.div_ceil(1_000)
+        );
+        vm.reason = Some(reason(Code::ClusterShutdown, message));
+        self.press_power_button(name, force_after_ms);
+    }
+
+    pub(super) fn note_reboot_in_shutdown(&mut self, host: &str) {
+        let Some(shutdown) = self.state.shutdown.as_mut() else {
+            return;
+        };
+        let rebooted = &mut shutdown.rebooted_hosts;
+        rebooted.retain(|known| known != host && self.state.hosts.contains_key(known));
+        rebooted.push(host.to_owned());
+        rebooted.sort();
+    }
+
+    pub(super) fn start_cluster(&mut self, _: &StartClusterRequest) -> Applied {
+        self.end_shutdown(&format!("{} ended the cluster shutdown", self.caller));
+        Ok(applied())
+    }
+
+    fn end_shutdown(&mut self, cause: &str) {
+        let Some(shutdown) = self.state.shutdown.take() else {
+            return;
+        };
+        self.state.vms.update_all(|vm| {
+            let state = vm.state();
+            vm.ordered_start |= vm.desired_running && matches!(state, VmState::Pending | VmState::Unknown);
+            vm.autostart_once |= state == VmState::Unknown;
+            // A guest that obeys the power button starts again. One that ignores it is no longer forced off.
+            if vm.shutdown != 0 && vm.force_after_ms == shutdown.force_after_ms {
+                vm.force_after_ms = 0;
+            }
+            if has_reason(vm, Code::ClusterShutdown) {
+                vm.reason = None;
+                explain_restart(vm);
+            }
+        });
+        self.cluster_event(
+            "cluster.started",
+            format!("{cause}: the VMs start again in the order of their priority"),
+        );
+    }
+}

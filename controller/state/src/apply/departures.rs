@@ -1,0 +1,72 @@
+//! Guests that are shut down because machines leave and the controllers' quorum ends. Their VMs start again afterwards.
+//!
+//! | guest | shut down by | starts again |
+//! | --- | --- | --- |
+//! | needs a lease | `StopLeasedVms`, while a quorum is left | when the leaving host is down, rebooted or reopened |
+//! | needs none | its own host, without the controllers | when that host reports it |
+//!
+//! An entry that declares the leaving host down proves that there is a quorum without its machine.
+
+use drover_proto::v1::{DrainPhase, Host, StopLeasedVms, Vm, VmState};
+use drover_proto::{ApiError, Code};
+
+use super::{Applied, Tx};
+use crate::hosts::drain_phase;
+use crate::levels::DEPARTURES;
+use crate::state::{State, host_of, occupies, spec_of};
+
+impl State {
+    /// The VMs whose guests would freeze without a quorum. Visits all VMs.
+    pub fn leased_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms()
+            .filter(|vm| occupies(vm) && !vm.without_lease && self.host_is_up(host_of(vm)))
+    }
+}
+
+fn has_drain_ended(host: &Host) -> bool {
+    matches!(drain_phase(host), DrainPhase::Empty | DrainPhase::Failed)
+}
+
+impl Tx<'_> {
+    pub(super) fn stop_leased_vms(&mut self, StopLeasedVms { host }: &StopLeasedVms) -> Applied {
+        if !has_drain_ended(self.known_host("host", host)?) || !self.state.host_is_up(host) {
+            let message = format!("{host} is not about to shut down: it must be up and drained");
+            return Err(ApiError::new(Code::VmState, message).field("host"));
+        }
+        let running = self.state.leased_vms().filter(|vm| vm.desired_running);
+        let names: Vec<String> = running.map(|vm| spec_of(vm).name.clone()).collect();
+        if !names.is_empty() {
+            let message = format!(
+                "{host} is being switched off, which ends the controllers' quorum: highly available VMs are shut down until it is back"
+            );
+            self.host_event("host.ends_quorum", host, message);
+        }
+        for name in names {
+            // Refused only for a VM that is being deleted.
+            let _ = self.shut_down_for_drain(host, &name);
+        }
+        Ok(self.host_response(host))
+    }
+
+    /// Starts the VMs again that `StopLeasedVms` has shut down for this host.
+    pub(super) fn end_departure(&mut self, host: &str) {
+        if self.state.feature_level >= DEPARTURES && self.state.host(host).is_some_and(has_drain_ended) {
+            self.restart_stopped_vms(host);
+        }
+    }
+
+    /// The current run has ended, and its host had pressed the power button for its own shutdown.
+    pub(super) fn on_host_left(&mut self, name: &str) -> Applied {
+        let vm = self.known_vm("vm", name)?;
+        // The host's new boot id usually arrives before this report, and has failed the run.
+        let failed_by_reboot = vm.state() == VmState::Failed
+            && (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmDied.as_str());
+        if occupies(vm) || failed_by_reboot {
+            self.finish_run(name, "the guest was shut down with its host");
+            if let Some(vm) = self.state.vms.get_mut(name) {
+                vm.ordered_start = vm.state() == VmState::Pending;
+            }
+        }
+        Ok(self.vm_response(name, true))
+    }
+}

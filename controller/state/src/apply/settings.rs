@@ -1,0 +1,124 @@
+//! Changes of the lease and the start delay.
+//!
+//! A longer lease applies at once, to grants and to the time after which a host is declared down. A shorter lease applies to
+//! grants first, because VMMs may still hold longer ones:
+//!
+//! ```text
+//!   lease shortened ──> the earlier timeout still applies ── a leader has waited that long ──> the new timeout applies
+//! ```
+
+use std::ops::RangeInclusive;
+
+use drover_proto::ApiError;
+use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequest};
+
+use super::grace_period::applied;
+use super::{Applied, Tx};
+use crate::fields::invalid;
+use crate::levels::LEASE_CHANGES;
+use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
+use crate::state::State;
+
+/// Heartbeats within the shortest lease, so that one may be lost. Agents learn the interval only when they register.
+const HEARTBEATS_MIN: u64 = 3;
+
+impl State {
+    /// How long a host may be silent before it is declared down, ms.
+    pub fn host_timeout_ms(&self) -> u64 {
+        let earlier_ms = self.lease_change.map_or(0, |change| change.earlier_timeout_ms);
+        timeout_ms(self.settings).max(earlier_ms)
+    }
+
+    /// The longest host timeout that can have been set after this state was saved in a backup, ms.
+    pub fn host_timeout_ms_max(&self) -> u64 {
+        if self.feature_level < LEASE_CHANGES {
+            return self.host_timeout_ms();
+        }
+        timeout_ms(with_lease(self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
+    }
+
+    /// The change to a shorter lease, while longer leases may still be valid.
+    pub fn lease_change(&self) -> Option<LeaseChange> {
+        self.lease_change
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn update_settings(&mut self, asked: &UpdateSettingsRequest) -> Applied {
+        let mut settings = self.state.settings;
+        if let Some(lease_ms) = asked.lease_ms.filter(|ms| *ms != settings.lease_ms) {
+            check_range("lease_ms", lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX)?;
+            if lease_ms / HEARTBEATS_MIN < settings.heartbeat_ms {
+                let message = format!(
+                    "lease_ms must be at least {HEARTBEATS_MIN} times the heartbeat interval of {} ms, got {lease_ms}",
+                    settings.heartbeat_ms
+                );
+                return Err(invalid("lease_ms", message));
+            }
+            settings = with_lease(settings, lease_ms);
+        }
+        if let Some(delay_ms) = asked.start_delay_ms {
+            check_range("start_delay_ms", delay_ms, 0..=START_DELAY_MS_MAX)?;
+            settings.start_delay_ms = delay_ms;
+        }
+        if settings == self.state.settings {
+            return Ok(applied());
+        }
+        if timeout_ms(settings) < timeout_ms(self.state.settings)
+            && !drover_failpoints::seeded_bug("shorter-lease-at-once")
+        {
+            self.state.lease_change = Some(LeaseChange {
+                id: self.state.next_event,
+                earlier_timeout_ms: self.state.host_timeout_ms(),
+            });
+        }
+        self.state.settings = settings;
+        let message = format!(
+            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms",
+            self.caller, settings.lease_ms, settings.drift_margin_ms, settings.start_delay_ms
+        );
+        self.cluster_event("cluster.settings", message);
+        Ok(applied())
+    }
+
+    pub(super) fn end_lease_change(&mut self, end: &EndLeaseChange) -> Applied {
+        if self
+            .state
+            .lease_change
+            .take_if(|change| change.id == end.id)
+            .is_some()
+        {
+            let message = format!(
+                "the earlier leases have expired: a silent host is now declared down after {} ms",
+                self.state.host_timeout_ms()
+            );
+            self.cluster_event("cluster.lease_changed", message);
+        }
+        Ok(applied())
+    }
+}
+
+fn timeout_ms(settings: Settings) -> u64 {
+    settings.lease_ms.saturating_add(settings.drift_margin_ms)
+}
+
+/// Clocks drift in proportion to the lease, so the margin is at least a tenth of it. A larger margin shrinks with the lease.
+fn with_lease(settings: Settings, lease_ms: u64) -> Settings {
+    let margin_ms = settings.drift_margin_ms.saturating_mul(lease_ms) / settings.lease_ms.max(1);
+    Settings {
+        lease_ms,
+        drift_margin_ms: margin_ms.min(settings.drift_margin_ms).max(lease_ms / 10),
+        ..settings
+    }
+}
+
+fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ApiError> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let (min, max) = range.into_inner();
+    Err(invalid(
+        field,
+        format!("{field} must be between {min} and {max}, got {value}"),
+    ))
+}

@@ -1,0 +1,40 @@
+//! VMMs that do not answer their agent.
+//!
+//! The report changes only the VM's reason. The process may still hold its disks and continue at any time, so the run lasts
+//! until the agent reports the exit. The host's desired state repeats the reason, and the agent corrects it if a report was
+//! lost or late.
+
+use drover_proto::Code;
+use drover_proto::v1::VmState;
+
+use super::restarts::explain_restart;
+use super::{Applied, Tx, reason};
+use crate::state::host_of;
+use crate::vm_checks::{is_highly_available, is_unresponsive};
+
+impl Tx<'_> {
+    /// The agent has reported whether the VMM of the current run answers.
+    pub(super) fn on_liveness_report(&mut self, name: &str, unresponsive: bool) -> Applied {
+        let vm = self.known_vm("vm", name)?;
+        let is_active = matches!(vm.state(), VmState::Starting | VmState::Running | VmState::Paused);
+        if !is_active || is_unresponsive(vm) == unresponsive {
+            return Ok(self.vm_response(name, is_active));
+        }
+        let vmm = format!("the VMM of {name} on {}", host_of(vm));
+        let remedy = match is_highly_available(vm) {
+            true => {
+                "unless it recovers, it is killed, and the VM restarts once the process has exited".to_owned()
+            }
+            false => format!("check the host's storage, or kill it with `ctl vm restart {name} --force`"),
+        };
+        let (kind, message) = match unresponsive {
+            true => ("vm.unresponsive", format!("{vmm} does not answer; {remedy}")),
+            false => ("vm.responsive", format!("{vmm} answers again")),
+        };
+        let vm = self.vm_mut(name);
+        vm.reason = unresponsive.then(|| reason(Code::VmmUnresponsive, message.clone()));
+        explain_restart(vm);
+        self.vm_event(kind, name, message);
+        Ok(self.vm_response(name, true))
+    }
+}

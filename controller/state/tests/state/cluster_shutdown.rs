@@ -1,0 +1,134 @@
+//! `ctl cluster shutdown`, and the return of the VMs.
+
+use drover_proto::Code;
+use drover_proto::v1::VmPriority::{High, Low, Normal};
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AdvanceShutdown, DrainHostRequest, DrainPhase, MigrationPhase, ShutdownPhase, VmState,
+};
+use drover_state::cluster_shutdown::{next_step, progress};
+
+use crate::common::*;
+
+const VMS: [&str; 3] = ["low", "normal", "high"];
+
+/// One VM on each host; only `high` is highly available.
+fn running() -> Cluster {
+    let mut c = Cluster::with_hosts(&[1_024; 3]);
+    for (name, host, priority) in [
+        ("low", "host1", Low),
+        ("normal", "host2", Normal),
+        ("high", "host3", High),
+    ] {
+        c.run_new(name, host, 256, priority);
+    }
+    c.never_restart("low", false);
+    c.never_restart("normal", false);
+    c
+}
+
+fn shutting_down(mut c: Cluster) -> Cluster {
+    c.ok(Kind::ShutdownCluster(Default::default()));
+    take_steps(&mut c, false);
+    c
+}
+
+fn take_steps(c: &mut Cluster, has_waited: bool) {
+    while next_step(&c.state, has_waited).is_some() {
+        c.ok(Kind::AdvanceShutdown(AdvanceShutdown { has_waited }));
+    }
+}
+
+/// The guests are asked in this order, each alone, and power off.
+fn power_off(c: &mut Cluster, order: &[&str]) {
+    for name in order {
+        assert_eq!(c.state.shutdown().unwrap().phase(), ShutdownPhase::Stopping);
+        let asked: Vec<&str> = VMS.into_iter().filter(|vm| c.vm(vm).shutdown != 0).collect();
+        assert_eq!(asked, [*name]);
+        c.report_run(name, VmState::Stopped);
+        take_steps(c, false);
+    }
+    assert_eq!(c.state.shutdown().unwrap().phase(), ShutdownPhase::Stopped);
+}
+
+#[test]
+fn guests_stop_in_reverse_order_and_return_after_all_hosts_have_rebooted() {
+    let mut c = shutting_down(running());
+    power_off(&mut c, &VMS);
+    c.ok(stop("normal"));
+    c.state = drover_state::State::decode(&c.state.encode()).unwrap();
+    for host in ["host1", "host2", "host3"] {
+        assert_eq!(
+            c.serve_queue(&[]),
+            ["high:cluster_shutdown", "low:cluster_shutdown"]
+        );
+        assert_eq!(c.refused(place("high", host, 1)), Code::ClusterShutdown);
+        c.reboot_host(host);
+        take_steps(&mut c, false);
+    }
+    assert_eq!(c.serve_queue(&[]), ["high@host3", "low@host1"]);
+}
+
+#[test]
+fn the_reboot_of_a_minority_does_not_end_the_shutdown() {
+    let mut c = shutting_down(running());
+    power_off(&mut c, &VMS);
+    for (host, ends) in [("host1", false), ("host2", true)] {
+        c.reboot_host(host);
+        take_steps(&mut c, true);
+        assert_eq!(c.state.shutdown().is_none(), ends);
+    }
+}
+
+#[test]
+fn vms_return_even_if_the_battery_ran_out_before_their_turn() {
+    let mut c = shutting_down(running());
+    c.ok(host_down("host2"));
+    c.reboot_host("host1");
+    c.reboot_host("host3");
+    take_steps(&mut c, true);
+    assert_eq!(c.serve_queue(&[]), ["high@host3", "low@host1"]);
+    c.reboot_host("host2");
+    assert_eq!(c.serve_queue(&[]), ["normal@host2"]);
+}
+
+#[test]
+fn a_lost_host_causes_no_failover_and_its_guests_are_shut_down_when_it_returns() {
+    let mut c = shutting_down(running());
+    c.ok(host_down("host3"));
+    assert_eq!(c.serve_queue(&[]), ["high:cluster_shutdown"]);
+    power_off(&mut c, &["low", "normal"]);
+    assert_eq!(progress(&c.state).unwrap().vms_unreachable, 1);
+    c.ok(host_up("host3", "boot-1"));
+    take_steps(&mut c, false);
+    power_off(&mut c, &["high"]);
+}
+
+#[test]
+fn a_shutdown_ends_migrations_and_drains_and_refuses_new_ones() {
+    let mut c = running();
+    let drain = Kind::DrainHost(DrainHostRequest {
+        name: "host3".into(),
+        ..Default::default()
+    });
+    c.ok(drain.clone());
+    let id = c.copying("high", "host1");
+    let mut c = shutting_down(c);
+    assert_eq!(c.phase(&id), MigrationPhase::Aborted);
+    assert_eq!(
+        drover_state::drain_phase(c.state.host("host3").unwrap()),
+        DrainPhase::Failed
+    );
+    for kind in [drain, plan("high", "host1"), take("high", "late")] {
+        assert_eq!(c.refused(kind), Code::ClusterShutdown);
+    }
+}
+
+#[test]
+fn after_an_early_start_no_guest_is_forced_off_and_one_that_obeys_starts_again() {
+    let mut c = shutting_down(running());
+    c.ok(Kind::StartCluster(Default::default()));
+    assert_eq!(VMS.map(|name| c.vm(name).force_after_ms), [0; 3]);
+    c.report_run("low", VmState::Stopped);
+    assert_eq!(VMS.map(|name| c.epoch(name)), [2, 1, 1]);
+}

@@ -1,0 +1,184 @@
+//! Which VMs of a lost host wait for its BMC, and when its power is cut.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AddPoolRequest, EndSwitchOff, FailOverVm, HostSpec, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest,
+    VmPower,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::fencing::{PowerCut, power_cut};
+use drover_state::levels::SELECTIVE_FENCING;
+use drover_state::{needs_failover, power, power_orders};
+
+use crate::common::*;
+
+struct Lost {
+    c: Cluster,
+    since_ms: u64,
+}
+
+impl Lost {
+    /// host1 has a BMC and is lost. It ran the highly available vm1 with `disks`, and the VMs `without_lease`. Each volume is
+    /// named like its pool; only host1 has `own`.
+    fn at(level: u32, disks: &[&str], without_lease: &[&str]) -> Self {
+        let mut c = Cluster::new();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        c.ok(Kind::AddPool(AddPoolRequest {
+            name: "ceph".into(),
+            conf: "/etc/ceph/ceph.conf".into(),
+            rbd_pool: "vms".into(),
+            keyring: "/etc/ceph/keyring".into(),
+            ..AddPoolRequest::default()
+        }));
+        let pools = ["ceph", "default", "own"].map(String::from);
+        for (host, pools) in [("host1", &pools[..]), ("host2", &pools[..2])] {
+            c.ok(Kind::RegisterHost(HostSpec {
+                installation: host.into(),
+                pools: pools.to_vec(),
+                ..host_spec(host)
+            }));
+        }
+        for pool in &pools {
+            c.ok(create_volume(pool, pool, 1 << 20));
+        }
+        c.ok(highly_available(create_with_disks("vm1", disks)));
+        c.run("vm1", "host1");
+        for vm in without_lease {
+            c.ok(create(vm));
+            c.run(vm, "host1");
+        }
+        c.ok(Kind::SetHostBmc(SetHostBmcRequest {
+            name: "host1".into(),
+            url: "http://bmc1".into(),
+            ..SetHostBmcRequest::default()
+        }));
+        c.ok(host_down("host1"));
+        Self {
+            since_ms: c.now_ms,
+            c,
+        }
+    }
+
+    fn with(disks: &[&str]) -> Self {
+        Self::at(SELECTIVE_FENCING, disks, &[])
+    }
+
+    fn cut(&self) -> Result<PowerCut, Code> {
+        power_cut(&self.c.state, "host1", self.since_ms).map_err(|fault| fault.code)
+    }
+
+    fn fails_over(&self) -> bool {
+        needs_failover(&self.c.state, self.c.vm("vm1"))
+    }
+
+    fn order(&self) -> Kind {
+        Kind::OrderSwitchOff(OrderSwitchOff {
+            host: "host1".into(),
+            since_ms: self.since_ms,
+            found_off: false,
+        })
+    }
+
+    fn end(&self, code: Option<Code>) -> Kind {
+        Kind::EndSwitchOff(EndSwitchOff {
+            host: "host1".into(),
+            since_ms: self.since_ms,
+            reason: code.map(|code| ApiError::new(code, "for the test").into()),
+        })
+    }
+}
+
+fn fail_over() -> Kind {
+    Kind::FailOverVm(FailOverVm {
+        vm: "vm1".into(),
+        expected_epoch: 1,
+        host: "host2".into(),
+        reason: None,
+    })
+}
+
+#[test]
+fn a_vm_that_storage_fences_fails_over_without_a_power_cut() {
+    for disks in [&[][..], &["ceph"], &["ceph", "default:ro"]] {
+        let mut lost = Lost::with(disks);
+        assert_eq!(lost.cut(), Ok(PowerCut::Delayed), "{disks:?}");
+        lost.c.ok(fail_over());
+        assert_eq!(lost.c.refused(lost.order()), Code::Cancelled);
+        lost.c.ok(lost.end(Some(Code::Cancelled)));
+        assert_eq!(power_orders(&lost.c.state), []);
+        assert_eq!(
+            lost.c.state.host("host1").unwrap().bmc.as_ref().unwrap().problem,
+            None
+        );
+    }
+}
+
+#[test]
+fn a_vm_that_writes_to_a_folder_waits_for_a_prompt_power_cut() {
+    for result in [None, Some(Code::BmcFailed)] {
+        let mut lost = Lost::with(&["ceph", "default"]);
+        assert_eq!(lost.cut(), Ok(PowerCut::Prompt));
+        assert_eq!(lost.c.refused(fail_over()), Code::VmState);
+        assert_eq!(lost.c.refused(lost.end(Some(Code::Cancelled))), Code::HostDown);
+        lost.c.ok(lost.order());
+        assert!(!lost.fails_over());
+        lost.c.ok(lost.end(result));
+        lost.c.ok(fail_over());
+    }
+}
+
+#[test]
+fn a_guest_without_a_lease_delays_the_power_cut() {
+    for (disk, fails_over) in [("ceph", true), ("default", false)] {
+        let lost = Lost::at(SELECTIVE_FENCING, &[disk], &["alone"]);
+        assert_eq!(
+            (lost.cut(), lost.fails_over()),
+            (Ok(PowerCut::Delayed), fails_over)
+        );
+        let why = lost.c.vm("vm1").reason.clone().unwrap().message;
+        assert_eq!(why.contains("waits 60 s"), !fails_over, "{why}");
+    }
+}
+
+#[test]
+fn a_vm_that_fits_no_other_host_does_not_hasten_the_power_cut() {
+    assert_eq!(Lost::with(&["own"]).cut(), Ok(PowerCut::Delayed));
+}
+
+#[test]
+fn an_ordered_power_cut_is_completed() {
+    let mut lost = Lost::with(&[]);
+    lost.c.ok(lost.order());
+    lost.c.ok(fail_over());
+    assert_eq!(lost.cut(), Ok(PowerCut::Prompt));
+    assert_eq!(lost.c.refused(lost.end(Some(Code::Cancelled))), Code::HostDown);
+}
+
+#[test]
+fn a_stopped_vm_is_off_without_the_bmc_only_if_storage_fences_it() {
+    for (disk, state, cut) in [
+        ("ceph", VmPower::Off, Err(Code::Cancelled)),
+        ("default", VmPower::On, Ok(PowerCut::Prompt)),
+    ] {
+        let mut lost = Lost::with(&[disk]);
+        lost.c.ok(stop("vm1"));
+        assert_eq!(
+            (power(&lost.c.state, lost.c.vm("vm1"), lost.c.now_ms), lost.cut()),
+            (state, cut)
+        );
+    }
+}
+
+#[test]
+fn no_power_is_cut_during_a_cluster_shutdown() {
+    let mut lost = Lost::at(SELECTIVE_FENCING, &["default"], &["alone"]);
+    lost.c.ok(Kind::ShutdownCluster(Default::default()));
+    assert_eq!(power_orders(&lost.c.state), []);
+    assert_eq!(lost.c.refused(lost.order()), Code::HostDown);
+}
+
+#[test]
+fn every_vm_waits_for_the_bmc_at_older_feature_levels() {
+    let lost = Lost::at(SELECTIVE_FENCING - 1, &["ceph"], &[]);
+    assert_eq!((lost.cut(), lost.fails_over()), (Ok(PowerCut::Prompt), false));
+}

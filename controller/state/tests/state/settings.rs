@@ -1,0 +1,56 @@
+//! Changes of the lease.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{EndLeaseChange, UpdateSettingsRequest};
+use drover_state::State;
+
+use crate::common::*;
+
+fn lease(lease_ms: u64) -> Kind {
+    Kind::UpdateSettings(UpdateSettingsRequest {
+        lease_ms: Some(lease_ms),
+        ..Default::default()
+    })
+}
+
+fn end(c: &Cluster) -> Kind {
+    Kind::EndLeaseChange(EndLeaseChange {
+        id: c.state.lease_change().unwrap().id,
+    })
+}
+
+#[test]
+fn the_host_timeout_covers_earlier_leases_until_the_last_change_has_ended() {
+    let mut c = Cluster::with_hosts(&[1_024]);
+    c.ok(lease(20_000));
+    assert_eq!(c.state.host_timeout_ms(), 22_000);
+    c.ok(lease(10_000));
+    let late = end(&c);
+    c.ok(lease(5_000));
+    c.ok(late);
+    c.state = State::decode(&c.state.encode()).unwrap();
+    assert_eq!(
+        (c.state.settings().lease_ms, c.state.host_timeout_ms()),
+        (5_000, 22_000)
+    );
+    c.ok(end(&c));
+    assert_eq!(c.state.host_timeout_ms(), 5_500);
+}
+
+#[test]
+fn a_backup_knows_a_bound_for_leases_that_are_set_after_it() {
+    let mut c = Cluster::with_hosts(&[1_024]);
+    let bound_ms = c.state.host_timeout_ms_max();
+    c.ok(lease(3_500));
+    c.ok(lease(30_000));
+    assert_eq!(c.state.host_timeout_ms(), bound_ms);
+}
+
+#[test]
+fn a_lease_out_of_range_is_refused_with_the_range() {
+    let mut c = Cluster::with_hosts(&[1_024]);
+    for lease_ms in [0, 3_499, 30_001, u64::MAX] {
+        let expected = format!("lease_ms must be between 3500 and 30000, got {lease_ms}");
+        assert_eq!(c.fault(lease(lease_ms)).message, expected);
+    }
+}

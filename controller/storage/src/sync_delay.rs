@@ -1,0 +1,26 @@
+//! A slow or hung disk for tests; only in builds with the feature `chaos`.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// While the store's folder has this file, each sync takes as many more milliseconds as the file says.
+const FILE: &str = "sync-delay-ms";
+/// A change of the file also affects a sync that is waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) fn wait(folder: &Path) {
+    let begun = Instant::now();
+    let left = || {
+        let delay_ms = std::fs::read_to_string(folder.join(FILE))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()?;
+        Duration::from_millis(delay_ms).checked_sub(begun.elapsed())
+    };
+    while cfg!(feature = "chaos")
+        && let Some(left) = left()
+    {
+        std::thread::sleep(left.min(POLL_INTERVAL));
+    }
+}

@@ -1,0 +1,153 @@
+//! `ctl cluster set`: the placement policy, the settings, and the hold of the feature level.
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use drover_proto::{Code, feature_hold, rpc, v1};
+use drover_views::ClusterView;
+
+use crate::client::RetryPolicy;
+use crate::commands::Session;
+use crate::failure::{CliError, Exit, Result};
+use crate::units::{parse_duration, to_ms};
+
+/// `ctl cluster set …`
+#[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true, arg_required_else_help = true)]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "feature_level"])))]
+#[command(override_usage = "ctl cluster set <OPTIONS>\n       ctl cluster set <COMMAND>")]
+pub struct SetArgs {
+    /// Time for which highly available guests run without contact to the controllers, 3500ms to 30s. A longer lease
+    /// tolerates longer interruptions, but delays failover
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    lease: Option<Duration>,
+    /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h
+    #[arg(long, value_parser = parse_delay, value_name = "DURATION")]
+    start_delay: Option<Duration>,
+    /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support
+    /// a higher one, which cannot be undone
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay"])]
+    feature_level: Option<LevelMode>,
+    #[command(subcommand)]
+    policy: Option<PolicyCommand>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum LevelMode {
+    Hold,
+    Auto,
+}
+
+/// A change of the placement policy.
+#[derive(Debug, Subcommand)]
+pub enum PolicyCommand {
+    /// Check that all VMs could restart after losing this many hosts
+    FailuresToTolerate {
+        /// Number of hosts; 0 turns the check off
+        hosts: u32,
+        /// Refuse starts, resizes and drains that would violate this (admission control)
+        #[arg(long)]
+        enforce: bool,
+    },
+    /// Balance the hosts' load automatically
+    Balance {
+        /// on: balance automatically; off: only by `ctl balance`
+        #[arg(hide_possible_values = true)]
+        balance: Switch,
+    },
+}
+
+/// On or off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    /// Balance automatically
+    On,
+    /// Balance only by `ctl balance`
+    Off,
+}
+
+fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
+    match text {
+        "0" | "0ms" | "0s" | "0m" | "0min" | "0h" => Ok(Duration::ZERO),
+        _ => parse_duration(text),
+    }
+}
+
+/// `ctl cluster set`
+pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
+    match (&args.policy, args.feature_level, args.lease.or(args.start_delay)) {
+        (Some(command), None, None) => set_policy(session, command).await,
+        // Clap's check for this would also reject global options before the subcommand.
+        (Some(_), ..) => {
+            let message = "--lease, --start-delay and --feature-level cannot be combined with a subcommand; run two commands";
+            Err(CliError::new(
+                Exit::Usage,
+                Code::InvalidArgument.as_str(),
+                message,
+            ))
+        }
+        (None, Some(mode), _) => set_level_mode(session, mode).await,
+        (None, None, _) => update_settings(session, args).await,
+    }
+}
+
+async fn update_settings(session: &Session, args: &SetArgs) -> Result<()> {
+    let request = v1::UpdateSettingsRequest {
+        request_id: String::new(),
+        lease_ms: args.lease.map(to_ms),
+        start_delay_ms: args.start_delay.map(to_ms),
+    };
+    let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
+    let sentence = format!(
+        "lease: {} ms; start delay: {} ms",
+        view.settings.lease_ms, view.settings.start_delay_ms
+    );
+    session.out.done(&view, &sentence)
+}
+
+/// Uses only calls that older controllers know, because the level is held before they are upgraded.
+async fn set_level_mode(session: &Session, mode: LevelMode) -> Result<()> {
+    let client = &session.client;
+    let (answer, unchanged, sentence) = match mode {
+        LevelMode::Hold => (
+            client
+                .ask::<rpc::CreateUser>(feature_hold::hold(String::new()))
+                .await,
+            Code::UserExists,
+            "the feature level is held; `ctl cluster set --feature-level auto` lets it rise again",
+        ),
+        LevelMode::Auto => (
+            client
+                .ask::<rpc::DeleteUser>(feature_hold::release(String::new()))
+                .await,
+            Code::UserNotFound,
+            "the feature level rises when all controllers support a higher one",
+        ),
+    };
+    if let Err(failure) = answer
+        && failure.code != unchanged.as_str()
+    {
+        return Err(failure);
+    }
+    let cluster = client.cluster(false, RetryPolicy::default()).await?;
+    session.out.done(&ClusterView::from(cluster), sentence)
+}
+
+async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
+    let mut change = v1::PolicyChange::default();
+    match command {
+        PolicyCommand::FailuresToTolerate { hosts, enforce } => {
+            (change.failures_to_tolerate, change.enforce) = (Some(*hosts), Some(*enforce));
+        }
+        PolicyCommand::Balance { balance } => change.balance = Some(*balance == Switch::On),
+    }
+    // Every release that knows `SetPolicy` also knows `change`.
+    let request = v1::SetPolicyRequest {
+        request_id: String::new(),
+        policy: None,
+        change: Some(change),
+    };
+    let view = ClusterView::from(session.client.ask::<rpc::SetPolicy>(request).await?);
+    let sentence = view.policy_line();
+    session.out.done(&view, &sentence)
+}

@@ -1,0 +1,58 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { forbidden } from "../../api/session";
+import { clusterStatus } from "../../api/sources";
+import type { Cluster } from "../../api/types";
+import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
+import { Check, TextField } from "../../parts/field";
+import { Loaded } from "../../parts/loaded";
+import { Notice } from "../../parts/notice";
+import { Facts, Panel } from "../../parts/panel";
+
+export function SettingsPanel() {
+  const live = useLive(clusterStatus);
+  const { value } = live;
+  const edit = value && (<DialogButton little why={forbidden("admin")} dialog={(close) => <SettingsDialog cluster={value} onClose={close} />}>Change the settings</DialogButton>);
+  return (
+    <Panel title="Settings" actions={edit}>
+      <Loaded live={live}>
+        {({ settings, feature_level: level }) => (
+          <Facts facts={[
+              ["Lease", `${settings.lease_ms / 1000} s`],
+              ["Start delay", `${settings.start_delay_ms / 1000} s`],
+              ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
+            ]} />
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
+function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () => void }) {
+  // Only edited values are sent, so that nobody's change meanwhile is undone.
+  const [{ settings, feature_level }] = useState(cluster);
+  const wasHeld = feature_level?.held ?? false;
+  const [lease, setLease] = useState(String(settings.lease_ms));
+  const [delay, setDelay] = useState(String(settings.start_delay_ms));
+  const [held, setHeld] = useState(wasHeld);
+  const submit = async () => {
+    const body = {
+      ...(Number(lease) !== settings.lease_ms && { lease_ms: Number(lease) }),
+      ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
+    };
+    if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
+    if (held !== wasHeld) await change("PATCH", "/cluster/feature-level", { body: { held } });
+    touch("cluster/");
+  };
+  return (
+    <FormDialog title="Cluster settings" submit="Save" onSubmit={submit} onClose={onClose}>
+      <TextField label="Lease (ms)" hint="3500 to 30000. Highly available guests run this long without the controllers; a longer lease delays failover" type="number" min={1} value={lease} onValue={setLease} required />
+      <TextField label="Start delay (ms)" hint="Between VMs of different priorities, after a power cut or a cluster shutdown" type="number" min={0} value={delay} onValue={setDelay} required />
+      <Check checked={held} onValue={setHeld}>Hold the feature level, so that an upgrade can be rolled back</Check>
+      {wasHeld && !held && <Notice tone="warn">Once the level has risen, older controllers cannot run this cluster.</Notice>}
+    </FormDialog>
+  );
+}
