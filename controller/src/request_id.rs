@@ -34,6 +34,8 @@ pub(crate) fn current() -> Option<Arc<str>> {
 
 /// Work for another task, under the id of this one.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    // Each wrapper would hold several copies of a large future on the stack, which overflows in a debug build.
+    let work = Box::pin(work);
     let id = current();
     async move {
         match id {
