@@ -122,6 +122,7 @@ async fn commands_of_level_2(r: &mut Release) {
     ask!(r.add_pool(AddPoolRequest {
         name: "ceph",
         conf: "/etc/ceph/ceph.conf",
+        keyring: "/etc/ceph/keyring",
         rbd_pool: "vms"
     }));
     ask!(r.remove_pool(RemovePoolRequest { name: "ceph" }));
