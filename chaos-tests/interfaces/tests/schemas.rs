@@ -58,16 +58,20 @@ fn add_schema(items: &mut Vec<String>, path: &str, schema: &Value) {
 }
 
 /// `owner` is an operation, or a path with the parameters of all its operations.
-fn add_parameters(items: &mut Vec<String>, route: &str, owner: &Value) {
+fn add_parameters(items: &mut Vec<String>, route: &str, owner: &Value, document: &Value) {
     for parameter in elements(&owner["parameters"]) {
+        let shared = parameter["$ref"]
+            .as_str()
+            .and_then(|to| document.pointer(to.strip_prefix('#')?));
+        let parameter = shared.unwrap_or(parameter);
         let path = format!("{route} {} {}", text(&parameter["in"]), text(&parameter["name"]));
         add_schema(items, &path, &parameter["schema"]);
     }
 }
 
-fn add_operation(items: &mut Vec<String>, route: &str, operation: &Value) {
+fn add_operation(items: &mut Vec<String>, route: &str, operation: &Value, document: &Value) {
     items.push(format!("{route} is {}", text(&operation["operationId"])));
-    add_parameters(items, route, operation);
+    add_parameters(items, route, operation, document);
     let mut bodies = vec![(format!("{route} request"), &operation["requestBody"])];
     for (status, response) in members(&operation["responses"]).filter(|(status, _)| status.as_str() < "400") {
         items.push(format!("{route} {status}"));
@@ -83,12 +87,13 @@ fn add_operation(items: &mut Vec<String>, route: &str, operation: &Value) {
 fn check_openapi(document: &str) {
     let (document, mut items): (Value, _) = (serde_json::from_str(document).expect("it is JSON"), Vec::new());
     for (path, operations) in members(&document["paths"]) {
-        add_parameters(&mut items, path, operations);
+        add_parameters(&mut items, path, operations, &document);
         for (method, operation) in members(operations).filter(|(_, member)| member.is_object()) {
             add_operation(
                 &mut items,
                 &format!("{path} {}", method.to_uppercase()),
                 operation,
+                &document,
             );
         }
     }
