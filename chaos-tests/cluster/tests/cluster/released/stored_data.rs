@@ -13,6 +13,7 @@ use drover_chaos_cluster::machine::{FOLDER, can_run_guests, target_dir};
 use drover_chaos_cluster::process::{Daemon, Spawner};
 use drover_chaos_cluster::{Client, Console, await_some};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
+use drover_proto::v1::{Host, HostState};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -23,7 +24,7 @@ const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const VM: &str = "keep";
 
 /// Keys that describe running daemons and not stored data, by command.
-const LIVE_KEYS: [(&str, &[&str]); 5] = [
+const LIVE_KEYS: [(&str, &[&str]); 6] = [
     (
         "cluster status",
         &[
@@ -48,12 +49,21 @@ const LIVE_KEYS: [(&str, &[&str]); 5] = [
             "pool_status",
         ],
     ),
+    // The log is applied again, and messages for people may be reworded.
+    ("events", &["message"]),
     ("image list", &["hosts"]),
     ("network list", &["hosts", "gateway_host"]),
     ("volume list", &["pool_size_bytes", "pool_free_bytes"]),
 ];
 /// Keys of a VM that was still running when the release printed it. It was stopped with the cluster.
-const KEYS_OF_A_RUN: [&str; 5] = ["state", "wanted_running", "vmm", "memory", "changed_ms"];
+const KEYS_OF_A_RUN: [&str; 6] = [
+    "state",
+    "upgrade_due",
+    "wanted_running",
+    "vmm",
+    "memory",
+    "changed_ms",
+];
 
 fn run(command: &mut Command) -> Result<String, String> {
     let output = command
@@ -318,17 +328,21 @@ fn hosts_open_their_folders_and_run_the_stored_vm() {
     }
     let mut stored = Stored::unpack();
     let client = stored.start_controllers();
-    let boot_ids = || -> Vec<String> {
-        let hosts = client.hosts().expect("the hosts").into_iter();
-        hosts.filter_map(|host| Some(host.spec?.boot_id)).collect()
-    };
-    let before = boot_ids();
-    stored.start_hosts();
-    for (at, old) in before.iter().enumerate() {
-        await_some("a host's registration", || {
-            (boot_ids()[at] != *old).then_some(()).ok_or_else(|| old.clone())
+    let await_hosts = |wanted: HostState| {
+        await_some(wanted.as_str_name(), || {
+            let states: Vec<_> = client
+                .hosts()
+                .expect("the hosts")
+                .iter()
+                .map(Host::state)
+                .collect();
+            (states == [wanted; 3]).then_some(()).ok_or(format!("{states:?}"))
         });
-    }
+    };
+    // The hosts return with another boot, which the cluster accepts once their stored leases have expired.
+    await_hosts(HostState::Down);
+    stored.start_hosts();
+    await_hosts(HostState::Up);
 
     stored
         .ctl("volume export data snapshot.qcow2 --snapshot s1")
@@ -340,8 +354,10 @@ fn hosts_open_their_folders_and_run_the_stored_vm() {
     }
     stored.ctl(&format!("migrate {VM}")).expect("the VM migrates");
     console.await_more(&client, 2);
-    println!(
-        "TRY {:?}",
-        stored.ctl("vm snapshot restore keep s1 --as copy --timeout 20s")
-    );
+
+    // The snapshot's memory runs only on a CPU with the features of the one on which it was taken.
+    match stored.ctl(&format!("vm snapshot restore {VM} s1 --as copy")) {
+        Ok(_) => drop(client.await_running("copy")),
+        Err(why) => assert!(why.contains("CPU features") || why.contains("CPU from"), "{why}"),
+    }
 }
