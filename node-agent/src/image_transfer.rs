@@ -13,7 +13,7 @@ use crate::machine::Storage;
 
 /// Messages of up to 128 KiB that wait for the storage.
 const QUEUED_MAX: usize = 8;
-/// How long the controller may send nothing while it waits for a slower host; it gives that host up earlier.
+/// How long one message may take on a slow link. The controller gives up earlier, and pings detect its failure.
 const SILENCE_MAX: Duration = Duration::from_secs(660);
 /// How long the storage may accept nothing. All other hosts wait meanwhile.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(45);

@@ -10,9 +10,11 @@
 //! report their images, and a new request completes one that has failed on some.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use drover_proto::codes::CODE_KEY;
+use drover_proto::download::KEEP_ALIVE_INTERVAL;
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
@@ -210,8 +212,7 @@ async fn pass_on(
         if piece.finished && first.blake3.is_empty() {
             check_no_other_file(hosts, &first, &piece.blake3)?;
         }
-        let passed = receivers.iter_mut().map(|receiver| receiver.pass(&piece));
-        let passed = join_all(passed).await;
+        let passed = pass_to_all(&mut receivers, &piece).await;
         for (receiver, passed) in receivers.iter().zip(passed) {
             if let Err(stalled) = passed {
                 outcomes.insert(receiver.location.host.clone(), Err(stalled));
@@ -234,6 +235,27 @@ async fn pass_on(
         hosts: shown(outcomes),
         down: down.iter().map(|host| VmLocation::of_host(host).host).collect(),
     })
+}
+
+/// Queues a piece for each host. Those that wait for a slower one get empty pieces, because released agents give up after a
+/// minute of silence.
+async fn pass_to_all(receivers: &mut [Receiver], piece: &ImportImageRequest) -> Vec<Result<(), ApiError>> {
+    let queues = receivers.iter().filter_map(|receiver| receiver.queue.clone());
+    let waiting: Vec<_> = queues.filter(|_| !piece.finished).collect();
+    let mut passed = pin!(join_all(
+        receivers.iter_mut().map(|receiver| receiver.pass(piece))
+    ));
+    loop {
+        if let Ok(passed) = timeout(KEEP_ALIVE_INTERVAL, &mut passed).await {
+            return passed;
+        }
+        for queue in waiting
+            .iter()
+            .filter(|queue| queue.capacity() == queue.max_capacity())
+        {
+            let _ = queue.try_send(ImportImageRequest::default());
+        }
+    }
 }
 
 /// The client's next message.
@@ -494,5 +516,41 @@ pub(crate) async fn wait_for_digest(call: &Call, volume: Option<&Volume>) -> Res
         // After a timeout this checks once more.
         let _ = timeout_at(until, changed.changed()).await;
         call.check_still_leading()?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receiver() -> (Receiver, mpsc::Receiver<ImportImageRequest>) {
+        let (queue, pieces) = mpsc::channel(1);
+        let receiver = Receiver {
+            location: VmLocation::of_host(&Host::default()),
+            queue: Some(queue),
+            task: tokio::spawn(async {}).abort_handle(),
+        };
+        (receiver, pieces)
+    }
+
+    #[tokio::test]
+    async fn a_host_gets_empty_pieces_while_a_slower_one_delays_the_import() {
+        let piece = ImportImageRequest {
+            data: vec![7],
+            ..Default::default()
+        };
+        let ((mut slow, mut at_slow), (fast, mut at_fast)) = (receiver(), receiver());
+        slow.pass(&piece).await.unwrap();
+        let mut receivers = [slow, fast];
+        let agents = async {
+            assert_eq!(at_fast.recv().await.unwrap(), piece);
+            let next = timeout(STALL_TIMEOUT, at_fast.recv()).await.unwrap();
+            assert_eq!(next, Some(ImportImageRequest::default()));
+            for _ in 0..2 {
+                assert_eq!(at_slow.recv().await.unwrap(), piece);
+            }
+        };
+        let (passed, ()) = tokio::join!(pass_to_all(&mut receivers, &piece), agents);
+        assert_eq!(passed, [Ok(()), Ok(())]);
     }
 }

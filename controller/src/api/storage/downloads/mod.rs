@@ -49,6 +49,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Downloads {
     fetcher: Fetcher,
     turns: Turns,
+    /// By caller. A slow download may take days, so no caller gets more than one of the turns.
+    callers: NamedLocks,
     /// By the UUID of the VM. A client that repeats its request after a timeout waits for the first one.
     locks: NamedLocks,
 }
@@ -70,6 +72,7 @@ impl Downloads {
         Ok(Self {
             fetcher: Fetcher::new(config)?,
             turns: Turns::new(AT_ONCE_MAX),
+            callers: NamedLocks::default(),
             locks: NamedLocks::default(),
         })
     }
@@ -158,15 +161,18 @@ impl Api {
         url: Url,
         name: &str,
     ) -> Result<(), ApiError> {
-        let _turn = timeout(TURN_TIMEOUT, downloads.turns.take(&caller.audit_name()))
-            .await
-            .map_err(|_| {
-                let message = format!(
-                    "other downloads have been running for {} s; try again",
-                    TURN_TIMEOUT.as_secs()
-                );
-                ApiError::new(Code::TooManyAttempts, message)
-            })?;
+        let turn = async {
+            let caller = caller.audit_name();
+            let own = downloads.callers.of(&caller).lock_owned().await;
+            (own, downloads.turns.take(&caller).await)
+        };
+        let _turn = timeout(TURN_TIMEOUT, turn).await.map_err(|_| {
+            let message = format!(
+                "other downloads have been running for {} s; try again",
+                TURN_TIMEOUT.as_secs()
+            );
+            ApiError::new(Code::TooManyAttempts, message)
+        })?;
         let first = ImportImageRequest {
             name: name.to_owned(),
             ..ImportImageRequest::default()
