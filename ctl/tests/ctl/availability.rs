@@ -56,7 +56,7 @@ fn autostart_is_not_sent_to_a_controller_that_would_drop_it() {
         "vm create vm2 --image probe --autostart",
         "vm set vm1 --priority high --autostart",
     ] {
-        assert_says(&fake, line, 4, "upgrade all controllers");
+        assert_says(&fake, line, 1, "upgrade all controllers");
     }
     assert_eq!(fake.calls("create_vm") + fake.calls("update_vm"), 0);
 }

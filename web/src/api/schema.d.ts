@@ -118,6 +118,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/cluster/feature-level": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        /** Hold the feature level, or let it rise */
+        patch: operations["change_feature_level"];
+        trace?: never;
+    };
     "/api/v1/cluster/policy": {
         parameters: {
             query?: never;
@@ -151,6 +168,61 @@ export interface paths {
          *     until `awaited_hosts` is null.
          */
         post: operations["restore_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/settings": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        /** Change the lease or the start delay */
+        patch: operations["change_settings"];
+        trace?: never;
+    };
+    "/api/v1/cluster/shutdown": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Shut all guests down, the lowest priority first
+         * @description The answer comes at once. The machines can be powered off when `shutdown.phase` of the cluster is `stopped`. The same
+         *     VMs start again after the hosts have rebooted.
+         */
+        post: operations["shutdown_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/start": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** End a cluster shutdown without rebooting the hosts, and start its VMs again */
+        post: operations["start_cluster"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1783,6 +1855,44 @@ export interface components {
              */
             volumes_bytes: number;
         };
+        /** @description The options of a cluster shutdown. */
+        ClusterShutdown: {
+            /**
+             * Format: int64
+             * @description Time that each guest has to shut down before its VM is stopped, in milliseconds; from 1 to a day. Default:
+             *     3 minutes, or the time of the shutdown in progress.
+             */
+            force_after_ms?: number | null;
+        };
+        /** @description A shutdown of the cluster. Until it ends, no VM starts, migrates or fails over. */
+        ClusterShutdownView: {
+            /**
+             * Format: int64
+             * @description Time that each guest has to shut down before its VM is stopped, in milliseconds.
+             */
+            force_after_ms: number;
+            /** @description Current phase. */
+            phase: components["schemas"]["ShutdownPhase"];
+            /** @description Names of the hosts that have rebooted since the shutdown began. */
+            rebooted_hosts: string[];
+            /** @description Caller who requested the shutdown. */
+            requested_by: string;
+            /**
+             * Format: int64
+             * @description Time at which the shutdown was requested, in Unix milliseconds.
+             */
+            started_ms: number;
+            /**
+             * Format: int32
+             * @description Number of VMs that have not stopped yet on hosts that are up.
+             */
+            vms_running: number;
+            /**
+             * Format: int32
+             * @description Number of VMs on lost hosts, which cannot be shut down.
+             */
+            vms_unreachable: number;
+        };
         /** @description The cluster with its controllers, settings and placement policy. */
         ClusterView: {
             /** @description Name of the controller that answered. */
@@ -1802,6 +1912,7 @@ export interface components {
              * @description Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
              */
             ca_until_s: number | null;
+            feature_level: components["schemas"]["FeatureLevelView"] | null;
             /** @description ID of the cluster. */
             id: string;
             /** @description Name of the leading controller; null if no leader is known. */
@@ -1813,8 +1924,9 @@ export interface components {
             policy: components["schemas"]["PolicyView"];
             /** @description Whether the controllers renew their own certificates and those of the hosts. */
             renews_certificates: boolean;
-            /** @description Settings with which the cluster was formed. */
+            /** @description Settings of the cluster. */
             settings: components["schemas"]["SettingsView"];
+            shutdown: components["schemas"]["ClusterShutdownView"] | null;
             /** @description Whether `no_spare` was computed. */
             spare_known: boolean;
             /**
@@ -2063,6 +2175,29 @@ export interface components {
             hosts: components["schemas"]["HostFitView"][];
             /** @description Name of the VM. */
             vm: string;
+        };
+        /** @description A change to the hold of the feature level. */
+        FeatureLevelChange: {
+            /**
+             * @description Keep the current level, so that an upgrade can be rolled back. If false, the level rises when all controllers
+             *     support a higher one, which cannot be undone.
+             */
+            held: boolean;
+        };
+        /** @description The feature level, which decides the features that the cluster offers and the controller versions that can run it. */
+        FeatureLevelView: {
+            /**
+             * Format: int32
+             * @description Level in use.
+             */
+            current: number;
+            /** @description Whether the level is kept from rising, so that an upgrade can be rolled back. */
+            held: boolean;
+            /**
+             * Format: int32
+             * @description Highest level that all controllers support.
+             */
+            supported: number;
         };
         /** @description The result of one preflight check. */
         FindingView: {
@@ -2338,10 +2473,12 @@ export interface components {
             networks: string[];
             /** @description CPU features of the host that guests see only if all hosts have them. */
             optional_cpu_features: string[];
+            outage: components["schemas"]["ReasonView"] | null;
             /** @description Space and problems of the pools configured on the host; empty if unknown to the answering controller. */
             pool_status: components["schemas"]["PoolView"][];
             /** @description Names of the pools that the host offers. */
             pools: string[];
+            problem: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
              * @description Time at which the host was quarantined for being lost too often, in Unix milliseconds; null if it is not
@@ -3171,6 +3308,8 @@ export interface components {
          *     }
          */
         NewVm: {
+            /** @description Start the VM again if it was running when its host lost power or rebooted, whatever `restart` is. */
+            autostart?: boolean;
             /** @description Add a memory balloon, through which the guest can be asked to release memory. Default: true. */
             balloon?: boolean | null;
             boot?: components["schemas"]["BootMode"] | null;
@@ -3791,6 +3930,26 @@ export interface components {
             /** @description Label of the VMs to which the role is limited, such as `team=web`; null if it applies to the whole cluster. */
             vms: string | null;
         };
+        /**
+         * @description Changes to the settings of the cluster. Absent fields stay unchanged.
+         * @example {
+         *       "start_delay_ms": 30000
+         *     }
+         */
+        SettingsChange: {
+            /**
+             * Format: int64
+             * @description Time for which highly available guests run without contact to the controllers, in milliseconds: 3500 to 30000,
+             *     and at least three times `heartbeat_ms`. A longer lease delays failover.
+             */
+            lease_ms?: number | null;
+            /**
+             * Format: int64
+             * @description Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
+             *     milliseconds; at most 3600000.
+             */
+            start_delay_ms?: number | null;
+        };
         /** @description The settings of the cluster. */
         SettingsView: {
             /** @description Whether migrations may send pages unencrypted. */
@@ -3827,6 +3986,11 @@ export interface components {
             stall_timeout_ms: number;
             /**
              * Format: int64
+             * @description Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in milliseconds.
+             */
+            start_delay_ms: number;
+            /**
+             * Format: int64
              * @description Time allowed from the pause of a migration's source to the hand-over, in milliseconds.
              */
             switchover_timeout_ms: number;
@@ -3839,6 +4003,15 @@ export interface components {
              */
             force_after_ms?: number | null;
         };
+        /**
+         * @description Phase of a cluster shutdown.
+         *
+         *     - `stopping`: Guests are shutting down.
+         *     - `stopped`: No VM runs on a host that is up. The machines can be powered off.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        ShutdownPhase: "stopping" | "stopped" | "unspecified";
         /**
          * @description Phase of a snapshot.
          *
@@ -3926,6 +4099,8 @@ export interface components {
         };
         /** @description The configuration of a VM. */
         SpecView: {
+            /** @description Whether the VM starts again if it was running when its host lost power or rebooted, whatever `restart` is. */
+            autostart: boolean;
             /** @description Whether the VM has a memory balloon, through which the guest can be asked to release memory. */
             balloon: boolean;
             /** @description Boot mode. */
@@ -4101,6 +4276,8 @@ export interface components {
          *     }
          */
         VmChange: {
+            /** @description Start the VM again if it was running when its host lost power or rebooted, whatever `restart` is. */
+            autostart?: boolean | null;
             boot?: components["schemas"]["BootMode"] | null;
             boot_once?: components["schemas"]["BootDevice"] | null;
             /**
@@ -4553,6 +4730,36 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    change_feature_level: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["FeatureLevelChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     get_policy: {
         parameters: {
             query?: never;
@@ -4625,6 +4832,92 @@ export interface operations {
                 "application/octet-stream": string;
             };
         };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    change_settings: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SettingsChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    shutdown_cluster: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["ClusterShutdown"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    start_cluster: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
         responses: {
             /** @description Success */
             200: {

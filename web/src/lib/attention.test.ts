@@ -113,7 +113,10 @@ test("what does not run comes first", () => {
 
 test("a slow data folder is a warning; an unusable one and an outage are worse", () => {
   const reason = (code: string) => ({ code, message: "why" });
-  const hosts = [host({ problem: reason("data_folder_slow") }), host({ name: "host2", problem: reason("data_folder_unusable"), outage: reason("network_lost") })];
+  const hosts = [
+    host({ problem: reason("data_folder_slow") }),
+    host({ name: "host2", problem: reason("data_folder_unusable"), outage: reason("network_lost") }),
+  ];
   expect(ofHosts(hosts, NOW).map(({ tone, title }) => `${tone}: ${title}`)).toEqual([
     "warn: The data folder of host host1 is slow",
     "bad: The data folder of host host2 is unusable",

@@ -66,8 +66,12 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
 
 export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
   const { phase, vms_running, vms_unreachable, rebooted_hosts } = shutdown;
-  const stopped = rebooted_hosts.length > 0 ? `Waiting for hosts to reboot (back: ${rebooted_hosts.join(", ")})` : "The machines can be powered off";
-  const lost = vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts could not be shut down` : "";
+  const stopped =
+    rebooted_hosts.length > 0
+      ? `Waiting for hosts to reboot (back: ${rebooted_hosts.join(", ")})`
+      : "The machines can be powered off";
+  const lost =
+    vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts could not be shut down` : "";
   return {
     tone: "bad",
     title: phase === "stopped" ? "The cluster is shut down" : "The cluster is shutting down",
@@ -95,10 +99,18 @@ function ofHost(host: Host, nowMs: number): Matter[] {
   }
   if (host.problem) {
     const isSlow = host.problem.code === "data_folder_slow";
-    add(isSlow ? "warn" : "bad", `The data folder of host ${host.name} is ${isSlow ? "slow" : "unusable"}`, host.problem.message);
+    add(
+      isSlow ? "warn" : "bad",
+      `The data folder of host ${host.name} is ${isSlow ? "slow" : "unusable"}`,
+      host.problem.message,
+    );
   }
   if (host.outage) {
-    add("bad", `Host ${host.name} has lost ${host.outage.code === "pool_lost" ? "a pool" : "a network"}`, host.outage.message);
+    add(
+      "bad",
+      `Host ${host.name} has lost ${host.outage.code === "pool_lost" ? "a pool" : "a network"}`,
+      host.outage.message,
+    );
   }
   if (host.quarantined_ms !== null) {
     add(
@@ -154,7 +166,9 @@ function ofPools(hosts: readonly Host[]): Matter[] {
 
 /** VMs that ought to run and do not. `state` is the word that they have in common. */
 export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] {
-  const wanted = items.filter((vm) => vm.wanted_running && !vm.deleting && vm.reason?.code !== "cluster_shutdown");
+  const wanted = items.filter(
+    (vm) => vm.wanted_running && !vm.deleting && vm.reason?.code !== "cluster_shutdown",
+  );
   const matters: Matter[] = wanted.slice(0, NAMED_MAX).map((vm) => ({
     tone: state === "pending" ? "warn" : "bad",
     title: `${vm.name} is ${state}`,

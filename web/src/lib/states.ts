@@ -47,7 +47,9 @@ export function vmState(
   return { tone: VM_TONES[vm.state], word: vm.state };
 }
 
-export function hostState(host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms" | "problem" | "outage">): State {
+export function hostState(
+  host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms" | "problem" | "outage">,
+): State {
   if (host.state === "down") return { tone: "bad", word: "down" };
   if (host.quarantined_ms !== null) return { tone: "warn", word: "quarantined" };
   switch (host.drain?.phase) {

@@ -7,7 +7,13 @@ import { click, onChange, submit } from "./steps";
 
 test("a shutdown is confirmed, shows its progress, and is ended", async ({ page }) => {
   const shown = { ...cluster };
-  const begun = { started_ms: 1, requested_by: "user/admin", force_after_ms: 60_000, rebooted_hosts: [], vms_unreachable: 0 };
+  const begun = {
+    started_ms: 1,
+    requested_by: "user/admin",
+    force_after_ms: 60_000,
+    rebooted_hosts: [],
+    vms_unreachable: 0,
+  };
   await serve(page, admin, { "/cluster": shown });
   await onChange(page, "POST /cluster/shutdown", (body) => {
     expect(body).toEqual({ force_after_ms: 60_000 });

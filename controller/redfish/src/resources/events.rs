@@ -24,21 +24,28 @@ use crate::protocol::schema;
 /// A stream says so often that it lives.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// The kinds of events that report a problem.
-const PROBLEMS: [&str; 14] = [
+const PROBLEMS: [&str; 21] = [
     "cluster.restored",
+    "cluster.shutdown",
     "host.bmc_unusable",
     "host.down",
     "host.drain_failed",
+    "host.ends_quorum",
     "host.left_off",
     "host.not_switched_off",
     "host.not_switched_on",
+    "host.outage",
     "host.quarantined",
+    "host.unhealthy",
     "host.vm_stuck",
     "migration.aborted",
     "vm.failed",
     "vm.held",
+    "vm.not_evacuated",
     "vm.paused",
+    "vm.start_cancelled",
     "vm.unknown",
+    "vm.unresponsive",
 ];
 
 pub(super) fn service() -> Resource {

@@ -18,8 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const AFTER_HELP: &str = "\
 Guests shut down by priority, the lowest first. This command powers no machine off.
 
-Exit codes: 0 all guests have stopped; 4 all have stopped except those on lost hosts [host_down], or the
-request was refused; 1 the shutdown was ended early; 5 no leader; 7 guests still run after --timeout";
+Exit codes:
+  0  all guests have stopped
+  1  the shutdown was ended early, or the controllers are too old for it
+  4  all guests have stopped except those on lost hosts [host_down], or the request was refused
+  5  no controller answers or leads
+  7  guests still run after --timeout";
 
 /// `ctl cluster shutdown …`
 #[derive(Debug, Args)]

@@ -15,7 +15,10 @@ export function ClusterPage() {
         <PolicyPanel />
         <BackupPanel />
       </div>
-<div class="columns"><SettingsPanel /><ShutdownPanel /></div>
+      <div class="columns">
+        <SettingsPanel />
+        <ShutdownPanel />
+      </div>
       <BalancePanel />
       <CertificatesPanel />
     </Page>

@@ -15,16 +15,26 @@ import { Facts, Panel } from "../../parts/panel";
 export function SettingsPanel() {
   const live = useLive(clusterStatus);
   const { value } = live;
-  const edit = value && (<DialogButton little why={forbidden("admin")} dialog={(close) => <SettingsDialog cluster={value} onClose={close} />}>Change the settings</DialogButton>);
+  const edit = value && (
+    <DialogButton
+      little
+      why={forbidden("admin")}
+      dialog={(close) => <SettingsDialog cluster={value} onClose={close} />}
+    >
+      Change the settings
+    </DialogButton>
+  );
   return (
     <Panel title="Settings" actions={edit}>
       <Loaded live={live}>
         {({ settings, feature_level: level }) => (
-          <Facts facts={[
+          <Facts
+            facts={[
               ["Lease", `${settings.lease_ms / 1000} s`],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
               ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
-            ]} />
+            ]}
+          />
         )}
       </Loaded>
     </Panel>
@@ -49,10 +59,30 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   };
   return (
     <FormDialog title="Cluster settings" submit="Save" onSubmit={submit} onClose={onClose}>
-      <TextField label="Lease (ms)" hint="3500 to 30000. Highly available guests run this long without the controllers; a longer lease delays failover" type="number" min={1} value={lease} onValue={setLease} required />
-      <TextField label="Start delay (ms)" hint="Between VMs of different priorities, after a power cut or a cluster shutdown" type="number" min={0} value={delay} onValue={setDelay} required />
-      <Check checked={held} onValue={setHeld}>Hold the feature level, so that an upgrade can be rolled back</Check>
-      {wasHeld && !held && <Notice tone="warn">Once the level has risen, older controllers cannot run this cluster.</Notice>}
+      <TextField
+        label="Lease (ms)"
+        hint="3500 to 30000. Highly available guests run this long without the controllers; a longer lease delays failover"
+        type="number"
+        min={1}
+        value={lease}
+        onValue={setLease}
+        required
+      />
+      <TextField
+        label="Start delay (ms)"
+        hint="Between VMs of different priorities, after a power cut or a cluster shutdown"
+        type="number"
+        min={0}
+        value={delay}
+        onValue={setDelay}
+        required
+      />
+      <Check checked={held} onValue={setHeld}>
+        Hold the feature level, so that an upgrade can be rolled back
+      </Check>
+      {wasHeld && !held && (
+        <Notice tone="warn">Once the level has risen, older controllers cannot run this cluster.</Notice>
+      )}
     </FormDialog>
   );
 }

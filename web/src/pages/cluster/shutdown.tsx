@@ -17,14 +17,29 @@ export function ShutdownPanel() {
   const live = useLive(clusterStatus);
   const { value } = live;
   const progress = value?.shutdown && ofShutdown(value.shutdown);
-  const [label, Dialog] = progress ? (["Start the cluster", StartDialog] as const) : (["Shut the cluster down", ShutdownDialog] as const);
+  const [label, Dialog] = progress
+    ? (["Start the cluster", StartDialog] as const)
+    : (["Shut the cluster down", ShutdownDialog] as const);
   // The key closes an open dialog when somebody else begins or ends a shutdown.
-  const action = value && (<DialogButton key={label} little why={forbidden("admin")} dialog={(close) => <Dialog onClose={close} />}>{label}</DialogButton>);
+  const action = value && (
+    <DialogButton key={label} little why={forbidden("admin")} dialog={(close) => <Dialog onClose={close} />}>
+      {label}
+    </DialogButton>
+  );
   return (
     <Panel title="Shutdown" actions={action}>
       <Loaded live={live}>
-        {() => progress ? (<Notice tone="warn">{progress.title}. {progress.detail}.</Notice>) : (
-          <p>Shut all guests down before you power the machines off. The same VMs start after the next boot.</p>)}
+        {() =>
+          progress ? (
+            <Notice tone="warn">
+              {progress.title}. {progress.detail}.
+            </Notice>
+          ) : (
+            <p>
+              Shut all guests down before you power the machines off. The same VMs start after the next boot.
+            </p>
+          )
+        }
       </Loaded>
     </Panel>
   );
@@ -37,8 +52,23 @@ function ShutdownDialog({ onClose }: { onClose: () => void }) {
     touch("cluster/");
   };
   return (
-    <Confirm title="Shut the cluster down?" submit="Shut all guests down" loses="All guests shut down, the lowest priority first. No VM starts until the hosts have rebooted or you start the cluster." onSubmit={submit} onClose={onClose}>
-      <TextField label="Time for each guest (s)" hint="A VM whose guest has not shut down by then is stopped, and loses unsaved data" type="number" min={1} max={86_400} value={seconds} onValue={setSeconds} required />
+    <Confirm
+      title="Shut the cluster down?"
+      submit="Shut all guests down"
+      loses="All guests shut down, the lowest priority first. No VM starts until the hosts have rebooted or you start the cluster."
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      <TextField
+        label="Time for each guest (s)"
+        hint="A VM whose guest has not shut down by then is stopped, and loses unsaved data"
+        type="number"
+        min={1}
+        max={86_400}
+        value={seconds}
+        onValue={setSeconds}
+        required
+      />
     </Confirm>
   );
 }
@@ -50,7 +80,10 @@ function StartDialog({ onClose }: { onClose: () => void }) {
   };
   return (
     <FormDialog title="Start the cluster?" submit="Start the VMs" onSubmit={submit} onClose={onClose}>
-      <p>The VMs that ran before the shutdown start again. Make sure that no machine is about to be powered off.</p>
+      <p>
+        The VMs that ran before the shutdown start again. Make sure that no machine is about to be powered
+        off.
+      </p>
     </FormDialog>
   );
 }

@@ -22,7 +22,14 @@ export function Standing({ host }: { host: Host }) {
           automatically. Other VMs wait until the host is back, or until you confirm that it is powered off.
         </Notice>
       )}
-{[host.problem, host.outage].map((reason) => reason && (<Notice key={reason.code} tone={reason.code === "data_folder_slow" ? "warn" : "bad"}><Because reason={reason} /></Notice>))}
+      {[host.problem, host.outage].map(
+        (reason) =>
+          reason && (
+            <Notice key={reason.code} tone={reason.code === "data_folder_slow" ? "warn" : "bad"}>
+              <Because reason={reason} />
+            </Notice>
+          ),
+      )}
       {bmc_check_problem && (
         <Notice tone="warn">
           The BMC failed its regular check: <Because reason={bmc_check_problem} />

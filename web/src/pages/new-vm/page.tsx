@@ -114,7 +114,9 @@ function MoreSettings({ form: { values, field } }: { form: Form<NewVmForm> }) {
   return (
     <Folded title="Restart policy, boot mode, user data and labels">
       <Choice label="Restart policy" {...field("restart")} options={RESTARTS} />
-<Check checked={values.autostart} onValue={field("autostart").onValue}>Autostart: start again after its host lost power or rebooted</Check>
+      <Check checked={values.autostart} onValue={field("autostart").onValue}>
+        Autostart: start again after its host lost power or rebooted
+      </Check>
       {values.boot !== "kernel" && <Choice label="Boot mode" {...field("mode")} options={BOOT_MODES} />}
       <TextArea
         label="User data for cloud-init"

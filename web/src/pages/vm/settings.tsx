@@ -140,7 +140,9 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         />
       )}
       <Choice label="Restart policy" value={form.restart} onValue={set("restart")} options={RESTARTS} />
-<Check checked={form.autostart} onValue={set("autostart")}>Autostart: start again after its host lost power or rebooted</Check>
+      <Check checked={form.autostart} onValue={set("autostart")}>
+        Autostart: start again after its host lost power or rebooted
+      </Check>
       <Choice label="Priority" value={form.priority} onValue={set("priority")} options={PRIORITIES} />
       <TextField
         label="Pin to host"
