@@ -141,8 +141,8 @@ fn ctl(out: &Path, binaries: &Path, probe: &Path) -> Outcome<Tree> {
         ("deploy", "INSTALL.md"),
         ("deploy", "proxies/haproxy.cfg"),
         ("deploy", "proxies/nginx.conf"),
-        ("docs", "quickstart.md"),
-        ("docs", "configuration.md"),
+        ("docs/getting-started", "quickstart.md"),
+        ("docs/reference", "configuration.md"),
     ] {
         tree.add(
             &format!("{folder}/{page}"),
