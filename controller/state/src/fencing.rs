@@ -121,6 +121,11 @@ pub fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
     since_ms != 0 && (occupies(vm) || vm.changed_ms >= since_ms) && !is_fenced_by_storage(state, vm)
 }
 
+/// Whether the administrator relies on a BMC to keep the VM's host from writing late. The end of the lease is not enough then.
+pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
+    state.host(host_of(vm)).is_some_and(|host| host.bmc.is_some()) && !is_fenced_by_storage(state, vm)
+}
+
 /// Only Ceph counts. Whether a folder fences depends on its file system and on settings that the cluster cannot see, and an
 /// NBD server does not fence at all.
 fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {

@@ -368,7 +368,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "redfish-cluster",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 6,
         paths: &[
             "controller/src/",
             "controller/redfish/",

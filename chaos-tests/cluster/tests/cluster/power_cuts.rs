@@ -135,12 +135,14 @@ fn a_cluster_shutdown_stops_guests_in_reverse_order_and_the_next_boot_brings_the
     );
     // Only `high` obeys its power button.
     let stops = events(&cluster, before, &["vm.stopped"]);
-    let stops: Vec<&str> = stops.iter().map(|event| &*event.message).collect();
+    let mut stops: Vec<&str> = stops.iter().map(|event| &*event.message).collect();
+    // The next priority does not wait for the exit of a VMM that was forced off.
+    stops.sort_unstable();
     assert_eq!(
         stops,
         [
-            "low has stopped: its VMM has ended",
-            "high has stopped: the guest shut down"
+            "high has stopped: the guest shut down",
+            "low has stopped: its VMM has ended"
         ]
     );
 

@@ -19,7 +19,8 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
-    CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS, OPTIONAL_CPU_FEATURES,
+    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS,
+    OPTIONAL_CPU_FEATURES,
 };
 use prost::Message;
 
@@ -163,8 +164,8 @@ async fn adopt(
 ) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
         state.keep_pool_news(&mut runs);
-        if state.feature_level() < IDENTITIES {
-            runs.vms.iter_mut().for_each(clear_newer_fields);
+        for run in &mut runs.vms {
+            clear_newer_fields(run, state.feature_level());
         }
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
@@ -217,9 +218,11 @@ async fn adopt(
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
 }
 
-/// An agent may know fields of feature level 2 from the lost cluster. An older controller would stop at an entry that has them.
-fn clear_newer_fields(run: &mut VmRun) {
+/// An agent may know fields above feature level `level` from the lost cluster. An older controller would stop at an entry that
+/// has them.
+fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let Some(desired) = &mut run.desired else { return };
+    desired.unresponsive = false;
     let source = desired
         .restore
         .as_mut()
@@ -227,10 +230,13 @@ fn clear_newer_fields(run: &mut VmRun) {
     let snapshots = desired.snapshot.iter_mut().chain(source);
     let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
     for spec in specs.chain(&mut desired.spec) {
-        crate::api::guests::vms::clear_newer_fields(spec);
-        spec.clear_boot_options();
+        spec.autostart &= level >= AUTOSTART;
+        if level < IDENTITIES {
+            crate::api::guests::vms::clear_newer_fields(spec);
+            spec.clear_boot_options();
+        }
     }
-    if let Some(migration) = &mut desired.migration {
+    if let Some(migration) = desired.migration.as_mut().filter(|_| level < IDENTITIES) {
         migration.vm_uuid.clear();
     }
 }

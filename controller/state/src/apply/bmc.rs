@@ -139,7 +139,9 @@ impl Tx<'_> {
         };
         self.host_event("host.bmc", name, message);
         self.store_host_labels(name, labels);
-        if is_down {
+        if is_down && asked.url.is_empty() {
+            self.finish_leased_stops(name);
+        } else if is_down {
             self.schedule_switch_off(name);
         }
         Ok(self.host_response(name))
@@ -194,6 +196,7 @@ impl Tx<'_> {
                 bounded(why).message
             );
             self.host_event("host.not_switched_off", name, message);
+            self.finish_leased_stops(name);
             return Ok(self.host_response(name));
         }
         self.on_host_off(name, BMC);
@@ -225,6 +228,19 @@ impl Tx<'_> {
         let message = format!("{name} is not switched off, because no VM depends on it any more");
         self.host_event("host.left_on", name, message);
         Ok(self.host_response(name))
+    }
+
+    /// No BMC will switch the lost host off, so the runs that were stopping there have ended with their leases.
+    fn finish_leased_stops(&mut self, host: &str) {
+        if self.state.feature_level < SELECTIVE_FENCING {
+            return;
+        }
+        for name in self.vms_on(host) {
+            let vm = self.vm_mut(&name);
+            if vm.state() == VmState::Stopping && !vm.without_lease {
+                self.finish_run(&name, "its host is down");
+            }
+        }
     }
 
     pub(super) fn end_switch_on(&mut self, end: &EndSwitchOn) -> Applied {

@@ -150,7 +150,7 @@ impl Tx<'_> {
             vm.ordered_start |= vm.desired_running && matches!(state, VmState::Pending | VmState::Unknown);
             vm.autostart_once |= state == VmState::Unknown;
             // A guest that obeys the power button starts again. One that ignores it is no longer forced off.
-            if vm.shutdown != 0 && vm.force_after_ms == shutdown.force_after_ms {
+            if vm.restarting && vm.force_after_ms == shutdown.force_after_ms {
                 vm.force_after_ms = 0;
             }
             if has_reason(vm, Code::ClusterShutdown) {

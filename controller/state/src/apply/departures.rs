@@ -2,10 +2,10 @@
 //!
 //! | guest | shut down by | starts again |
 //! | --- | --- | --- |
-//! | needs a lease | `StopLeasedVms`, while a quorum is left | when the leaving host is down, rebooted or reopened |
+//! | needs a lease | `StopLeasedVms`, while a quorum is left | when the leaving host is declared down or reopened |
 //! | needs none | its own host, without the controllers | when that host reports it |
 //!
-//! An entry that declares the leaving host down proves that there is a quorum without its machine.
+//! An entry that declares the leaving host down proves that there is a quorum again. It precedes every new boot.
 
 use drover_proto::v1::{DrainPhase, Host, StopLeasedVms, Vm, VmState};
 use drover_proto::{ApiError, Code};

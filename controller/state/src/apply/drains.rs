@@ -17,12 +17,13 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
 use crate::drain::{default_limit_ms, leave_order};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
 use crate::index::By;
-use crate::levels::DRAINS_YIELD;
+use crate::levels::{DEPARTURES, DRAINS_YIELD};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::state::{host_of, is_committed, is_ended, occupies};
 
@@ -328,9 +329,18 @@ impl Tx<'_> {
         };
         let stopped = drain.vms.extract_if(.., |vm| vm.stopped);
         let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
-        for vm in stopped {
+        let is_leaving = drain.requested_by == format!("host/{name}");
+        for name in stopped {
             // It may be being deleted.
-            let _ = self.start_vm(&StartVm { name: vm });
+            if self.start_vm(&StartVm { name: name.clone() }).is_ok()
+                && self.state.feature_level >= DEPARTURES
+            {
+                let vm = self.vm_mut(&name);
+                // Otherwise a guest that is still shutting down would count as having powered off by itself.
+                vm.restarting |= occupies(vm) && vm.shutdowns != 0;
+                explain_restart(vm);
+                vm.ordered_start |= is_leaving && !occupies(vm);
+            }
         }
     }
 

@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code};
 use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
+use crate::fencing::explain_wait;
 use crate::hosts::{check_not_switching_off, id_changed};
 use crate::identity::{check_host_ids, check_takeover};
 use crate::levels::{AUTOSTART, GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
@@ -187,6 +188,7 @@ impl Tx<'_> {
     fn on_host_lost(&mut self, name: &str, host: &str) {
         let Some(vm) = self.state.vm(name) else { return };
         let (state, without_lease) = (vm.state(), vm.without_lease);
+        let awaits_bmc = explain_wait(self.state, vm).is_some();
         let why = if without_lease {
             host_lost_message(vm)
         } else {
@@ -203,7 +205,7 @@ impl Tx<'_> {
                     self.state.feature_level >= AUTOSTART && self.state.grace_period().is_some();
                 self.count_host_loss(name);
             }
-            VmState::Stopping if without_lease => self.set_vm_state(name, state, Some(why)),
+            VmState::Stopping if without_lease || awaits_bmc => self.set_vm_state(name, state, Some(why)),
             VmState::Stopping => self.finish_run(name, "its host is down"),
             _ => {}
         }
@@ -285,7 +287,6 @@ impl Tx<'_> {
         );
         self.note_reboot_in_shutdown(host);
         self.fail_runs(self.vms_on(host), host, "was rebooted");
-        self.end_departure(host);
     }
 
     /// Whether the VM runs without a lease, and was started by the installation that has just taken the host over.

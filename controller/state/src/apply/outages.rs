@@ -5,6 +5,7 @@ use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Vm, VmState};
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
+use crate::fencing::relies_on_bmc;
 use crate::outages::{is_outage, may_end_run};
 use crate::placement::select_host;
 use crate::snapshots::start_purpose;
@@ -63,7 +64,7 @@ impl Tx<'_> {
         let vm = self.vm_at_epoch(name, evacuate.expected_epoch)?;
         let is_due = match vm.state() {
             VmState::Running | VmState::Paused => !evacuate.abandon,
-            VmState::Stopping => evacuate.abandon,
+            VmState::Stopping => evacuate.abandon && !relies_on_bmc(self.state, vm),
             _ => false,
         };
         if !is_due || !may_end_run(self.state, vm, pool) {
@@ -77,8 +78,12 @@ impl Tx<'_> {
             return Ok(self.vm_response(name, true));
         }
         select_host(self.state, spec_of(vm), start_purpose(self.state, vm))?;
+        let remedy = match relies_on_bmc(self.state, vm) {
+            true => format!(". If its VMM cannot exit, repair the pool or switch {host} off"),
+            false => String::new(),
+        };
         let message = format!(
-            "{name} is restarted on another host: {host} has lost pool {pool}, and the VM cannot migrate"
+            "{name} is restarted on another host: {host} has lost pool {pool}, and the VM cannot migrate{remedy}"
         );
         self.vm_event("vm.evacuating", name, message.clone());
         self.force_restart(name);

@@ -1,7 +1,7 @@
 //! The next step for each VM of a host that is being evacuated.
 //!
 //! A failed check of a pool does not prove that a guest suffers: its open files outlive a deleted mark, a lazy unmount and a
-//! removed keyring. So a restart needs more evidence: the storage hangs, or the VMM reports a problem of the disk.
+//! removed keyring. So a restart needs more evidence: the folder hangs, or the VMM cannot reach Ceph either.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ use crate::admission::{assign_to, restart_order};
 use crate::affinity::{are_together, group_members};
 use crate::apply::{apply, has_disk_problem};
 use crate::drain::migrations_at_once;
+use crate::fencing::relies_on_bmc;
 use crate::index::By;
 use crate::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
 use crate::placement::select_host_among;
@@ -286,7 +287,7 @@ impl Steps<'_> {
             .stopping_since_ms?
             .saturating_add(state.host_timeout_ms())
             .saturating_add(EXIT_MS);
-        pool.filter(|_| self.now_ms >= due_ms)
+        pool.filter(|_| self.now_ms >= due_ms && !relies_on_bmc(state, vm))
             .map(|(pool, _)| end_run(vm, pool, true))
     }
 
@@ -321,9 +322,11 @@ fn is_busy(state: &State, host: &str) -> bool {
     state.migrations.tagged(By::Host, host).len() >= migrations_at_once(state, host)
 }
 
+/// Only on Ceph. Of a file, the VMM reports a full pool or an earlier failed flush, and neither means that the storage is dead.
 fn has_problem_in(state: &State, vm: &Vm, pool: &str) -> bool {
     let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
-    devices.any(|device| has_disk_problem(device) && is_in_pool(state, &device.volume, pool))
+    state.ceph_pools.contains_key(pool)
+        && devices.any(|device| has_disk_problem(device) && is_in_pool(state, &device.volume, pool))
 }
 
 fn end_run(vm: &Vm, pool: &str, abandon: bool) -> Kind {

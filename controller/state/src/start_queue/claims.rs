@@ -89,15 +89,16 @@ fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
 
 /// The VMs that are about to lose their host: it has fallen silent, or cannot start them.
 fn endangered<'a>(state: &'a State, is_responsive: &dyn Fn(&str) -> bool) -> impl Iterator<Item = &'a Vm> {
-    let up = state.hosts().filter(|host| host.state() == HostState::Up);
-    up.filter_map(move |host| {
-        let is_silent = !is_responsive(host_name(host));
-        let vms = (is_silent || host.problem.is_some() || host.outage.is_some())
+    let hosts = state.hosts().filter_map(move |host| {
+        let is_up = host.state() == HostState::Up;
+        let is_silent = is_up && !is_responsive(host_name(host));
+        let vms = (is_silent || !is_up || host.problem.is_some() || host.outage.is_some())
             .then(|| state.vms_on(host_name(host)))?;
         Some(vms.filter(move |vm| match is_silent {
             true => occupies(vm) && fails_over(vm),
+            false if !is_up => vm.state() == VmState::Stopping && fails_over(vm),
             false => vm.desired_running && (awaits_first_report(vm) || vm.state() == VmState::Stopping),
         }))
-    })
-    .flatten()
+    });
+    hosts.flatten()
 }

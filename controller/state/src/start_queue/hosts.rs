@@ -149,7 +149,13 @@ pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bo
     if let Err(fault) = check_data_folder(host) {
         return Some(fault.message);
     }
-    let problem = host.problem.as_ref().map(|why| why.message.clone());
+    // A restore may itself slow the data folder down, by copying the guest's memory into it.
+    let boots = vm.restore.is_none() && vm.restored == 0;
+    let problem = host
+        .problem
+        .as_ref()
+        .filter(|_| boots)
+        .map(|why| why.message.clone());
     let obstacle = problem.or_else(|| Some(check_pools(state, spec_of(vm), host).err()?.message))?;
     // The start may still succeed, so it is given up only for a healthy host.
     let mut later = state.clone();

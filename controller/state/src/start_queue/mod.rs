@@ -31,6 +31,9 @@ use crate::vm_checks::priority_rank;
 
 /// Further orders that are tried if a VM loses its only hosts to others of its priority. Each costs a whole plan.
 const RETRIES_MAX: usize = 4;
+/// Reservations in one plan; each costs a pass over the hosts. There are more only for a short time, after an election or the
+/// loss of many hosts, and lower priorities then wait. Failed VMs can wait for long, so the excess of those reserves nothing.
+const RESERVATIONS_MAX: usize = 1_024;
 
 /// What the leader knows beyond the state.
 pub struct Situation<'a> {
@@ -135,8 +138,15 @@ fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
 fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> Plan<'a> {
     let (mut later, mut plan) = (state.clone(), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
-    let mut is_untouched = true;
+    let (mut is_untouched, mut reservations) = (true, 0);
     for (at, &Claim { vm, is_due }) in queue.iter().enumerate() {
+        reservations += usize::from(!is_due);
+        if !is_due && reservations > RESERVATIONS_MAX {
+            match vm.state() {
+                VmState::Failed => continue,
+                _ => break,
+            }
+        }
         let (host, can_start) = match choose(&later, vm, situation.is_responsive) {
             Ok(Choice::Now(host)) => (host, is_due),
             // The plan is made again when a starting VM runs, or a heartbeat has arrived.

@@ -8,7 +8,7 @@ use drover_state::{State, desired};
 
 use crate::common::*;
 
-fn add(change: impl FnOnce(&mut AddPoolRequest)) -> Kind {
+pub fn add(change: impl FnOnce(&mut AddPoolRequest)) -> Kind {
     let mut request = AddPoolRequest {
         name: "ceph1".into(),
         conf: "/etc/ceph/ceph.conf".into(),

@@ -26,12 +26,7 @@ fn a_guest_without_a_lease_outlives_the_quorum() {
 
 #[test]
 fn a_leased_vm_is_shut_down_until_the_departure_ends_unless_a_user_stops_it() {
-    for end in [
-        host_down("host2"),
-        agent("host2", "boot-2", "first"),
-        uncordon("host2"),
-        drain_host("host2"),
-    ] {
+    for end in [host_down("host2"), uncordon("host2"), drain_host("host2")] {
         for expected in [VmState::Pending, VmState::Stopped] {
             let mut c = quorum_ends(RestartPolicy::OnFailure);
             assert_eq!(c.vm("vm1").shutdown, 1);
@@ -51,9 +46,9 @@ fn a_vm_that_its_host_shut_down_starts_again_unless_a_user_has_stopped_it() {
     let reboot = || agent("host1", "boot-2", "first");
     for (before, expected) in [
         (vec![], VmState::Pending),
-        (vec![reboot()], VmState::Pending),
+        (vec![host_down("host1"), reboot()], VmState::Pending),
         (vec![stop("vm1")], VmState::Stopped),
-        (vec![reboot(), stop("vm1")], VmState::Stopped),
+        (vec![host_down("host1"), reboot(), stop("vm1")], VmState::Stopped),
     ] {
         let mut c = running(RestartPolicy::Never);
         for step in &before {
@@ -69,4 +64,12 @@ fn a_vm_that_its_host_shut_down_starts_again_unless_a_user_has_stopped_it() {
         }));
         assert_eq!(c.vm("vm1").state(), expected, "{before:?}");
     }
+}
+
+#[test]
+fn a_guest_that_powers_off_after_the_departure_has_ended_starts_again() {
+    let mut c = quorum_ends(RestartPolicy::OnFailure);
+    c.ok(host_down("host2"));
+    c.ok(report("host1", "vm1", 1, VmState::Stopped));
+    assert_eq!((c.vm("vm1").state(), c.epoch("vm1")), (VmState::Starting, 2));
 }

@@ -307,8 +307,16 @@ fn a_new_leader_counts_again_and_keeps_the_outage() {
 }
 
 #[test]
-fn a_vm_whose_vmm_reports_the_lost_disk_restarts_elsewhere() {
-    let mut world = World::stuck(Fault::PoolUnmounted, unchanged);
+fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
+    let mut world = World::at(EVACUATIONS);
+    world.set(&HOSTS, Fault::PoolUnmounted);
+    world
+        .c
+        .ok(crate::ceph_pools::add(|pool| pool.name = "default".into()));
+    world.set(&HOSTS, Fault::None);
+    world.add("vm1", unchanged);
+    world.abort_with = Some(Code::Stalled);
+    world.set(&["host1"], Fault::PoolUnmounted);
     world.pass(100);
     world.report_disk_problem();
     world.assert_restarts_after_a_minute();
@@ -321,6 +329,7 @@ fn a_vm_whose_vmm_reports_the_lost_disk_restarts_elsewhere() {
 fn a_guest_that_may_be_healthy_stays_and_says_why() {
     for fault in [Fault::Uplink, Fault::PoolUnmounted] {
         let mut world = World::stuck(fault, unchanged);
+        world.report_disk_problem();
         world.assert_stays_for(600);
         let why = world.c.vm("vm1").reason.clone().unwrap().message;
         assert!(why.contains("cannot migrate: for the test"), "{why}");
@@ -428,6 +437,19 @@ fn a_vmm_that_does_not_exit_is_given_up_after_its_lease() {
     assert_eq!(world.run_of("vm1").1, VmState::Stopping);
     world.pass(1);
     world.c.run("vm1", "host2");
+}
+
+#[test]
+fn a_vmm_that_only_the_bmc_could_fence_is_not_given_up() {
+    let mut world = World::stuck(Fault::PoolHangs, unchanged);
+    world.c.ok(Kind::SetHostBmc(drover_proto::v1::SetHostBmcRequest {
+        name: "host1".into(),
+        url: "http://bmc1".into(),
+        ..Default::default()
+    }));
+    world.assert_restarts_after_a_minute();
+    world.pass(100);
+    assert_eq!(world.run_of("vm1").1, VmState::Stopping);
 }
 
 #[test]

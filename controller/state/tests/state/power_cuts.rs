@@ -2,8 +2,7 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AddPoolRequest, EndSwitchOff, FailOverVm, HostSpec, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest,
-    VmPower,
+    EndSwitchOff, FailOverVm, HostSpec, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest, VmPower,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::fencing::{PowerCut, power_cut};
@@ -23,13 +22,7 @@ impl Lost {
     fn at(level: u32, disks: &[&str], without_lease: &[&str]) -> Self {
         let mut c = Cluster::new();
         c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
-        c.ok(Kind::AddPool(AddPoolRequest {
-            name: "ceph".into(),
-            conf: "/etc/ceph/ceph.conf".into(),
-            rbd_pool: "vms".into(),
-            keyring: "/etc/ceph/keyring".into(),
-            ..AddPoolRequest::default()
-        }));
+        c.ok(crate::ceph_pools::add(|pool| pool.name = "ceph".into()));
         let pools = ["ceph", "default", "own"].map(String::from);
         for (host, pools) in [("host1", &pools[..]), ("host2", &pools[..2])] {
             c.ok(Kind::RegisterHost(HostSpec {
@@ -181,4 +174,23 @@ fn no_power_is_cut_during_a_cluster_shutdown() {
 fn every_vm_waits_for_the_bmc_at_older_feature_levels() {
     let lost = Lost::at(SELECTIVE_FENCING - 1, &["ceph"], &[]);
     assert_eq!((lost.cut(), lost.fails_over()), (Ok(PowerCut::Prompt), false));
+}
+
+#[test]
+fn a_vm_that_was_being_restarted_when_its_host_was_lost_waits_for_the_bmc() {
+    for outcome in [None, Some(Code::BmcFailed)] {
+        let mut lost = Lost::with(&["default"]);
+        for step in [
+            host_up("host1", "boot-1"),
+            restart_vm("vm1", true, 0),
+            host_down("host1"),
+        ] {
+            lost.c.ok(step);
+        }
+        lost.since_ms = lost.c.now_ms;
+        assert_eq!(lost.c.refused(place("vm1", "host2", 1)), Code::VmState);
+        assert_eq!(lost.cut(), Ok(PowerCut::Prompt));
+        lost.c.ok(lost.end(outcome));
+        lost.c.run("vm1", "host2");
+    }
 }

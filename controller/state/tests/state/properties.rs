@@ -7,9 +7,9 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AbortDrainRequest, AttachDisk, AttachNic, Balloon, BootMode, CloudInit, CloudInitChange, Command,
-    DeleteVolume, DetachDisk, DetachNic, DrainHostRequest, EndDrain, FailOverVm, ForceOffVm, HostSpec, Image,
-    MigrationPhase, NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest, ReportVmRequest,
+    AbortDrainRequest, AttachDisk, AttachNic, Balloon, BootMode, CancelStart, CloudInit, CloudInitChange,
+    Command, DeleteVolume, DetachDisk, DetachNic, DrainHostRequest, EndDrain, FailOverVm, ForceOffVm,
+    HostSpec, Image, MigrationPhase, NoteDrain, RaiseFeatureLevel, ReportSnapshotRequest, ReportVmRequest,
     ReportVolumeRequest, RestartPolicy, RestoreHostRequest, Snapshot, SnapshotPhase, SnapshotUpdate,
     UncordonHostRequest, UpdateVmRequest, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState,
     VolumeUpdate,
@@ -69,6 +69,10 @@ enum Step {
     Has(usize, u32, u64),
     Down(usize),
     RaiseLevel,
+    CancelStart(usize, i64),
+    ShutdownCluster,
+    AdvanceShutdown,
+    StartCluster,
     FailOver(usize, usize, i64),
     Up(usize, bool),
     Take(usize),
@@ -160,6 +164,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => host.clone().prop_map(Step::Removed),
         1 => host.clone().prop_map(Step::Down),
         1 => Just(Step::RaiseLevel),
+        1 => (0..VMS.len(), -1..1_i64).prop_map(|(v, s)| Step::CancelStart(v, s)),
+        9 => prop_oneof![1 => Just(Step::ShutdownCluster), 9 => Just(Step::AdvanceShutdown), 9 => Just(Step::StartCluster)],
         4 => (host.clone(), 0..VMS.len(), drain_step()).prop_map(|(h, v, s)| Step::Drain(h, v, s)),
         2 => (host, prop::bool::weighted(0.1)).prop_map(|(h, r)| Step::Up(h, r)),
     ]
@@ -371,6 +377,14 @@ fn resolve(state: &State, step: &Step) -> Kind {
         Step::Delete(vm) => delete(VMS[vm]),
         Step::Place(vm, host, skew) => place(VMS[vm], HOSTS[host], skewed(epoch(vm), skew)),
         Step::Drain(host, vm, step) => drain(host, vm, step),
+        Step::CancelStart(vm, skew) => Kind::CancelStart(CancelStart {
+            vm: VMS[vm].into(),
+            epoch: skewed(epoch(vm), skew),
+            message: "overdue".into(),
+        }),
+        Step::ShutdownCluster => Kind::ShutdownCluster(Default::default()),
+        Step::AdvanceShutdown => Kind::AdvanceShutdown(Default::default()),
+        Step::StartCluster => Kind::StartCluster(Default::default()),
         Step::RaiseLevel => Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FEATURE_LEVEL }),
         Step::FailOver(vm, host, skew) => Kind::FailOverVm(FailOverVm {
             vm: VMS[vm].into(),
