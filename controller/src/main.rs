@@ -60,12 +60,13 @@ fn limit_stop(ended: &anyhow::Result<()>) {
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
     drover_telemetry::init(LOG_DEFAULT)?;
     let config = Config::load(&arguments.config)?;
-    let _threads = drover_controller::threads::dedicate().context("starting threads")?;
+    let [_raft, _planning, _users, idle] =
+        drover_controller::threads::dedicate().context("starting threads")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("starting")?;
-    runtime.block_on(async {
+    let ended = runtime.block_on(async {
         // Install the handlers first, so that no early signal is lost.
         let mut terminate = signal(SignalKind::terminate()).context("signals")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("signals")?;
@@ -84,5 +85,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 return ended;
             }
         }
-    })
+    });
+    // Its threads may starve, and they do not use the store.
+    idle.shutdown_background();
+    ended
 }

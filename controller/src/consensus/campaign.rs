@@ -54,8 +54,11 @@ impl Campaign<'_> {
             self.shared.disk.idle().await;
             sleep(self.leader_timeout).await;
         };
+        let is_rivals =
+            |vote: Vote| vote > self.vote && vote.leader_id.node_id != self.vote.leader_id.node_id;
+        let is_decided = |vote: Vote| vote > before && (vote.committed || is_rivals(vote));
         tokio::select! {
-            _ = self.shared.vote.until(|known| known.vote > before && known.vote.committed) => {}
+            _ = self.shared.vote.until(|known| is_decided(known.vote)) => {}
             () = attempt => {}
         }
     }
@@ -77,7 +80,8 @@ impl Campaign<'_> {
         let written = async {
             let known = self.shared.vote.until(|known| known.vote >= self.vote).await;
             if let Some(votes) = votes.filter(|_| known.vote == self.vote) {
-                votes.await;
+                // If its own write takes much longer, the promises expire and a member with a better disk wins.
+                return votes.await;
             }
             self.shared.disk.idle().await;
         };

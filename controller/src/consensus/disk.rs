@@ -3,6 +3,7 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_storage::{OnDurable, StorageError};
@@ -25,7 +26,9 @@ pub(crate) fn waits_for_syncs() -> bool {
 /// The writes to this member's store.
 #[derive(Default)]
 pub(crate) struct Disk {
-    writes: watch::Sender<Writes>,
+    writes: Mutex<Writes>,
+    /// Whether openraft's core waits for a write.
+    core_waits: watch::Sender<bool>,
     committed: AtomicU64,
     /// The leader wants to know how long a write takes now.
     pub(crate) probe_wanted: Notify,
@@ -59,20 +62,30 @@ struct Pending<'a>(&'a Disk, Instant);
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let Self(disk, begun) = *self;
-        disk.writes.send_modify(|writes| {
-            if let Some(at) = writes.pending.iter().position(|other| *other == begun) {
-                writes.pending.remove(at);
-            }
-            writes.last = Some((begun, begun.elapsed()));
-        });
+        let mut writes = disk.writes();
+        if let Some(at) = writes.pending.iter().position(|other| *other == begun) {
+            writes.pending.remove(at);
+        }
+        writes.last = Some((begun, begun.elapsed()));
     }
 }
 
 impl Disk {
     /// Starts a write and waits until it is durable, without blocking the worker.
     pub(crate) async fn durable(&self, write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
+        self.core_waits.send_replace(true);
+        let written = self.durable_in_background(write).await;
+        self.core_waits.send_replace(false);
+        written
+    }
+
+    /// The same for a write that openraft's core does not wait for.
+    pub(crate) async fn durable_in_background(
+        &self,
+        write: impl FnOnce(OnDurable),
+    ) -> Result<(), StorageError> {
         let pending = Pending(self, Instant::now());
-        self.writes.send_modify(|writes| writes.pending.push(pending.1));
+        self.writes().pending.push(pending.1);
         let (done, durable) = oneshot::channel();
         // The receiver is gone only if openraft dropped the call, and then nobody needs the result.
         write(Box::new(move |result| drop(done.send(result))));
@@ -86,26 +99,26 @@ impl Disk {
 
     /// The age of the oldest pending write.
     pub(crate) fn pending_for(&self) -> Option<Duration> {
-        self.writes.borrow().pending_for(Instant::now())
+        self.writes().pending_for(Instant::now())
     }
 
     pub(crate) fn hangs(&self) -> bool {
         self.pending_for() >= Some(HUNG_AFTER)
     }
 
-    /// Waits until no write is pending.
+    /// Waits until openraft's core waits for no write.
     pub(crate) async fn idle(&self) {
         // The sender outlives the call.
-        let _ = self
-            .writes
-            .subscribe()
-            .wait_for(|writes| writes.pending.is_empty())
-            .await;
+        let _ = self.core_waits.subscribe().wait_for(|waits| !waits).await;
+    }
+
+    fn writes(&self) -> MutexGuard<'_, Writes> {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether this disk is much faster than that of a leader whose write has been pending for `stall`.
     pub(crate) fn outpaces(&self, stall: Duration) -> bool {
-        self.writes.borrow().outpaces(stall, Instant::now())
+        self.writes().outpaces(stall, Instant::now())
     }
 
     /// A timeout for `work` that waits for the log. A slow disk extends `limit`; a hung one does not.
@@ -118,7 +131,7 @@ impl Disk {
         if let Ok(done) = timeout(limit, &mut work).await {
             return Ok(done);
         }
-        let took = self.writes.borrow().last.map_or(Duration::ZERO, |(_, took)| took);
+        let took = self.writes().last.map_or(Duration::ZERO, |(_, took)| took);
         timeout(took.min(HUNG_AFTER) * WRITES_PER_OPERATION, work).await
     }
 

@@ -23,7 +23,10 @@ pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_
         shared.disk.probe_wanted.notified().await;
         let Some(store) = store.upgrade() else { return };
         if shared.disk.pending_for().is_none()
-            && let Err(error) = shared.disk.durable(|done| store.append(&[], done)).await
+            && let Err(error) = shared
+                .disk
+                .durable_in_background(|done| store.append(&[], done))
+                .await
         {
             return fatal_error.raise(ApiError::new(Code::Internal, error.to_string()));
         }

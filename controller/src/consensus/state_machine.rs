@@ -209,7 +209,7 @@ impl Snapshots {
             data: data.to_vec(),
         };
         self.disk
-            .durable(|done| compute(|| self.store.save_snapshot(&snapshot(), done)))
+            .durable_in_background(|done| compute(|| self.store.save_snapshot(&snapshot(), done)))
             .await
             .map_err(|error| IoError::write_snapshot(Some(meta.signature()), any_error(error)))?;
         *newest = meta.last_log_id;
