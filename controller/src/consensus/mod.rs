@@ -30,6 +30,7 @@ pub(crate) mod log_time;
 mod members;
 mod network;
 mod newcomer;
+mod own_address;
 mod peer;
 mod peer_calls;
 mod proposer;
@@ -342,6 +343,12 @@ impl Consensus {
             window,
         };
         tasks.spawn(members::run(members_now.clone(), leading.clone()));
+        tasks.spawn(own_address::run(
+            member.me.clone(),
+            members_now.clone(),
+            calls(),
+            leading.clone(),
+        ));
         let resignation = Resignation {
             shared: shared.clone(),
             rounds,

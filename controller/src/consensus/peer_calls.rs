@@ -131,6 +131,16 @@ impl PeerCalls {
         async { drop(try_join_all(calls).await) }
     }
 
+    /// Whether this member answers at the address in `me`. A resignation without a vote changes nothing.
+    pub(crate) async fn reaches_itself(&mut self, me: &Peer) -> bool {
+        let Some(mut client) = self.client(me) else {
+            return false;
+        };
+        let request = self.formation.call_to(me.id, v1::ResignRequest::default());
+        let answer = timeout_at(Instant::now() + CONNECT_TIMEOUT, client.resign(request)).await;
+        matches!(answer, Ok(Ok(_)))
+    }
+
     /// Asks `peer` to admit this controller with the data folder `installation`.
     pub(crate) async fn join(
         &mut self,

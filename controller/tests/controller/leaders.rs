@@ -178,6 +178,31 @@ async fn a_quorum_of_a_joint_configuration_elects_without_a_majority_of_all_memb
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_at_a_new_address_records_it() {
+    let mut cluster = Cluster::start(3, &patient()).await;
+    cluster.propose(register("early")).await;
+    let leader = cluster.leader().await;
+    let (moved, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.knows(behind, "early").await;
+    cluster.stop(behind).await;
+    cluster.propose(register("late")).await;
+    cluster.stop_all().await;
+    let (old, new) = (cluster.files.addrs[moved], drover_capabilities::reserved_addr());
+    let file = cluster.files.config_file(moved);
+    let config = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, config.replace(&old.to_string(), &new.to_string())).unwrap();
+    cluster.start_again(moved).await;
+    cluster.start_again(behind).await;
+    until("the follower knows the new address", || {
+        cluster
+            .node(behind)
+            .leader()
+            .filter(|leader| leader.addr == new.to_string())
+    })
+    .await;
+}
+
 /// Passes the connections of `listener` on to `to`, slowly in that direction.
 async fn slow_link(listener: TcpListener, to: std::net::SocketAddr) {
     let mut connections = JoinSet::new();
