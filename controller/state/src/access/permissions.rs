@@ -48,6 +48,11 @@ impl Permissions {
         self.allow(|binding| includes(binding.role(), role))
     }
 
+    /// The user's permissions, without the restrictions of its token.
+    pub(super) fn of_user(&self) -> Self {
+        Self::new(&self.user, &[])
+    }
+
     fn allow(&self, allows: impl Fn(&RoleBinding) -> bool) -> bool {
         self.user.iter().any(&allows) && (self.token.is_empty() || self.token.iter().any(&allows))
     }

@@ -127,7 +127,11 @@ impl Principal<'_> {
         let completes = |other: &String| {
             !operates(std::slice::from_ref(other)) && operates(&[other.clone(), label.to_owned()])
         };
-        operates(&[label.to_owned()]) || labels.iter().any(completes) || !self.is_in_a_role(state, label)
+        // Users create their own tokens, so a label that only the token names is not theirs.
+        let alone = [label.to_owned()];
+        let is_own = self.permissions.of_user().may(Role::Operator, Some(&alone))
+            && (operates(&alone) || labels.iter().any(completes));
+        is_own || !self.is_in_a_role(state, label)
     }
 
     /// Tokens count only if their user operates the whole cluster. Otherwise any user could reserve labels by creating tokens.

@@ -150,3 +150,17 @@ async fn a_shared_vm_keeps_its_labels_but_a_teams_clone_is_not_shared() {
         all
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_that_names_another_roles_label_does_not_make_it_the_teams_own() {
+    let mut teams = with_other_roles().await;
+    teams.token = teams.add_token("ada", "project=b").await;
+    let mut spec = spec("web-2");
+    spec.labels.push("project=b".into());
+    assert_eq!(
+        teams
+            .refused::<rpc::CreateVm>(message!(CreateVmRequest { spec }))
+            .await,
+        Code::Denied
+    );
+}

@@ -79,7 +79,7 @@ fn give_ada(role: Role) -> v1::ChangeUserRequest {
 
 /// Applies each of ada's commands again, after each kind of loss of her access.
 pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
-    let all = accepted(teams, "user/ada").await;
+    let mut all = accepted(teams, "user/ada").await;
     for one in &all {
         let name = one.name();
         for loss in [
@@ -105,6 +105,15 @@ pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
                 "{name}: {code:?}"
             );
         }
+    }
+    // Entries from below feature level 3 keep their meaning: nothing checks their caller.
+    for one in all.iter_mut().filter(|one| one.name() != "CreateToken") {
+        one.command.authorization = None;
+        let disable = message!(ChangeUserRequest {
+            name: "ada",
+            disabled: true
+        });
+        assert_eq!(one.after([Kind::ChangeUser(disable)]), None, "{}", one.name());
     }
     let names: BTreeSet<_> = all.iter().map(Accepted::name).collect();
     assert!(names.len() >= 23, "only {names:?}");
