@@ -55,6 +55,8 @@ pub struct VmmHandle {
     pub reporting: Mutex<()>,
     /// Set once the file `granted` was written if the VMM needs it, or that was given up.
     pub(crate) grant_noted: OnceCell<()>,
+    /// The id and start time of an adopted VMM's process, once they were needed.
+    pub(crate) adopted_process: OnceCell<(u32, u64)>,
     /// Whether the VMM answers its grants.
     pub(crate) liveness: watch::Sender<Liveness>,
     /// Whether the cluster shows the VMM as unresponsive; `None` unless its run is desired.
@@ -85,6 +87,7 @@ impl VmmHandle {
             exited: AtomicBool::new(false),
             reporting: Mutex::new(()),
             grant_noted: OnceCell::new(),
+            adopted_process: OnceCell::new(),
             liveness: watch::Sender::new(Liveness::Unknown),
             shown_unresponsive: watch::Sender::new(None),
             id,

@@ -6,6 +6,8 @@
 
 /// From linux/ioprio.h.
 const IOPRIO_WHO_PROCESS: libc::c_long = 1;
+const IOPRIO_CLASS_SHIFT: u32 = 13;
+const IOPRIO_CLASS_RT: libc::c_long = 1;
 /// The I/O priority follows the nice value.
 const IOPRIO_NONE: libc::c_long = 0;
 
@@ -22,8 +24,14 @@ pub(crate) fn reset() {
 
 /// Runs `work` on a new thread with normal priorities, and waits for it.
 pub(crate) fn as_normal<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    // SAFETY: it has no preconditions.
-    if unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) } >= 0 {
+    // SAFETY: they have no preconditions.
+    let (nice, io) = unsafe {
+        (
+            libc::getpriority(libc::PRIO_PROCESS, 0),
+            libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0),
+        )
+    };
+    if nice >= 0 && io >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT {
         return work();
     }
     let runtime = tokio::runtime::Handle::try_current();

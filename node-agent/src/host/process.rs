@@ -167,6 +167,15 @@ pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
         .ok_or_else(|| io::Error::other("the kernel reports no process for its socket"))
 }
 
+/// When the process started, in clock ticks; tells it from a later one with the same id (`proc_pid_stat`(5), field 22).
+pub(crate) fn start_time(pid: u32) -> io::Result<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let ticks = stat
+        .rsplit_once(") ")
+        .and_then(|(_, rest)| rest.split(' ').nth(19));
+    ticks.unwrap_or_default().parse().map_err(io::Error::other)
+}
+
 /// Whether a thread of the process is in the state R: it runs or waits for a processor (`proc_pid_stat`(5)).
 pub(crate) fn is_runnable(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))

@@ -20,7 +20,7 @@ use tonic::transport::Endpoint;
 use tower::service_fn;
 
 use super::storage::blocking;
-use super::{Descriptors, Exit, Installed, Processes};
+use super::{Descriptors, Exit, Installed, Meter, Processes};
 use crate::config::Config;
 use crate::host::background::within;
 use crate::host::process::{self, ExitedVmmLock};
@@ -71,9 +71,18 @@ impl LinuxProcesses {
 
     async fn pid_of(&self, vmm: &VmmHandle) -> io::Result<u32> {
         let child = self.children().get(&vmm.id).map(|(pid, _)| *pid);
-        match child {
-            Some(pid) => Ok(pid),
-            None => process::listener_pid(&vmm.folder).await,
+        if let Some(pid) = child {
+            return Ok(pid);
+        }
+        // Only once: a hung VMM accepts no connections, so they would fill its socket's backlog.
+        let found = vmm.adopted_process.get_or_try_init(|| async {
+            let pid = process::listener_pid(&vmm.folder).await?;
+            io::Result::Ok((pid, process::start_time(listed_pid(pid))?))
+        });
+        let &(pid, started) = found.await?;
+        match process::start_time(listed_pid(pid))? == started {
+            true => Ok(pid),
+            false => Err(io::Error::other("it has exited")),
         }
     }
 
@@ -193,7 +202,7 @@ impl Processes for LinuxProcesses {
         let Ok(pid) = self.pid_of(vmm).await else {
             return false;
         };
-        within(READ_TIMEOUT, move || process::is_runnable(pid)).await == Some(true)
+        within(READ_TIMEOUT, move || process::is_runnable(listed_pid(pid))).await == Some(true)
     }
 
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link {
@@ -219,6 +228,12 @@ impl Processes for LinuxProcesses {
             }
         }
     }
+}
+
+/// The id of a process in /proc, which may belong to an outer PID namespace.
+fn listed_pid(pid: u32) -> u32 {
+    let meter = Meter { proc: "/proc".into() };
+    meter.listed_pid(pid).unwrap_or(pid)
 }
 
 /// See [`Processes::link`].
