@@ -105,11 +105,11 @@ impl Lab {
         fs::File::open(format!("/proc/{}/root{path}", self.init(machine))).expect("the file exists")
     }
 
-    /// Waits until a machine has shut down.
+    /// Waits until a machine has shut down. Runs no command there: systemd would stop it, and `nsenter` with it.
     pub fn await_off(&self, machine: &str) {
         let root = format!("/proc/{}/root", self.init(machine));
         await_some(&format!("{machine} to be off"), || match fs::metadata(&root) {
-            Ok(_) => Err(self.journal(machine)),
+            Ok(_) => Err(self.log(machine)),
             Err(_) => Ok(()),
         });
     }

@@ -12,7 +12,7 @@ const VMS: [(&str, RestartPolicy); 2] = [
     ("plain", RestartPolicy::Never),
 ];
 
-/// A cluster with both VMs pinned to the last host. Their guests obey the power button.
+/// A cluster with both VMs on the last host. Their guests obey the power button.
 fn cluster_with_guests() -> Option<Cluster> {
     let cluster = cluster()?;
     for (name, restart) in VMS {
@@ -49,9 +49,13 @@ fn shut_down(cluster: &mut Cluster, machines: &[usize], seconds: u32, target: &s
 }
 
 fn has_shut_down(cluster: &Cluster, vm: &str) -> bool {
-    let log = folders(&cluster.data_dir(LAST), Some(vm))[0].join("vmm.log");
-    let log = std::fs::read_to_string(log).expect("a VMM's log is kept");
-    log.contains("the power button is pressed") && log.contains(VmmState::Exited.as_str_name())
+    // A drain may have moved it first.
+    (0..HOSTS)
+        .flat_map(|host| folders(&cluster.data_dir(host), Some(vm)))
+        .any(|folder| {
+            let log = std::fs::read_to_string(folder.join("vmm.log")).unwrap_or_default();
+            log.contains("the power button is pressed") && log.contains(VmmState::Exited.as_str_name())
+        })
 }
 
 fn assert_guests_shut_down_and_return(cluster: &mut Cluster) {
