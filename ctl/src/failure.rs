@@ -179,6 +179,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::Changed
         | Code::ControllerNeeded
         | Code::Recovering
+        | Code::ClusterShutdown
         | Code::ClusterInUse
         | Code::VolumeExists
         | Code::VolumeInUse
@@ -242,6 +243,7 @@ mod tests {
         assert_eq!(exit_for(Code::InvalidArgument), Exit::Usage);
         assert_eq!(exit_for(Code::ImageNotFound), Exit::NotFound);
         assert_eq!(exit_for(Code::SameHost), Exit::Refused);
+        assert_eq!(exit_for(Code::ClusterShutdown), Exit::Refused);
         assert_eq!(exit_for(Code::NoLeader), Exit::Unreachable);
         assert_eq!(exit_for(Code::Denied), Exit::Denied);
         assert_eq!(exit_for(Code::Unauthenticated), Exit::Denied);

@@ -393,8 +393,12 @@ impl Tx<'_> {
         }
         // The next run after a lost host is left to the failover, which waits for the BMC and the grace period.
         check_restartable(vm)?;
-        let message = format!("the guest of {name} has not shut down in time: its restart is forced");
-        self.vm_event("vm.restarting", name, message);
+        let (kind, action) = match self.state.shutdown() {
+            Some(_) => ("vm.stop", "stop"),
+            None => ("vm.restarting", "restart"),
+        };
+        let message = format!("the guest of {name} has not shut down in time: its {action} is forced");
+        self.vm_event(kind, name, message);
         self.force_restart(name);
         Ok(self.vm_response(name, true))
     }

@@ -111,6 +111,8 @@ impl Tx<'_> {
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {
+            // A user's start does not wait for the start delay.
+            self.vm_mut(name).ordered_start &= state != VmState::Pending;
             return Ok(self.vm_response(name, true));
         }
         let vm = self.vm_mut(name);

@@ -176,3 +176,14 @@ fn a_vm_with_autostart_retries_while_its_disk_is_locked() {
     assert!(c.vm("high").next_start_ms > c.now_ms);
     c.ok(pending("high", "waits for its disk"));
 }
+
+#[test]
+fn a_users_start_skips_the_start_delay() {
+    let mut c = with_start_delay();
+    cut_power(&mut c, &["host1", "host2", "host3"]);
+    c.ok(start("low"));
+    assert_eq!(
+        c.serve_queue(&[]),
+        ["high@host3", "low@host1", "normal:start_order"]
+    );
+}
