@@ -11,7 +11,7 @@
 //! names becomes a candidate at once.
 //!
 //! A pre-vote only creates a short promise: until it expires, the member promises its vote to nobody else and does not
-//! become a candidate itself.
+//! become a candidate itself. Of two members that ask at the same time, the one with the newer log or higher id wins.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -50,6 +50,8 @@ pub(crate) struct Election {
 struct ElectionState {
     leader: Instant,
     promised: Option<(u64, Instant)>,
+    /// This member waits for the answers to its own pre-vote.
+    asks: bool,
     /// This member is the leader and resigns.
     resigns: bool,
     /// This member does not become a candidate before.
@@ -61,6 +63,7 @@ impl Election {
         let state = ElectionState {
             leader: now,
             promised: None,
+            asks: false,
             resigns: false,
             stands_from: now,
         };
@@ -139,6 +142,15 @@ impl Election {
         }
         state.promised = Some((candidate, now));
         true
+    }
+
+    /// A better candidate has asked, so `me` gives up its own pre-vote, but no campaign. Otherwise both would refuse each
+    /// other again and again while they wait for a dead member.
+    pub(crate) fn give_way(&self, me: u64) {
+        let mut state = self.state();
+        if state.asks {
+            state.promised.take_if(|(whose, _)| *whose == me);
+        }
     }
 
     /// `candidate` was not elected: release its promise. Otherwise two simultaneous candidates would refuse each other
@@ -225,12 +237,14 @@ pub(crate) async fn run(
                 let others = voters.iter().filter(|peer| peer.id != me);
                 let suffices =
                     |agree: &[u64]| is_quorum(stored.membership(), |id| id == me || agree.contains(&id));
+                election.state().asks = true;
                 let answer = peer_calls
                     .pre_vote(me, term, last, others, suffices, PRE_VOTE_TIMEOUT)
                     .await;
+                election.state().asks = false;
                 match answer {
                     PreVoteOutcome::Removed => return fatal_error.raise(removed_from_cluster()),
-                    PreVoteOutcome::Wins(agree) => Some(agree),
+                    PreVoteOutcome::Wins(agree) => election.promise(me, Instant::now()).then_some(agree),
                     PreVoteOutcome::Loses => None,
                 }
             }
@@ -299,6 +313,20 @@ mod tests {
         assert!(election.is_open(start) && election.promise(3, start));
         election.on_leader_message(start);
         assert!(!election.is_open(start));
+    }
+
+    #[test]
+    fn a_member_gives_way_during_its_pre_vote_but_not_during_its_campaign() {
+        let start = Instant::now();
+        let (election, now) = (Election::new(LEADER_TIMEOUT, start), start + LEADER_TIMEOUT);
+        assert!(election.promise(1, now));
+        election.give_way(1);
+        assert!(!election.promise(2, now));
+        election.state().asks = true;
+        election.give_way(1);
+        assert!(election.promise(2, now));
+        election.give_way(1);
+        assert!(!election.promise(3, now) && !election.promise(1, now));
     }
 
     #[test]

@@ -106,9 +106,18 @@ async fn in_time(shared: &Shared, written: impl Future<Output = Outcome>) -> Out
 
 async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Shared>) {
     let (mut entries, mut waiting) = (JoinSet::new(), Vec::new());
+    let (mut earlier, mut vote) = (JoinSet::new(), shared.vote.get());
+    let waits_forever = drover_failpoints::seeded_bug("proposals-wait-forever");
     loop {
         tokio::select! {
             Some(_) = entries.join_next() => {}
+            Some(_) = earlier.join_next() => {}
+            // Entries of an earlier leadership may get no answer, and must not delay the next one until they time out.
+            new = shared.vote.until(move |known| *known != vote), if entries.len() >= ENTRIES_IN_FLIGHT_MAX && !waits_forever => {
+                vote = new;
+                let mut unanswered = std::mem::take(&mut entries);
+                earlier.spawn(async move { while unanswered.join_next().await.is_some() {} });
+            }
             came = commands.recv_many(&mut waiting, WAITING_MAX), if entries.len() < ENTRIES_IN_FLIGHT_MAX => {
                 if came == 0 {
                     return;
@@ -125,7 +134,7 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
                             let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
                             let shared = shared.clone();
                             entries.spawn(async move {
-                                if drover_failpoints::seeded_bug("proposals-wait-forever") {
+                                if waits_forever {
                                     return send_answers(answers, written.await);
                                 }
                                 // openraft never answers for an entry that a snapshot replaces, and its place must be freed.

@@ -207,6 +207,10 @@ impl RaftRpc for RaftService {
             .ok_or_else(|| stopped("its store is closed"))?;
         let mine = last_log_id(&*store).map_err(stopped)?;
         let candidate = request.vote.leader_id.node_id;
+        let me = self.0.raft.metrics().borrow().id;
+        if (request.last_log_id, candidate) > (mine, me) {
+            self.0.election.give_way(me);
+        }
         let granted = request.last_log_id >= mine && self.0.election.promise(candidate, Instant::now());
         Ok(Response::new(v1::VoteResponse {
             granted,
