@@ -361,6 +361,10 @@ async fn report_migration(
     request: ReportMigrationRequest,
 ) -> Result<ReportMigrationResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
+    if request.receipt.is_some() || !request.target_addr.is_empty() {
+        // The agent sends these only until it gets an answer, so a deposed leader must not ignore them.
+        call.linearize().await?;
+    }
     let migration = migration(&call, &request.migration)?;
     let side = side_of(&migration, &request.host, request.epoch)?;
     if let Some(progress) = &request.progress {
