@@ -338,6 +338,10 @@ impl Tx<'_> {
                 let vm = self.vm_mut(&name);
                 // Otherwise a guest that is still shutting down would count as having powered off by itself.
                 vm.restarting |= occupies(vm) && vm.shutdowns != 0;
+                if vm.shutdown == 0 {
+                    // The request is withdrawn, so a guest that ignores it keeps running.
+                    vm.force_after_ms = 0;
+                }
                 explain_restart(vm);
                 vm.ordered_start |= is_leaving && !occupies(vm);
             }

@@ -73,3 +73,12 @@ fn a_guest_that_powers_off_after_the_departure_has_ended_starts_again() {
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     assert_eq!((c.vm("vm1").state(), c.epoch("vm1")), (VmState::Starting, 2));
 }
+
+#[test]
+fn a_withdrawn_shutdown_announces_no_forced_restart() {
+    let mut c = quorum_ends(RestartPolicy::OnFailure);
+    c.ok(uncordon("host2"));
+    let vm = c.vm("vm1");
+    assert_eq!((vm.restarting, vm.shutdown, vm.force_after_ms), (true, 0, 0));
+    assert!(!vm.reason.as_ref().unwrap().message.contains("forced after"));
+}
