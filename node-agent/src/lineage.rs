@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use drover_proto::v1::{HostDesired, HostRuns, Lineage, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState};
+use drover_proto::v1::{
+    HostDesired, HostRuns, Lineage, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
+};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -153,7 +155,8 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
             ),
         }
     }
-    let runs = runs(context);
+    let mut runs = runs(context);
+    runs.vms.retain(|run| !has_lost_variables(run, &volumes));
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
         // With its tag and length.
@@ -213,6 +216,26 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
     }
 }
 
+/// Whether the pools show that the run's UEFI variables were deleted. The lost controllers did that only after they had given
+/// the run up, and its VM could never start again.
+fn has_lost_variables(run: &VmRun, found: &[PoolVolume]) -> bool {
+    let variables = run.desired.as_ref().and_then(|desired| {
+        let name = desired.spec.as_ref()?.variables_volume()?;
+        let is_settled = run.started_by_migration.is_empty() || desired.role() == VmRole::Run;
+        desired
+            .volumes
+            .iter()
+            .find(|volume| volume.name == name && volume.initialized && is_settled)
+    });
+    variables.is_some_and(|volume| is_deleted(volume, found))
+}
+
+/// Whether the volume's folder exists, but no pool has a file of it.
+fn is_deleted(volume: &Volume, found: &[PoolVolume]) -> bool {
+    let folders = || found.iter().filter(|folder| folder.name == volume.name);
+    folders().any(|folder| folder.pool == volume.pool) && folders().all(|folder| folder.files.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -252,5 +275,29 @@ mod tests {
         let run = run_of(&VmmId::start("vm1", 3), &desired);
         assert_eq!((run.epoch, run.desired.unwrap().epoch), (3, 3));
         assert_eq!(run_of(&VmmId::start("vm2", 1), &desired).desired, None);
+    }
+
+    #[test]
+    fn a_volume_counts_as_deleted_only_if_its_pool_was_listed_and_no_pool_has_it() {
+        let volume = Volume {
+            name: "vars".into(),
+            pool: "a".into(),
+            ..Volume::default()
+        };
+        let folder = |pool: &str, files| PoolVolume {
+            name: "vars".into(),
+            pool: pool.into(),
+            files: vec![Default::default(); files],
+            ..PoolVolume::default()
+        };
+        assert!(is_deleted(&volume, &[folder("a", 0)]));
+        for found in [
+            vec![],
+            vec![folder("b", 0)],
+            vec![folder("a", 1)],
+            vec![folder("a", 0), folder("b", 1)],
+        ] {
+            assert!(!is_deleted(&volume, &found), "{found:?}");
+        }
     }
 }

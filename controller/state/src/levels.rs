@@ -150,6 +150,9 @@ pub const UNRESPONSIVE_VMMS: u32 = 3;
 /// VMs start again whose guests were shut down because the controllers' quorum ended.
 pub const DEPARTURES: u32 = 3;
 
+/// A run that is adopted after a restore does not prove that its volumes have files: it may still be starting.
+pub const ADOPTED_STARTS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

@@ -15,7 +15,7 @@ use super::conflicts::{is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::levels::{CLUSTER_CPUS, IDENTITIES};
+use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES};
 use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
@@ -390,7 +390,8 @@ impl Tx<'_> {
         let is_valid = |volume: &&Volume| is_name(&volume.name) && volume.writer_generation <= EPOCH_MAX;
         for volume in reported.iter().filter(is_valid) {
             let mut adopted = Volume {
-                initialized: true,
+                // The pool's report and the guest's own show whether a starting run has created the file.
+                initialized: volume.initialized || self.state.feature_level < ADOPTED_STARTS,
                 // Its migration has ended with the controllers.
                 moving: None,
                 ..volume.clone()
@@ -399,6 +400,7 @@ impl Tx<'_> {
                 Some(known) if known.writer_generation > volume.writer_generation => continue,
                 Some(known) => {
                     let is_same = known.content_id == volume.content_id;
+                    adopted.initialized |= is_same && known.initialized;
                     // After the recovery, the record belongs to whoever has taken the volume.
                     let is_taken = || {
                         let user = self.state.find_user(&volume.name, vm, |_| true);

@@ -923,3 +923,17 @@ fn a_move_that_was_in_progress_with_its_vm_is_not_adopted() {
         (backup.volume("db").unwrap().content_id, &None)
     );
 }
+
+#[test]
+fn an_adopted_start_may_still_create_the_file_of_its_volume() {
+    let mut lost = cluster();
+    let backup = lost.state.clone();
+    lost.ok(create_with_disks("one", &["db"]));
+    lost.ok(start("one"));
+    lost.ok(place("one", "host1", 0));
+    let mut c = restored(&backup, &lost);
+    recover(&mut c, &HOSTS, &lost);
+    assert!(!c.state.volume("db").unwrap().initialized);
+    c.ok(report("host1", "one", c.epoch("one"), VmState::Running));
+    assert!(c.state.volume("db").unwrap().initialized);
+}

@@ -182,6 +182,7 @@ fn vms_are_where_their_hosts_say_whatever_the_backup_knows() {
         volumes: vec![Volume {
             name: "data".into(),
             size_bytes: 1 << 20,
+            initialized: true,
             ..Volume::default()
         }],
         optional_cpu_features: vec!["pcid".into()],
