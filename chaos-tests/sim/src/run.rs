@@ -61,7 +61,7 @@ async fn direct() {
         users::work(end)
     );
     note!("only permanent faults are left");
-    faults.kill_host();
+    faults.strike_last().await;
     checks::await_recovery().await;
     faults.repair().await;
     note!("all faults have healed");

@@ -12,9 +12,10 @@ use crate::Arguments;
 use crate::child::{Child, Output, next_outcome};
 use crate::identities::Identities;
 use crate::timeline::{Outcome, Violation, print_line};
-use crate::users;
+use crate::{checks, users};
 
-/// In so many seeds the cluster must accept each kind of command at least once; otherwise its generator is useless.
+/// In so many seeds the cluster must accept each kind of command and meet each kind of deadline at least once; otherwise
+/// the generator is useless.
 const SEEDS_FOR_ALL_COMMANDS: u64 = 1_000;
 /// Seeds that the summary names for each broken rule.
 const SEEDS_SHOWN: usize = 10;
@@ -64,14 +65,19 @@ impl Totals {
         print_line(&format!("replay: {bug}cargo xtask sim --seed {seed}\n"));
     }
 
-    fn check_commands(&mut self) {
+    fn check_coverage(&mut self) {
         let unused: Vec<_> = users::methods()
             .filter(|method| !self.accepted.contains_key(*method))
+            .chain(
+                checks::deadline_rules()
+                    .into_iter()
+                    .filter(|rule| !self.met.contains_key(*rule)),
+            )
             .collect();
         if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
             self.violations += 1;
             print_line(&format!(
-                "the cluster has accepted none of the generated commands {}",
+                "the search has never reached these commands and deadlines: {}",
                 unused.join(", ")
             ));
         }
@@ -171,7 +177,7 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
             print_line(&format!("trace {:016x}", outcome.trace));
         }
     }
-    totals.check_commands();
+    totals.check_coverage();
     for (rule, seeds) in totals.broken.iter().filter(|_| arguments.keep_going) {
         let first = &seeds[..seeds.len().min(SEEDS_SHOWN)];
         print_line(&format!(

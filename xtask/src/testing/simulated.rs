@@ -14,7 +14,7 @@ const SEEDS: &str = "2000";
 pub const FOUND_BY: [(&str, &[&str]); 17] = [
     (
         "no-grace-after-mass-loss",
-        &["no-needless-restart", "wanted-vms-run"],
+        &["no-needless-restart", "harm-has-a-cause"],
     ),
     ("delays-by-wall-clock", &["wanted-vms-run", "operation-ends"]),
     ("restore-revives-vms", &["stopped-vms-stay-stopped", "one-writer"]),
@@ -39,7 +39,10 @@ pub const FOUND_BY: [(&str, &[&str]); 17] = [
     ("broken-host-attracts-vms", &["failover-in-time"]),
     ("low-priority-takes-room", &["priority-gets-room"]),
     ("hung-vmm-ignored", &["hung-vmm-is-handled"]),
-    ("shorter-lease-at-once", &["one-runner", "harm-has-a-cause", "off-means-off"]),
+    (
+        "shorter-lease-at-once",
+        &["one-runner", "harm-has-a-cause", "off-means-off"],
+    ),
 ];
 
 /// The search without bugs, and one job for each bug.

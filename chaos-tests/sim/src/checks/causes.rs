@@ -5,6 +5,7 @@
 //! really not be renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::Code;
@@ -15,8 +16,9 @@ use super::health::{Quorum, sync_time};
 use super::room::spec_of;
 use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
-use crate::kernel::net::Quality;
+use crate::kernel::net::{Quality, quality};
 use crate::kernel::{self, lock};
+use crate::server::Server;
 use crate::timeline::violation;
 use crate::vmm::{self, Observed};
 
@@ -26,6 +28,8 @@ const RULE: &str = "harm-has-a-cause";
 const SHORTER_BY: Duration = Duration::from_secs(2);
 /// How long the quorum may lack a leader after a fault, without syncs. Too short to excuse a freeze by itself.
 const ELECTION_TIME: Duration = Duration::from_millis(2_500);
+/// How long an agent that has lost its link to the leader takes to find a controller that forwards its heartbeats.
+const DETOUR_TIME: Duration = Duration::from_secs(2);
 /// Candidate and voters sync the vote, and then the first entry.
 const SYNCS_PER_ELECTION: u32 = 6;
 /// Time for the cluster to act on an outage, or on its end, without syncs.
@@ -61,7 +65,9 @@ pub struct Outages {
     /// The administrator is restoring the cluster.
     pub is_restoring: bool,
     /// Every length that the lease has had.
-    pub leases: BTreeSet<Duration>,
+    leases: BTreeSet<Duration>,
+    /// Hosts without a good link to the leader, and since when.
+    detours: BTreeMap<&'static str, Duration>,
     /// The boot id of each host in the newest state.
     boots: BTreeMap<String, String>,
     /// Hosts with an order to switch them off, and when that order ended.
@@ -94,11 +100,22 @@ impl Outages {
         if is_led && !leader_has(Quality::Good) && sync_time < SAMPLE_INTERVAL {
             self.prompt_time += SAMPLE_INTERVAL;
         }
+        let lacks_link = |server: &&Arc<Server>| {
+            leader.is_some_and(|leader| quality(server.machine, leader) < Quality::Good)
+        };
+        let detours = cluster().servers.iter().filter(lacks_link);
+        self.detours = detours
+            .map(|server| (server.name, self.detours.get(server.name).copied().unwrap_or(at)))
+            .collect();
         let hosts = cluster().servers.iter().filter(|server| {
             // A new boot waits until the lease of the old one has ended.
             let is_known = lock(&server.host).boot_id() == self.boots.get(server.name).map(String::as_str);
             let is_fenced = self.switch_offs.get(server.name) == Some(&Duration::MAX);
-            self.is_restoring || is_fenced || !is_known || !quorum.is_reached_by(server)
+            let seeks_detour = self
+                .detours
+                .get(server.name)
+                .is_some_and(|since| at < *since + DETOUR_TIME);
+            self.is_restoring || seeks_detour || is_fenced || !is_known || !quorum.is_reached_by(server)
         });
         let defective = cluster()
             .servers
@@ -268,7 +285,7 @@ impl Memory {
                 self.outages
                     .check_given_up(&run.host, &format!("is blamed on {name}"));
             }
-            ("vm.failed", Some(run)) if !is_held => {
+            ("vm.failed", Some(run)) if !is_held && !self.is_recovering => {
                 let boot = state
                     .host(&run.host)
                     .and_then(|host| host.spec.as_ref())

@@ -7,24 +7,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use drover_proto::Code;
-use drover_proto::v1::{PlacementRuleKind, Vm, VmDisk, VmState};
+use drover_proto::v1::{PlacementRuleKind, Vm, VmState};
 use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING};
 use drover_state::{State, epoch_of, host_of, is_permanent, occupies};
 use tokio::time::sleep;
 
+use super::SAMPLE_INTERVAL;
 use super::causes::PATIENCE;
 use super::health::Quorum;
-use super::room::{fit, healthy_hosts, is_highly_available, is_in_group, spec_of};
-use super::{SAMPLE_INTERVAL, with};
+use super::room::{fit, healthy_hosts, is_highly_available, is_in_group, rank, spec_of};
 use crate::cluster::cluster;
-use crate::host::{BRIDGE, Defect};
+use crate::host::Defect;
 use crate::kernel::{self, lock};
-use crate::storage::POOLS;
+
 use crate::timeline::{self, violation};
 use crate::vmm::{self, Observed};
 
-/// Time for a failover besides the lease: 15 s with the default lease.
-const FAILOVER_TIME: Duration = Duration::from_secs(10);
+/// Time for a failover besides lease and drift margin: 15 s in all with the defaults.
+const FAILOVER_TIME: Duration = Duration::from_millis(9_500);
 /// How long an agent waits for a VMM that does not answer.
 pub const HANG_TIME: Duration = Duration::from_secs(30);
 /// How long agents and the leader take to be sure of a lost uplink.
@@ -48,6 +48,7 @@ struct Duty {
     /// The VM, and the lost VMs that must run on one host with it.
     group: Vec<String>,
     began: Duration,
+    limit: Duration,
     elapsed: Duration,
 }
 
@@ -89,6 +90,17 @@ pub async fn await_recovery() {
     }
 }
 
+/// The names of these rules.
+pub fn deadline_rules() -> [&'static str; 4] {
+    [
+        Trouble::DeadHost,
+        Trouble::HungVmm,
+        Trouble::LostPool,
+        Trouble::LostUplink,
+    ]
+    .map(|trouble| trouble.rule().0)
+}
+
 fn has_reason(vm: &Vm, code: Code) -> bool {
     vm.reason
         .as_ref()
@@ -121,29 +133,23 @@ impl Scene<'_> {
             return Some(Trouble::DeadHost);
         }
         let vmm = self.vmm_of(vm).filter(|_| self.quorum.is_reached_by(server))?;
-        let (state, spec) = (self.state, spec_of(vm));
-        let is_alone_with = |defect| {
+        let state = self.state;
+        let is_alone_with = |defect: Defect| {
             let affected = cluster()
                 .servers
                 .iter()
                 .filter(|other| lock(&other.host).defects().has(defect));
-            state.feature_level() >= EVACUATIONS && affected.map(|other| other.name).eq([server.name])
+            state.feature_level() >= EVACUATIONS
+                && defect.affects(state, vm)
+                && affected.map(|other| other.name).eq([server.name])
         };
-        let is_in_pool = |disk: &VmDisk| {
-            state
-                .volume(&disk.volume)
-                .is_some_and(|volume| volume.pool == POOLS[0])
-        };
+
         if vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())) {
             Some(Trouble::HungVmm)
-        } else if spec.disks.iter().any(is_in_pool) && is_alone_with(Defect::LostPool) {
+        } else if is_alone_with(Defect::LostPool) {
             Some(Trouble::LostPool)
         } else {
-            let is_connected = spec
-                .nics
-                .iter()
-                .any(|nic| nic.network == BRIDGE && !nic.unplugged);
-            (is_connected && is_alone_with(Defect::LostUplink)).then_some(Trouble::LostUplink)
+            is_alone_with(Defect::LostUplink).then_some(Trouble::LostUplink)
         }
     }
 
@@ -167,6 +173,7 @@ impl Scene<'_> {
             epoch: epoch_of(vm),
             group: group.map(|member| spec_of(member).name.clone()).collect(),
             began: kernel::now(),
+            limit: trouble.rule().1 + Duration::from_millis(self.state.host_timeout_ms()) + FAILOVER_TIME,
             elapsed: Duration::ZERO,
         })
     }
@@ -174,11 +181,15 @@ impl Scene<'_> {
     fn applies(&self, vm: &Vm, duty: &Duty) -> bool {
         let state = self.state;
         let group: Vec<_> = duty.group.iter().filter_map(|name| state.vm(name)).collect();
-        // Without high availability a VM is never restarted, but it migrates, and its user is told of a hang.
+        // Without high availability a VM is never restarted, but it migrates, and its user is told of a hang. Both
+        // came with the same feature level.
         let is_covered = match duty.trouble {
             Trouble::DeadHost | Trouble::LostPool => is_highly_available(vm),
             Trouble::HungVmm | Trouble::LostUplink => {
-                is_highly_available(vm) || (vm.desired_running && vm.state() == VmState::Running)
+                is_highly_available(vm)
+                    || (vm.desired_running
+                        && vm.state() == VmState::Running
+                        && state.feature_level() >= EVACUATIONS)
             }
         };
         is_covered
@@ -190,13 +201,28 @@ impl Scene<'_> {
     }
 
     fn must_wait(&self, vm: &Vm) -> bool {
-        let bmc = self.state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
         // No simulated storage fences a writer.
         let needs_fencing = spec_of(vm).disks.iter().any(|disk| !disk.read_only)
             || self.state.feature_level() < SELECTIVE_FENCING;
         self.state.grace_period().is_some()
-            || (needs_fencing && bmc.is_some_and(|bmc| bmc.switching_off_ms != 0))
+            || (needs_fencing && self.is_being_fenced(vm))
             || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
+    }
+
+    /// Whether lost VMs of a higher priority, which must wait, may need the VM's room.
+    fn must_yield(&self, vm: &Vm) -> bool {
+        let is_ahead =
+            |other: &&Vm| rank(other) > rank(vm) && other.desired_running && self.is_being_fenced(other);
+        let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
+        rivals.len() > 1
+            && !healthy_hosts(self.state, self.quorum)
+                .iter()
+                .any(|server| fit(self.state, &rivals, server, &[]))
+    }
+
+    fn is_being_fenced(&self, vm: &Vm) -> bool {
+        let bmc = self.state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+        bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
     }
 
     fn is_met(&self, vm: &Vm, trouble: Trouble) -> bool {
@@ -210,7 +236,7 @@ impl Scene<'_> {
 
     /// Returns the duty unless it has ended.
     fn advance(&self, vm: &Vm, mut duty: Duty) -> Option<Duty> {
-        let (rule, patience) = duty.trouble.rule();
+        let (rule, _) = duty.trouble.rule();
         if self.is_met(vm, duty.trouble) {
             if !duty.elapsed.is_zero() {
                 timeline::met(rule);
@@ -220,11 +246,11 @@ impl Scene<'_> {
         if !self.applies(vm, &duty) {
             return None;
         }
-        if !self.must_wait(vm) {
+        if !self.must_wait(vm) && !self.must_yield(vm) {
             duty.elapsed += SAMPLE_INTERVAL;
         }
-        let lease = with(|memory| memory.outages.leases.last().copied()).unwrap_or_default();
-        if duty.elapsed > patience + lease + FAILOVER_TIME || kernel::now() > duty.began + WAIT_TIME_MAX {
+
+        if duty.elapsed > duty.limit || kernel::now() > duty.began + WAIT_TIME_MAX {
             let Duty {
                 host, epoch, elapsed, ..
             } = duty;

@@ -22,6 +22,17 @@ impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();
         self.check_freezes(&running);
+        let is_hidden = |vmm: &Observed| {
+            self.unreported
+                .iter()
+                .any(|(vm, epoch)| *vm == vmm.vm && *epoch > vmm.epoch)
+        };
+        if let Some(vmm) = running.iter().find(|vmm| vmm.is_outdated && !is_hidden(vmm)) {
+            violation(
+                "guest-continues",
+                format!("{} continues a guest that has run on elsewhere", place(vmm)),
+            );
+        }
         if self.is_recovering {
             // No run begins in a recovery. So a late order of the lost controllers has made this VMM, and its report wins.
             self.at_rest.retain(|vm| running.iter().all(|vmm| vmm.vm != *vm));

@@ -99,7 +99,19 @@ impl Quorum {
 
     /// Whether no heartbeat of the host can be answered.
     pub fn has_lost(&self, server: &Server) -> bool {
-        let mut members = self.majorities.iter().flatten();
-        !agent_runs(server) || members.all(|member| quality(server.machine, *member) == Quality::Cut)
+        let is_linked = |one, other| quality(one, other) != Quality::Cut;
+        let forwards = |relay: MachineId| {
+            relay.is_on()
+                && self
+                    .majorities
+                    .iter()
+                    .flatten()
+                    .any(|member| is_linked(relay, *member))
+        };
+        !agent_runs(server)
+            || !self
+                .all
+                .iter()
+                .any(|relay| is_linked(server.machine, *relay) && forwards(*relay))
     }
 }

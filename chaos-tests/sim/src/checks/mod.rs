@@ -18,7 +18,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use self::causes::Outages;
-pub use self::deadlines::await_recovery;
+pub use self::deadlines::{await_recovery, deadline_rules};
 use self::priorities::Priorities;
 pub use self::settled::settle;
 use crate::cluster::cluster;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use drover_proto::v1::{Vm, VmPriority, VmSpec, VmState};
+use drover_proto::v1::{Vm, VmSpec, VmState};
 use drover_state::{State, host_of};
 
 use super::causes::Outages;
-use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, spec_of};
+use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, rank, spec_of};
 use crate::timeline::violation;
 
 /// A start that is committed this soon after a change may have been planned before it.
@@ -33,14 +33,6 @@ pub struct Priorities {
     places: BTreeSet<(String, String)>,
 }
 
-fn rank(vm: &Vm) -> u8 {
-    match spec_of(vm).priority() {
-        VmPriority::Low => 0,
-        VmPriority::Unspecified | VmPriority::Normal => 1,
-        VmPriority::High => 2,
-    }
-}
-
 fn is_waiting(state: &State, vm: &Vm) -> bool {
     match vm.state() {
         VmState::Pending => vm.desired_running && !vm.deleting,
@@ -58,10 +50,11 @@ impl Priorities {
             .difference(&before)
             .filter_map(|(vm, _)| state.vm(vm))
             .collect();
-        let has_shifted = before
+        let freed: Vec<_> = before
             .difference(&self.places)
-            .any(|(_, host)| state.host_is_up(host))
-            || placed.iter().any(|vm| !vm.migration.is_empty());
+            .map(|(_, host)| host.as_str())
+            .collect();
+        let has_migration = placed.iter().any(|vm| !vm.migration.is_empty());
         let mut earlier = std::mem::take(&mut self.waits);
         for vm in state.vms().filter(|vm| is_waiting(state, vm)) {
             let mut servers = healthy_hosts(state, &outages.quorum);
@@ -70,23 +63,43 @@ impl Priorities {
             let rivals = state
                 .vms()
                 .filter(|other| other.desired_running && rank(other) >= rank(vm));
-            let new = Wait {
+            let mut wait = Wait {
                 since: outages.prompt_time,
                 hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
                 rivals: rivals.map(|other| spec_of(other).clone()).collect(),
                 overtaken_by: Vec::new(),
             };
             let name = &spec_of(vm).name;
-            let continues =
-                |wait: &Wait| !has_shifted && wait.hosts == new.hosts && wait.rivals == new.rivals;
-            let mut wait = earlier.remove(name).filter(continues).unwrap_or(new);
+            let is_ahead = |other: &&Vm| {
+                spec_of(other).name != *name && rank(other) >= rank(vm) && is_waiting(state, other)
+            };
+            let ahead: Vec<_> = state.vms().filter(is_ahead).collect();
+            let continues = |known: &Wait| {
+                !has_migration
+                    && known.rivals == wait.rivals
+                    && known
+                        .hosts
+                        .iter()
+                        .all(|host| wait.hosts.contains(host) && !freed.contains(&host.0))
+            };
+            if let Some(known) = earlier.remove(name).filter(continues) {
+                wait.since = known.since;
+                // A further host may take a rival for which the room was reserved.
+                if known.hosts == wait.hosts || ahead.is_empty() {
+                    wait.overtaken_by = known.overtaken_by;
+                }
+            }
             if outages.prompt_time >= wait.since + PLAN_TIME {
                 let lower = placed.iter().filter(|other| rank(other) < rank(vm));
                 wait.overtaken_by
                     .extend(lower.map(|other| spec_of(other).name.clone()));
             }
             let room_without = |absent| servers.iter().find(|server| fit(state, &[vm], server, absent));
-            if let (None, Some(server)) = (room_without(&[]), room_without(&wait.overtaken_by)) {
+            // The room may be due to a rival, which shows once that has started.
+            let has_room = |other: &&Vm| servers.iter().any(|server| fit(state, &[other], server, &[]));
+            if let (None, Some(server)) = (room_without(&[]), room_without(&wait.overtaken_by))
+                && !ahead.iter().any(has_room)
+            {
                 violation(
                     "priority-gets-room",
                     format!(

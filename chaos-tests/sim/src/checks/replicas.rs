@@ -149,7 +149,11 @@ impl Memory {
                 .filter_map(|vm| Some(vm.spec.as_ref()?.name.clone()))
                 .collect();
             let is_ending = |vm: &&Vm| {
-                vm.shutdown == 0 && occupies(vm) && (!vm.desired_running || vm.state() == VmState::Stopping)
+                if vm.desired_running {
+                    vm.state() == VmState::Stopping
+                } else {
+                    vm.shutdown == 0 && occupies(vm)
+                }
             };
             let run_of = |vm: &Vm| Some((vm.spec.as_ref()?.name.clone(), epoch_of(vm)));
             self.ending

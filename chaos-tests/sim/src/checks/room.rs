@@ -1,6 +1,6 @@
 //! Where a VM has room. The rules do not ask the controllers' placement, whose mistakes they are to find.
 
-use drover_proto::v1::{PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmSpec};
+use drover_proto::v1::{PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmPriority, VmSpec};
 use drover_state::{State, host_of, occupies};
 
 use super::health::Quorum;
@@ -90,4 +90,13 @@ pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bo
             && spec.rules.iter().all(|rule| rule.preferred || is_met(rule))
     };
     needed_mib <= lock(&server.host).memory_mib() && vms.iter().all(|vm| is_allowed(spec_of(vm)))
+}
+
+/// Rises with the priority.
+pub fn rank(vm: &Vm) -> u8 {
+    match spec_of(vm).priority() {
+        VmPriority::Low => 0,
+        VmPriority::Unspecified | VmPriority::Normal => 1,
+        VmPriority::High => 2,
+    }
 }

@@ -120,7 +120,7 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
         VmState::Running | VmState::Stopping if !vm.desired_running => {
             runs && vm.shutdown != 0 && vm.force_after_ms == 0
         }
-        VmState::Running if vm.restarting => runs && vm.shutdown != 0 && vm.force_after_ms == 0,
+        VmState::Running if vm.restarting => runs && vm.shutdowns != 0 && vm.force_after_ms == 0,
         VmState::Running => runs && !lacks_cd,
         VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
 

@@ -4,6 +4,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use drover_state::{host_of, occupies};
+
 use super::{Fault, some_server};
 use crate::cluster::cluster;
 use crate::host::Defect;
@@ -116,19 +118,22 @@ pub(super) async fn data_folder(fault: Fault) {
     .await;
 }
 
-/// Mostly one host loses a pool or the guests' uplink, and sometimes all do.
+/// A host loses a pool or the uplink that one of its VMs uses. Sometimes all hosts do.
 pub(super) async fn lost_access(fault: Fault) {
+    let defect = random::one_of([Defect::LostPool, Defect::LostUplink]);
+    let user = cluster().look(|state| {
+        let users: Vec<_> = state
+            .vms()
+            .filter(|vm| occupies(vm) && defect.affects(state, vm))
+            .collect();
+        cluster().server(host_of(random::pick(&users)?)).cloned()
+    });
     let servers = if random::chance(15) {
         cluster().servers.clone()
     } else {
-        vec![some_server()]
+        vec![user.unwrap_or_else(some_server)]
     };
-    break_part(
-        fault,
-        &servers,
-        random::one_of([Defect::LostPool, Defect::LostUplink]),
-    )
-    .await;
+    break_part(fault, &servers, defect).await;
 }
 
 pub(super) async fn late_bmc(mut fault: Fault) {

@@ -56,8 +56,21 @@ const KINDS: &[Kind] = &[
     ("noise", 2, 0, |fault| Box::pin(network::noise(fault))),
     ("flap", 2, 0, |fault| Box::pin(network::flap(fault))),
 ];
-/// Ends the runs that allow permanent faults.
-const DEATH: Kind = ("dead host", 0, 100, |fault| Box::pin(power::death(fault)));
+/// Kinds that meet in races for a host's lease or for the leadership. Some runs use only one such set.
+const THEMES: [&[&str]; 4] = [
+    &["copied host", "flap", "slow log"],
+    &["isolated host", "slow host link"],
+    &["isolated controller", "controller pause"],
+    &["flap"],
+];
+/// One of these ends each run that allows permanent faults.
+#[rustfmt::skip]
+const LAST_KINDS: &[Kind] = &[
+    ("dead host", 12, 100, |fault| Box::pin(power::death(fault))),
+    ("blackout", 5, 100, |fault| Box::pin(power::blackout(fault))),
+    ("hung VMM", 1, 100, |fault| Box::pin(hosts::hung_vmm(fault))),
+    ("lost access", 2, 100, |fault| Box::pin(hosts::lost_access(fault))),
+];
 
 /// Faults that have begun, and that have healed.
 static BEGUN: AtomicU64 = AtomicU64::new(0);
@@ -142,18 +155,13 @@ impl Faults {
         }
     }
 
-    fn begin(
-        &mut self,
-        (kind, _, permanent, episode): &Kind,
-        may_last: bool,
-        changing: Option<mpsc::Sender<()>>,
-    ) {
+    fn begin(&mut self, (kind, _, permanent, episode): &Kind, may_last: bool, changing: mpsc::Sender<()>) {
         let is_permanent = self.allows_permanent && may_last && random::chance(*permanent);
         let episode = episode(Fault {
             kind,
             duration: duration(),
             repair: is_permanent.then(|| self.repair.subscribe()),
-            changing: Mutex::new(changing),
+            changing: Mutex::new(Some(changing)),
         });
         self.episodes.spawn(async move {
             BEGUN.fetch_add(1, Ordering::Relaxed);
@@ -165,24 +173,30 @@ impl Faults {
     /// Begins faults until `end`, and returns when only permanent ones are left. Those begin only while `may_last`.
     pub async fn inject(&mut self, end: Duration, may_last: impl Fn() -> bool) {
         let share = random::one_of([12, 20, 30, 60]);
-        let chosen = KINDS.iter().filter(|_| random::chance(share));
+        let theme = random::chance(20).then(|| random::one_of(THEMES));
+        let chosen = KINDS
+            .iter()
+            .filter(|kind| theme.map_or_else(|| random::chance(share), |theme| theme.contains(&kind.0)));
         let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
         kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
         let pause_ms = random::one_of([2_000, 4_000, 10_000]);
         let (changing, mut ended) = mpsc::channel(1);
         sleep(random::millis(0, pause_ms / 2)).await;
         while let Some(kind) = random::weighted(&kinds).filter(|_| kernel::now() < end) {
-            self.begin(kind, may_last(), Some(changing.clone()));
+            self.begin(kind, may_last(), changing.clone());
             sleep(random::millis(0, pause_ms).min(end.saturating_sub(kernel::now()))).await;
         }
         drop(changing);
         ended.recv().await;
     }
 
-    /// Lets a host die for good, if the run allows it.
-    pub fn kill_host(&mut self) {
-        if self.allows_permanent {
-            self.begin(&DEATH, true, None);
+    /// Begins one more permanent fault, if the run allows it.
+    pub async fn strike_last(&mut self) {
+        let kinds: Vec<_> = LAST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        if let Some(kind) = random::weighted(&kinds).filter(|_| self.allows_permanent) {
+            let (changing, mut ended) = mpsc::channel(1);
+            self.begin(kind, true, changing);
+            ended.recv().await;
         }
     }
 

@@ -31,11 +31,11 @@ fn both_ways(one: &[MachineId], other: &[MachineId], effect: Effect) -> [Impairm
     [impair(one, other, effect), impair(other, one, effect)]
 }
 
-/// Cuts both directions, or only one.
+/// Cuts both directions, or only one. TCP needs both to connect, so no call crosses a permanent cut.
 async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
     let (arrow, _cuts) = match random::below(6) {
-        0 => ("->", vec![impair(one, other, Effect::Cut)]),
-        1 => ("<-", vec![impair(other, one, Effect::Cut)]),
+        0 if fault.repair.is_none() => ("->", vec![impair(one, other, Effect::Cut)]),
+        1 if fault.repair.is_none() => ("<-", vec![impair(other, one, Effect::Cut)]),
         _ => ("<->", both_ways(one, other, Effect::Cut).into()),
     };
     fault

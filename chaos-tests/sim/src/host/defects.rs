@@ -1,6 +1,13 @@
 //! Parts of a host that are broken while its agent still answers.
 
+use drover_proto::v1::{Vm, VmDisk};
+use drover_state::State;
 use tokio::sync::watch;
+
+use crate::storage::POOLS;
+
+/// The network of kind bridge that every host offers.
+pub const BRIDGE: &str = "lan";
 
 /// A broken part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,6 +20,25 @@ pub enum Defect {
     LostPool,
     /// The guests' bridge has no carrier.
     LostUplink,
+}
+
+impl Defect {
+    /// Whether the VM's running guest needs this part.
+    pub fn affects(self, state: &State, vm: &Vm) -> bool {
+        let is_in_pool = |disk: &VmDisk| {
+            state
+                .volume(&disk.volume)
+                .is_some_and(|volume| volume.pool == POOLS[0])
+        };
+        vm.spec.as_ref().is_some_and(|spec| match self {
+            Self::FullDisk | Self::HungDisk => false,
+            Self::LostPool => spec.disks.iter().any(is_in_pool),
+            Self::LostUplink => spec
+                .nics
+                .iter()
+                .any(|nic| nic.network == BRIDGE && !nic.unplugged),
+        })
+    }
 }
 
 /// The defects of one host; they outlast a boot. Cheap to clone.

@@ -29,10 +29,10 @@ use drover_proto::v1::HostCapacity;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-pub use self::defects::{Defect, Defects};
+pub use self::defects::{BRIDGE, Defect, Defects};
 use self::disk::Disk;
 pub use self::disk::ISO;
-pub use self::networks::BRIDGE;
+
 use self::networks::Devices;
 use self::processes::Vmms;
 use self::storage::Folders;

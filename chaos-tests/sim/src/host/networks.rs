@@ -11,10 +11,7 @@ use drover_node_agent::network::{DesiredNetworks, NetworkDevices};
 use drover_proto::ApiError;
 use drover_proto::v1::{HostCheck, PoolStatus, ProbeHostRequest};
 
-use super::defects::{Defect, Defects};
-
-/// The network of kind bridge that every host offers.
-pub const BRIDGE: &str = "lan";
+use super::defects::{BRIDGE, Defect, Defects};
 
 /// The devices of a host.
 #[derive(Clone)]

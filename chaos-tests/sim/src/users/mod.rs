@@ -19,7 +19,7 @@ use self::commands::{COMMANDS, Command};
 pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;
-use crate::kernel::{self, random};
+use crate::kernel::{self, lock, random};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -70,13 +70,19 @@ async fn send(command: &Command) {
 /// Gives a new cluster volumes, networks, VMs and BMCs.
 pub async fn populate() {
     let invites = u64::from(random::chance(10));
+    // Priorities matter only in a cluster that is nearly full.
+    let is_small = cluster()
+        .servers
+        .iter()
+        .all(|server| lock(&server.host).memory_mib() < 2_048);
     let counts = [
         ("CreateVolume", random::between(2, 4)),
-        ("CreateNetwork", random::below(2)),
+        ("CreateNetwork", random::below(3)),
         ("SetHostBmc", random::one_of([0, 0, 3, 10])),
         ("SetAuthority", invites),
         ("CreateJoinToken", invites),
-        ("CreateVm", random::between(3, 7)),
+        ("CreateVm", if is_small { 8 } else { random::between(3, 7) }),
+        ("UpdateSettings", u64::from(random::chance(10))),
     ];
     for (method, count) in counts {
         let command = COMMANDS.iter().find(|command| command.method == method);

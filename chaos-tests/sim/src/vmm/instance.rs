@@ -47,6 +47,7 @@ pub struct Core {
     /// `None` if the VM could not be built, or was not received yet.
     pub guest: Option<Guest>,
     has_stale_disk: bool,
+    is_outdated: bool,
     /// See [`Observed::lease_revision`].
     lease_revision: u64,
     pub devices: Devices,
@@ -257,6 +258,7 @@ impl Instance {
             hangs: core.hangs.clone(),
             writes: if runs { core.devices.written() } else { Vec::new() },
             has_stale_disk: core.has_stale_disk,
+            is_outdated: core.is_outdated,
             without_lease: core.permission.without_lease(),
             lease_revision: core.lease_revision,
             cd_revision: core.devices.cd_revision,
@@ -304,6 +306,7 @@ impl Core {
             reason: None,
             guest: None,
             has_stale_disk: false,
+            is_outdated: false,
             lease_revision: 0,
             devices: Devices::default(),
             snapshots: Snapshots::default(),
@@ -404,12 +407,7 @@ impl Core {
         if let Err(fault) = self.devices.acquire(guest.id) {
             return self.fail(fault, Cause::Lost);
         }
-        if !fates::resume(guest, self.number) {
-            violation(
-                "guest-continues",
-                format!("{name} continues a guest that has run on elsewhere"),
-            );
-        }
+        self.is_outdated |= !fates::resume(guest, self.number);
         self.has_stale_disk |= is_stale;
         self.has_run = true;
         note_change();

@@ -111,6 +111,8 @@ pub struct Observed {
     pub writes: Vec<String>,
     /// Whether its guest has continued on a disk that another guest has written to since it last ran.
     pub has_stale_disk: bool,
+    /// Whether it has continued a guest that had run on elsewhere.
+    pub is_outdated: bool,
     /// Whether it runs on when no grant follows.
     pub without_lease: bool,
     /// The highest revision of the lease policy in its grants.

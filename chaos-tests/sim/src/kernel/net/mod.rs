@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 pub use self::calls::{Simulated, local, serve};
-use super::{MachineId, lock, random};
+use super::{MachineId, after, lock, random};
 
 /// Interval at which TCP sends a lost message again, ms.
 const RETRANSMIT_MS: (u64, u64) = (200, 600);
@@ -43,6 +43,8 @@ struct Rule {
 struct Net {
     rules: Vec<Rule>,
     rules_made: u64,
+    /// Delays that have ended while their messages are still on the way.
+    fading: Vec<Rule>,
     /// Machines that are behind the switch port of another one.
     ports: BTreeMap<MachineId, MachineId>,
     latency_max_us: u64,
@@ -51,6 +53,7 @@ struct Net {
 static NET: Mutex<Net> = Mutex::new(Net {
     rules: Vec::new(),
     rules_made: 0,
+    fading: Vec::new(),
     ports: BTreeMap::new(),
     latency_max_us: 500,
 });
@@ -81,16 +84,25 @@ pub fn impair(from: &[MachineId], to: &[MachineId], effect: Effect) -> Impairmen
 
 impl Drop for Impairment {
     fn drop(&mut self) {
-        lock(&NET).rules.retain(|rule| rule.number != self.0);
+        let (mut net, number) = (lock(&NET), self.0);
+        let ended = net.rules.extract_if(.., |rule| rule.number == number).next();
+        if let Some(rule) = ended
+            && let Effect::Delay(most) | Effect::Stall(most) = rule.effect
+        {
+            net.fading.push(rule);
+            after(most, move || {
+                lock(&NET).fading.retain(|rule| rule.number != number)
+            });
+        }
     }
 }
 
 /// How well two machines can call each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quality {
-    /// No call is answered.
+    /// No call arrives, in either direction.
     Cut,
-    /// Calls are slow or fail.
+    /// Calls are slow, fail, or arrive in only one direction.
     Poor,
     /// Small delays or rare resets, which a cluster must tolerate.
     Good,
@@ -98,19 +110,28 @@ pub enum Quality {
     Perfect,
 }
 
-/// The quality of the link between two machines, by its worst fault in either direction.
+/// The quality of the link between two machines.
 pub fn quality(one: MachineId, other: MachineId) -> Quality {
+    match (quality_of_way(one, other), quality_of_way(other, one)) {
+        (Quality::Cut, Quality::Cut) => Quality::Cut,
+        (there, back) => there.min(back).max(Quality::Poor),
+    }
+}
+
+fn quality_of_way(from: MachineId, to: MachineId) -> Quality {
     let net = lock(&NET);
-    let is_between = |rule: &&Rule| {
-        let covers = |from, to| rule.from.contains(from) && rule.to.contains(to);
-        one != other && (covers(&one, &other) || covers(&other, &one))
-    };
-    let qualities = net.rules.iter().filter(is_between).map(|rule| match rule.effect {
-        Effect::Cut | Effect::CutCalls => Quality::Cut,
-        Effect::Delay(most) if most < Duration::from_millis(100) => Quality::Good,
-        Effect::Reset(..=2) => Quality::Good,
-        Effect::Delay(_) | Effect::Stall(_) | Effect::Reset(_) => Quality::Poor,
-    });
+    let applies = |rule: &&Rule| from != to && rule.from.contains(&from) && rule.to.contains(&to);
+    let qualities = net
+        .rules
+        .iter()
+        .chain(&net.fading)
+        .filter(applies)
+        .map(|rule| match rule.effect {
+            Effect::Cut | Effect::CutCalls => Quality::Cut,
+            Effect::Delay(most) if most < Duration::from_millis(100) => Quality::Good,
+            Effect::Reset(..=2) => Quality::Good,
+            Effect::Delay(_) | Effect::Stall(_) | Effect::Reset(_) => Quality::Poor,
+        });
     qualities.min().unwrap_or(Quality::Perfect)
 }
 
