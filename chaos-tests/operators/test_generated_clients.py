@@ -1,4 +1,4 @@
-"""Clients that common generators make from the .proto files and from docs/openapi.json (docs/reference/rest.md).
+"""Clients that common generators make from the .proto files and docs/openapi.json (docs/reference/rest.md).
 
 The generated modules exist only while the tests run, so they are imported by name.
 """
