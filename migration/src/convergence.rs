@@ -362,8 +362,9 @@ pub fn check_min_blackout(costs: &Costs, intent: &Intent) -> Option<ApiError> {
     let least = costs.min_blackout();
     (least > intent.max_downtime).then(|| {
         let message = format!(
-            "a switchover of this VM takes about {} ms without any page (pause {} ms, flush of its disks {} ms, state {} ms, \
-             commit {} ms) and {} ms are allowed: allow {} ms with max-downtime",
+            "a switchover of this VM takes about {} ms even without dirty pages (pause {} ms, flush of \
+             its disks {} ms, state {} ms, commit {} ms) and {} ms are allowed: allow {} ms with \
+             max-downtime",
             least.as_millis(),
             costs.pause.as_millis(),
             costs.flush.known_time().as_millis(),
@@ -383,8 +384,8 @@ pub fn past_deadline(elapsed: Duration, intent: &Intent) -> Option<ApiError> {
         ApiError::new(
             Code::DeadlineExceeded,
             format!(
-                "{} ms after it began the migration was not ready for its switchover, its deadline was {} ms: give it \
-                 a longer deadline, a longer max-downtime or more bandwidth",
+                "the migration was not ready for its switchover after {} ms, its deadline was {} ms: give \
+                 it a longer deadline, a longer max-downtime or more bandwidth",
                 elapsed.as_millis(),
                 deadline.as_millis()
             ),
@@ -396,14 +397,15 @@ pub fn past_deadline(elapsed: Duration, intent: &Intent) -> Option<ApiError> {
 /// The fault of a VM whose disks cannot be flushed quickly enough.
 pub fn slow_disks(sample: &Sample, intent: &Intent) -> ApiError {
     let Flush::Takes(flush) = sample.costs.flush else {
-        let message = "what the guest wrote to its disks does not reach their medium: it was flushed again and again, and no flush came to its end \
-                       within a second. Look at the storage, or let the guest write less to its disks";
+        let message = "the guest's disks cannot be flushed in time: none of several flushes finished within a second. \
+         Check the storage, or let the guest write less to its disks";
         return ApiError::new(Code::NoConvergence, message).field("max_downtime_ms");
     };
     let blackout = expected_blackout(sample, intent);
     let message = format!(
-        "what the guest writes to its disks takes {} ms to reach their medium although it is flushed again and again, so the \
-         blackout would be {} ms and {} ms are allowed: allow {} ms with max-downtime, or let the guest write less to its disks",
+        "flushing the guest's disks still takes {} ms after several flushes, so the blackout would be {} \
+         ms and {} ms are allowed: allow {} ms with max-downtime, or let the guest write less to its \
+         disks",
         flush.as_millis(),
         blackout.as_millis(),
         intent.max_downtime.as_millis(),
@@ -421,12 +423,12 @@ fn no_convergence(sample: &Sample, intent: &Intent) -> ApiError {
     };
     let held_back = match sample.throttle {
         0 => String::new(),
-        percent => format!(" while its vCPUs are held back for {percent} % of their time"),
+        percent => format!(" while its vCPUs are throttled by {percent} %"),
     };
     let throttle = if sample.throttle >= THROTTLE_MAX {
         "let the guest write less".to_owned()
     } else if intent.max_throttle == 0 {
-        "let its vCPUs be held back with throttle, or let the guest write less".to_owned()
+        "slow its vCPUs down with throttle, or let the guest write less".to_owned()
     } else {
         format!(
             "allow a throttle above {} %, or let the guest write less",

@@ -53,7 +53,7 @@ pub fn negotiate(ours: RangeInclusive<u32>, theirs: RangeInclusive<u32>) -> Resu
     Err(ApiError::new(
         Code::ProtocolVersion,
         format!(
-            "this VMM speaks versions {} to {} of the migration protocol, its peer {} to {}: upgrade {older}",
+            "this VMM supports versions {} to {} of the migration protocol, its peer {} to {}: upgrade {older}",
             ours.start(),
             ours.end(),
             theirs.start(),
@@ -128,14 +128,17 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     if hello.page_size as usize != PAGE_SIZE {
         return Err(refused(
             "page_size",
-            format!("pages have {} bytes, {PAGE_SIZE} are due", hello.page_size),
+            format!(
+                "the source's pages have {} bytes, expected {PAGE_SIZE}",
+                hello.page_size
+            ),
         ));
     }
     if hello.regions != regions(&expected.layout) || hello.regions.len() > REGIONS_MAX {
         return Err(refused(
             "regions",
             format!(
-                "the source's memory ({}) is not laid out as this VMM's ({})",
+                "the source's memory layout ({}) differs from this VMM's ({})",
                 sketch(&hello.regions),
                 sketch(&regions(&expected.layout))
             ),
@@ -170,7 +173,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     if hello.local != expected.local {
         let means = |local| if local { "handed over" } else { "sent" };
         let message = format!(
-            "the source wants the memory to be {}, this VMM was started for one whose memory is {}",
+            "the source wants the memory to be {}, but this VMM expects it to be {}",
             means(hello.local),
             means(expected.local)
         );
@@ -192,7 +195,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     if hello.plaintext && !expected.plaintext {
         return Err(ApiError::new(
             Code::Denied,
-            "the source wants to send pages unencrypted, this VMM was started for encrypted ones only",
+            "the source wants to send pages unencrypted, but this VMM accepts only encrypted pages",
         )
         .field("plaintext"));
     }
@@ -240,7 +243,7 @@ pub fn total_pages(layout: &[Region]) -> Result<u64, ApiError> {
         return Err(ApiError::new(
             Code::Internal,
             format!(
-                "guest memory has {} regions, 1 to {REGIONS_MAX} can be moved",
+                "guest memory has {} regions, a migration supports 1 to {REGIONS_MAX}",
                 layout.len()
             ),
         ));
@@ -266,7 +269,8 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
     };
     if ack.streams > streams_max || (ack.streams > 0 && ack.token.len() != TOKEN_BYTES) {
         return Err(bad_frame(format!(
-            "the target agreed to {} streams with a token of {} bytes, {streams_max} streams and {TOKEN_BYTES} bytes are the most",
+            "the target agreed to {} streams with a token of {} bytes, expected at most {streams_max} \
+             streams and a token of {TOKEN_BYTES} bytes",
             ack.streams,
             ack.token.len()
         )));
@@ -290,7 +294,7 @@ fn same(code: Code, field: &str, found: &str, due: &str) -> Result<(), ApiError>
     if found == due {
         return Ok(());
     }
-    let message = format!("the source says {field} {found:?}, this VMM was started for {due:?}");
+    let message = format!("the source offers {field} {found:?}, this VMM was started for {due:?}");
     Err(ApiError::new(code, message).field(field))
 }
 

@@ -68,7 +68,10 @@ pub trait PostCopyVm: Sync {
 
 /// The fault of a VM that knows nothing of post-copy.
 pub fn unavailable() -> ApiError {
-    ApiError::new(Code::PostCopyUnavailable, "this VMM takes no VM by post-copy")
+    ApiError::new(
+        Code::PostCopyUnavailable,
+        "this VMM cannot receive a VM by post-copy",
+    )
 }
 
 /// `set` as messages.
@@ -90,7 +93,8 @@ pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Resul
         rest.is_empty() && missing.bitmap.len() <= MISSING_BYTES_MAX && missing.first.is_multiple_of(64);
     if !is_valid {
         return Err(bad_frame(format!(
-            "a set of missing pages begins at page {} and has {} bytes: 64 pages a word and {MISSING_BYTES_MAX} bytes at most are due",
+            "a bitmap of missing pages begins at page {} and has {} bytes, expected whole words of 64 \
+             pages and at most {MISSING_BYTES_MAX} bytes",
             missing.first,
             missing.bitmap.len()
         )));
@@ -104,7 +108,7 @@ pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Resul
         };
         if outside != 0 {
             return Err(bad_frame(format!(
-                "a page from {first} on is said to be missing, memory has {total} pages"
+                "the bitmap of missing pages from page {first} exceeds the guest's {total} pages"
             )));
         }
         let slot = usize::try_from(first / 64)
@@ -161,7 +165,8 @@ pub fn requested_runs(pages: &[u64], total: u64) -> Result<Vec<Run>, ApiError> {
     let ascending = pages.is_sorted_by(|one, next| one < next);
     if !ascending || pages.len() > BATCH_PAGES || pages.last().is_some_and(|last| *last >= total) {
         return Err(bad_frame(format!(
-            "{} pages up to {:?} are asked for; {BATCH_PAGES} ascending ones of {total} are the most",
+            "the target requested {} pages up to {:?}, expected at most {BATCH_PAGES} in ascending order \
+             and below {total}",
             pages.len(),
             pages.last()
         )));
@@ -279,7 +284,7 @@ impl MissingPages {
             .find(|page| !self.declared.contains(*page));
         match unexpected {
             None => Ok(()),
-            Some(page) => Err(bad_frame(format!("page {page} came, which was not missing"))),
+            Some(page) => Err(bad_frame(format!("received page {page}, which was not missing"))),
         }
     }
 

@@ -152,7 +152,7 @@ impl RunPermission {
             Phase::Incoming => {
                 return Err(ApiError::new(
                     Code::VmState,
-                    "the VM has not been received whole yet: there can be no grant for it before it is ready",
+                    "the grant is refused: the VM has not been received completely yet",
                 ));
             }
             Phase::Waiting | Phase::Ready => self.phase = Phase::Live,
@@ -203,7 +203,7 @@ impl RunPermission {
         self.step(
             Phase::HandedOver,
             Phase::Destroyed,
-            "only a VM that is paused for a hand-over can be committed away",
+            "a hand-over can be committed only while the VM is paused for it",
         )
     }
 
@@ -212,7 +212,7 @@ impl RunPermission {
         self.step(
             Phase::HandedOver,
             Phase::PostCopySource,
-            "only a VM that is paused for a hand-over can be committed away",
+            "a hand-over can be committed only while the VM is paused for it",
         )
     }
 
@@ -244,7 +244,7 @@ impl RunPermission {
         if self.phase != from {
             return Err(ApiError::new(
                 Code::VmState,
-                format!("{rule}; this one is {:?}", self.phase),
+                format!("{rule}; this VM is in phase {:?}", self.phase),
             ));
         }
         self.phase = to;

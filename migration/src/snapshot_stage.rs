@@ -104,7 +104,7 @@ impl Snapshots {
     /// The error for operations that are refused while a snapshot is in progress.
     pub fn refuse_if_active(&self) -> Result<(), ApiError> {
         let Some(id) = self.active() else { return Ok(()) };
-        let message = format!("a snapshot of this VM is under way: {id}");
+        let message = format!("snapshot {id} of this VM is in progress");
         Err(ApiError::new(Code::SnapshotActive, message))
     }
 
@@ -156,7 +156,7 @@ impl Snapshots {
         let broken = || {
             ApiError::new(
                 Code::Internal,
-                format!("a snapshot goes on to {to:?} without one in {from:?}"),
+                format!("cannot enter the snapshot phase {to:?}: no snapshot is in phase {from:?}"),
             )
         };
         let snapshot = self.0.as_mut().filter(|snapshot| snapshot.phase == *from);
@@ -208,7 +208,10 @@ impl Snapshots {
         let Some(snapshot) = self.0.as_mut() else { return };
         snapshot.phase = match (result, snapshot.stop) {
             (Ok(whole), None) if snapshot.phase == Phase::Sealing => Phase::Done(whole),
-            (Ok(_), None) => Phase::Failed(ApiError::new(Code::Internal, "it ended without its seal")),
+            (Ok(_), None) => Phase::Failed(ApiError::new(
+                Code::Internal,
+                "the snapshot ended before it was sealed",
+            )),
             (_, Some(Stop::Cancelled)) => Phase::Cancelled,
             (_, Some(stop @ Stop::VmEnded)) => Phase::Failed(stop.fault()),
             (Err(fault), None) => Phase::Failed(fault),

@@ -91,7 +91,10 @@ pub trait TargetVm: Sync {
     /// Takes over the source's memory, which was passed to this process, and builds the VM on it. Nothing may write
     /// to it before the grant: if the hand-over is aborted, the source continues with the same memory.
     fn adopt_memory(&self) -> Result<(), ApiError> {
-        Err(ApiError::new(Code::Internal, "this VM takes over no memory"))
+        Err(ApiError::new(
+            Code::Internal,
+            "this VM cannot adopt the memory of another VMM",
+        ))
     }
     /// Decodes and restores an encoded `VmSave`; refuses whatever it does not know or cannot set. The source saved it between
     /// these instants.

@@ -49,7 +49,7 @@ pub fn create(bytes: u64, huge_pages: bool) -> Result<File, ApiError> {
     let huge = huge_pages
         .then(|| in_own_tmpfs("within_size", 0))
         .and_then(|made| {
-            made.inspect_err(|error| debug!(%error, "guest memory has huge pages only if memfds have"))
+            made.inspect_err(|error| debug!(%error, "huge pages for guest memory depend on shmem_enabled"))
                 .ok()
         });
     let file = match huge {

@@ -64,7 +64,7 @@ impl Caps {
     pub fn query(kvm: &Kvm) -> Result<Self, ApiError> {
         let version = kvm.get_api_version();
         if version != API_VERSION {
-            let message = format!("/dev/kvm speaks API version {version}, wanted is {API_VERSION}");
+            let message = format!("/dev/kvm has API version {version}, expected {API_VERSION}");
             return Err(ApiError::new(Code::KvmUnusable, message));
         }
         let missing: Vec<&str> = REQUIRED
@@ -116,7 +116,7 @@ impl Caps {
             ioeventfd: offered(
                 Cap::Ioeventfd,
                 "IOEVENTFD",
-                "doorbells of devices ring through exits",
+                "device notifications cause slower exits to the VMM",
             ),
         })
     }
@@ -152,7 +152,8 @@ fn clock_realtime_offered(kvm: &Kvm) -> bool {
     let offered = flags & KVM_CLOCK_REALTIME != 0;
     if !offered {
         info!(
-            "KVM does not tie its clock to real time; the guest's clocks are set forward by readings a little apart"
+            "KVM does not report real time with its clock; the guest's clocks are advanced less precisely \
+             after a pause"
         );
     }
     offered

@@ -30,7 +30,7 @@ pub fn read(path: &Path) -> Result<Config, ApiError> {
         .len();
     if bytes > CONFIG_BYTES_MAX {
         return Err(fault(format!(
-            "{bytes} bytes are too many, at most {CONFIG_BYTES_MAX} are read"
+            "{bytes} bytes are too many, at most {CONFIG_BYTES_MAX} are allowed"
         )));
     }
     let text = std::fs::read_to_string(path).map_err(|error| fault(error.to_string()))?;

@@ -32,7 +32,11 @@ pub async fn first_request(
 ) -> Result<ConnectPortRequest, Status> {
     match timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await {
         Ok(first) => Ok(first?.unwrap_or_default()),
-        Err(_) => Err(ApiError::new(Code::InvalidArgument, "no port was named in time").into()),
+        Err(_) => Err(ApiError::new(
+            Code::InvalidArgument,
+            "the client did not send a port number in time",
+        )
+        .into()),
     }
 }
 
@@ -96,7 +100,8 @@ async fn client_to_guest(
     while let Ok(Some(request)) = requests.message().await {
         let bytes = request.data.len();
         if bytes > PART_BYTES_MAX {
-            let message = format!("data has {bytes} bytes; at most {PART_BYTES_MAX} at once");
+            let message =
+                format!("data has {bytes} bytes, at most {PART_BYTES_MAX} are allowed in one message");
             let fault = ApiError::new(Code::InvalidArgument, message).field("data");
             // The client is gone: then the relay ends, too.
             let _ = responses.send(Err(fault.into())).await;

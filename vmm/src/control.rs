@@ -59,7 +59,9 @@ impl Service {
         let machine = self.0.clone();
         match tokio::task::spawn_blocking(move || call(&machine)).await {
             Ok(result) => result.map(Response::new).map_err(Status::from),
-            Err(error) => Err(ApiError::new(Code::Internal, format!("the call broke off: {error}")).into()),
+            Err(error) => {
+                Err(ApiError::new(Code::Internal, format!("the request was interrupted: {error}")).into())
+            }
         }
     }
 
@@ -67,11 +69,14 @@ impl Service {
     fn check_names(&self, vm: &str, epoch: u64) -> Result<(), ApiError> {
         let config = self.0.config();
         if !vm.is_empty() && vm != config.vm {
-            let message = format!("this VMM is {:?}'s, the call means {vm:?}", config.vm);
+            let message = format!("this VMM runs VM {:?}, but the request is for {vm:?}", config.vm);
             return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
         }
         if epoch != 0 && epoch != config.epoch {
-            let message = format!("this VMM is of epoch {}, the call means {epoch}", config.epoch);
+            let message = format!(
+                "this VMM has epoch {}, but the request is for epoch {epoch}",
+                config.epoch
+            );
             return Err(ApiError::new(Code::StaleEpoch, message).field("epoch"));
         }
         Ok(())
@@ -323,7 +328,7 @@ pub fn bind(path: &Path) -> Result<net::UnixListener, ApiError> {
         .permissions()
         .mode();
     if mode & 0o077 != 0 {
-        warn!(folder = %folder.display(), mode = format!("{:o}", mode & 0o777), "the control socket's folder should be of mode 700");
+        warn!(folder = %folder.display(), mode = format!("{:o}", mode & 0o777), "the control socket's folder should have mode 700");
     }
     let _ = std::fs::remove_file(path);
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
@@ -340,10 +345,7 @@ fn served(stream: &UnixStream, own: u32) -> bool {
     match stream.peer_cred() {
         Ok(peer) if peer.uid() == own || peer.uid() == 0 => true,
         Ok(peer) => {
-            warn!(
-                uid = peer.uid(),
-                "another user was turned away from the control socket"
-            );
+            warn!(uid = peer.uid(), "refused another user on the control socket");
             false
         }
         Err(error) => {

@@ -102,10 +102,10 @@ impl DirtyLogOwner {
             match *state {
                 State::Free => log.start()?,
                 State::Sampling => {
-                    let message = "another dry run watches this VM at the moment; ask again in a second";
+                    let message = "another dry run is sampling this VM; try again in a second";
                     return Err(ApiError::new(Code::VmState, message).field("vm"));
                 }
-                State::Claimed => return Err(claimed_error("is under way")),
+                State::Claimed => return Err(claimed_error("is in progress")),
             }
             *state = State::Sampling;
         }
@@ -149,7 +149,7 @@ fn stop(log: &dyn DirtyLog) {
 }
 
 fn claimed_error(what: &str) -> ApiError {
-    let message = format!("a migration of this VM {what}, and it alone reads what the guest writes");
+    let message = format!("a migration of this VM {what}, so a dry run cannot measure the guest's writes");
     ApiError::new(Code::MigrationActive, message).field("vm")
 }
 

@@ -86,7 +86,7 @@ impl Flusher {
         let thread = thread::Builder::new().name("flusher".to_owned());
         // The thread is not joined: storage that hangs would delay a cancel.
         if let Err(error) = thread.spawn(move || working.work(&disks)) {
-            warn!(%error, "the guest's writes are only flushed while it is paused");
+            warn!(%error, "cannot flush in the background; the guest's writes are flushed only while it is paused");
             shared.state().ended = true;
         }
         Self { shared, gate, holder }

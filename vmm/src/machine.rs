@@ -134,7 +134,12 @@ impl Machine {
                 (None, None, Some(fault))
             }
         };
-        let internal = |error| ApiError::new(Code::VmmStartFailed, format!("the lease's timer: {error}"));
+        let internal = |error| {
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot create the lease's timer: {error}"),
+            )
+        };
         let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(internal)?;
         let machine = Arc::new(Self {
@@ -369,7 +374,7 @@ impl Machine {
             && migration.outgoing
         {
             migration.control.cancel();
-            let message = "the VM ended while it was moved";
+            let message = "the VM stopped during its migration";
             migration
                 .failure
                 .get_or_insert_with(|| ApiError::new(Code::SourceFailed, message));
@@ -395,10 +400,10 @@ impl Machine {
                 core.running_since = Some((granted_at, running_at));
                 if let Some(migration) = &mut core.migration {
                     if migration.post_copy {
-                        info!("running with missing pages");
+                        info!("the VM runs here while post-copy fetches its missing pages");
                     } else {
                         let receipt = received.finish(granted_at, running_at);
-                        info!(?receipt, "received and running");
+                        info!(?receipt, "the VM was received and is running");
                         migration.receipt = Some(receipt);
                     }
                 }
@@ -470,7 +475,7 @@ impl Machine {
     /// Ends the VM and, after the response, the process.
     pub fn destroy(&self, reason: Option<&Reason>) -> VmmInfo {
         let mut core = self.core();
-        info!(?reason, "destroyed");
+        info!(?reason, "the VM was destroyed");
         if let Some(migration) = &core.migration {
             migration.control.cancel();
         }
@@ -502,14 +507,14 @@ impl Machine {
         let core = self.core();
         let moving = core.migration.as_ref().filter(|migration| migration.outgoing);
         if let Some(migration) = moving {
-            let message = format!("migration {} of this VM is under way", migration.id);
+            let message = format!("migration {} of this VM is in progress", migration.id);
             return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
         }
         match self.vm() {
             Some(vm) if core.running => Ok(vm),
             _ => {
                 let state = core.permission.state(boottime_ns()).as_str_name();
-                let message = format!("a VM in {state} writes nothing that could be watched");
+                let message = format!("cannot measure the writes of a VM in {state}");
                 Err(ApiError::new(Code::VmState, message).field("vm"))
             }
         }
@@ -521,7 +526,12 @@ fn spawn(name: &str, machine: Weak<Machine>, body: fn(&Weak<Machine>)) -> Result
         .name(name.to_owned())
         .spawn(move || body(&machine))
         .map(drop)
-        .map_err(|error| ApiError::new(Code::VmmStartFailed, format!("{name} thread: {error}")))
+        .map_err(|error| {
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot start the {name} thread: {error}"),
+            )
+        })
 }
 
 /// Waits for the deadline and for the guest's end, and updates the machine.
@@ -536,7 +546,7 @@ fn watch_loop(machine: &Weak<Machine>) {
         ];
         match poll(&mut fds, PollTimeout::from(WATCH_PERIOD_MS)) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(error) => error!(%error, "the watch thread cannot wait"),
+            Err(error) => error!(%error, "the watch thread cannot wait for events"),
         }
         // Both events only wake the thread: the clock and the gate tell what happened.
         let _ = machine.timer.wait();

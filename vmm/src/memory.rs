@@ -151,7 +151,8 @@ fn write_error(error: &io::Error, at: u64) -> ApiError {
         Some(Errno::ENOSPC | Errno::ENOMEM) => ApiError::new(
             Code::MemoryExhausted,
             format!(
-                "guest memory: the host has none left for what lies at {at:#x} ({error}): free some, or move the VM to another host"
+                "guest memory: the host has no memory left for address {at:#x} ({error}): free some, or \
+                 move the VM to another host"
             ),
         ),
         _ => memory_error("write", error),
@@ -165,15 +166,20 @@ fn check_adopted(file: &File, bytes: u64) -> Result<(), ApiError> {
         |what: String| ApiError::new(Code::BadState, format!("the memory that was handed over {what}"));
     let metadata = file
         .metadata()
-        .map_err(|error| refused(format!("cannot be looked at: {error}")))?;
+        .map_err(|error| refused(format!("cannot be inspected: {error}")))?;
     if !metadata.is_file() || metadata.len() != bytes {
         return Err(refused(format!(
-            "is {} of {} bytes; a file of {bytes} is due",
-            if metadata.is_file() { "a file" } else { "no file" },
+            "is {} of {} bytes, expected a file of {bytes} bytes",
+            if metadata.is_file() {
+                "a file"
+            } else {
+                "a special file"
+            },
             metadata.len()
         )));
     }
-    let flags = fcntl(file, FcntlArg::F_GETFL).map_err(|error| refused(format!("has no flags: {error}")))?;
+    let flags =
+        fcntl(file, FcntlArg::F_GETFL).map_err(|error| refused(format!("has unreadable flags: {error}")))?;
     let mode = OFlag::from_bits_truncate(flags) & OFlag::O_ACCMODE;
     if mode != OFlag::O_RDWR {
         return Err(refused("was not opened for reading and writing".to_owned()));
@@ -509,7 +515,7 @@ fn page_count(bytes: usize) -> Result<u64, ApiError> {
     if !bytes.is_multiple_of(PAGE_SIZE) {
         return Err(ApiError::new(
             Code::BadFrame,
-            format!("{bytes} bytes are not whole pages of {PAGE_SIZE}"),
+            format!("{bytes} bytes are not whole pages of {PAGE_SIZE} bytes"),
         ));
     }
     Ok((bytes / PAGE_SIZE) as u64)

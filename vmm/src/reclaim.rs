@@ -24,7 +24,7 @@ use crate::memory::{Mapped, punch_hole};
 /// The range is not completely memory, or the kernel refused: the pages before the error are holes, and all pages
 /// tried are marked.
 pub fn release_pages(memory: &Mapped, gpa: u64, len: u64) -> io::Result<()> {
-    let outside = || io::Error::new(io::ErrorKind::InvalidInput, "no guest memory");
+    let outside = || io::Error::new(io::ErrorKind::InvalidInput, "the range is outside guest memory");
     let first = gpa.checked_next_multiple_of(PAGE).ok_or_else(outside)?;
     let end = gpa.checked_add(len).ok_or_else(outside)? / PAGE * PAGE;
     let mut at = first;

@@ -105,12 +105,12 @@ pub fn bad(message: impl Into<String>) -> ApiError {
 pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
     if bytes.len() > SAVE_BYTES_MAX {
         return Err(bad(format!(
-            "the saved state has {} bytes, at most {SAVE_BYTES_MAX} are read",
+            "the saved state has {} bytes, at most {SAVE_BYTES_MAX} are allowed",
             bytes.len()
         )));
     }
-    let save =
-        VmSave::decode(bytes).map_err(|error| bad(format!("the saved state is no VmSave: {error}")))?;
+    let save = VmSave::decode(bytes)
+        .map_err(|error| bad(format!("the saved state cannot be decoded as VmSave: {error}")))?;
     if save.device_model == 0 || save.device_model > DEVICE_MODEL {
         let model = save.device_model;
         return Err(bad(format!(
@@ -127,7 +127,7 @@ pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
     for (want, vcpu) in (0u32..).zip(save.vcpus) {
         if vcpu.id != want {
             return Err(bad(format!(
-                "vCPU {} stands where vCPU {want} must stand",
+                "the saved state has vCPU {} in the position of vCPU {want}",
                 vcpu.id
             )));
         }
@@ -156,7 +156,8 @@ fn decode_vcpu(vcpu: VcpuSave) -> Result<SavedVcpu, ApiError> {
     if vcpu.msrs.len() > MSRS_MAX || vcpu.cpuid.len() > KVM_MAX_CPUID_ENTRIES {
         let (msrs, leaves) = (vcpu.msrs.len(), vcpu.cpuid.len());
         return Err(bad(format!(
-            "{msrs} MSRs and {leaves} CPUID leaves, at most {MSRS_MAX} and {KVM_MAX_CPUID_ENTRIES} are read"
+            "the saved state has {msrs} MSRs and {leaves} CPUID leaves, at most {MSRS_MAX} and \
+             {KVM_MAX_CPUID_ENTRIES} are allowed"
         )));
     }
     let xcrs = if vcpu.xcrs.is_empty() {
@@ -185,7 +186,7 @@ fn decode_vcpu(vcpu: VcpuSave) -> Result<SavedVcpu, ApiError> {
             .collect(),
         cpuid: vcpu.cpuid.iter().map(cpuid_entry).collect(),
         tsc_khz: u32::try_from(vcpu.tsc_khz)
-            .map_err(|_| bad(format!("a TSC rate of {} kHz is not one", vcpu.tsc_khz)))?,
+            .map_err(|_| bad(format!("the saved TSC rate of {} kHz is invalid", vcpu.tsc_khz)))?,
         tsc_offset: vcpu.tsc_offset,
     })
 }
@@ -236,7 +237,7 @@ fn decode_irqchip(save: &IrqchipSave) -> Result<SavedIrqchip, ApiError> {
 fn decode_clock(save: ClockSave) -> Result<SavedClock, ApiError> {
     if save.kvmclock_ns > i64::MAX.unsigned_abs() {
         return Err(bad(format!(
-            "a kvmclock of {} ns lies beyond any guest's life",
+            "the saved kvmclock of {} ns is implausibly large",
             save.kvmclock_ns
         )));
     }
@@ -419,7 +420,7 @@ pub(crate) mod tests {
             (|save| save.device_model = u32::MAX, "device model 4294967295"),
             (|save| save.device_model = 0, "device model 0"),
             (|save| save.vcpus.clear(), "0 vCPUs"),
-            (|save| save.vcpus[1].id = 0, "vCPU 0 stands where vCPU 1"),
+            (|save| save.vcpus[1].id = 0, "vCPU 0 in the position of vCPU 1"),
             (|save| save.vcpus[0].xsave.truncate(4095), "xsave has 4095"),
             (|save| save.vcpus[0].regs.push(0), "regs has"),
             (

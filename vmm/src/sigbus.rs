@@ -16,7 +16,7 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 const NO_MEMORY: &[u8] =
     b"ERROR guest memory: the host has no memory left for a page that this VMM touched (memory_exhausted)\n";
 const BROKEN_MEMORY: &[u8] =
-    b"ERROR guest memory: the host's memory is broken where this VMM touched it (SIGBUS)\n";
+    b"ERROR guest memory: the host reported a hardware memory error in a page of this VMM (SIGBUS)\n";
 
 /// Installs a handler that logs why a SIGBUS ends this process.
 pub fn install_handler() -> nix::Result<()> {

@@ -89,7 +89,8 @@ impl Uffd {
     fn for_writes(made: io::Result<OwnedFd>) -> Result<Self, ApiError> {
         let denied = |what: &str, error: &io::Error| {
             let message = format!(
-                "memory cannot be written behind a running guest ({what}: {error}): that takes Linux 5.19, and access of the VMM's user to {DEVICE} or vm.unprivileged_userfaultfd=1"
+                "cannot write-protect the memory of a running guest ({what}: {error}): this needs Linux \
+                 5.19, and either access of the VMM's user to {DEVICE} or vm.unprivileged_userfaultfd=1"
             );
             ApiError::new(Code::SnapshotUnavailable, message)
         };
@@ -228,7 +229,8 @@ impl Uffd {
 
 fn descriptor(device: &Path) -> io::Result<OwnedFd> {
     raw::from_device(device).or_else(|by_device| {
-        raw::from_syscall().inspect_err(|by_call| tracing::info!(%by_device, %by_call, "no userfaultfd"))
+        raw::from_syscall()
+            .inspect_err(|by_call| tracing::info!(%by_device, %by_call, "userfaultfd is unavailable"))
     })
 }
 

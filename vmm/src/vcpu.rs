@@ -296,7 +296,7 @@ impl Gate {
     fn conclude(&self, state: &mut State, end: GuestEnd) {
         state.end.get_or_insert(end);
         if let Err(error) = self.ended.write(1) {
-            error!(%error, "the guest's end cannot be signalled");
+            error!(%error, "cannot signal that the guest has stopped");
         }
     }
 
@@ -333,7 +333,10 @@ pub fn run(context: &Context) {
         Ok(timer) => timer,
         Err(error) => {
             // Without the timer the vCPU must not run.
-            let message = format!("no timer for the deadline of vCPU {}: {error}", context.cell.id);
+            let message = format!(
+                "cannot create the lease timer of vCPU {}: {error}",
+                context.cell.id
+            );
             let end = GuestEnd::Failed(ApiError::new(Code::VmmStartFailed, message));
             context.gate.conclude(&mut context.gate.state(), end);
             return;
@@ -456,7 +459,7 @@ fn kvm_failure(fd: &VcpuFd, memory: &Memory, what: &str) -> GuestEnd {
 /// Logs registers and the bytes at the instruction pointer; returns a summary of both.
 fn log_state(fd: &VcpuFd, memory: &Memory, what: &str) -> String {
     let Ok(regs) = fd.get_regs() else {
-        return "an address that KVM does not tell".to_owned();
+        return "an unknown address".to_owned();
     };
     let cs_base = fd
         .get_sregs()
@@ -481,10 +484,10 @@ fn log_state(fd: &VcpuFd, memory: &Memory, what: &str) -> String {
         ?regs,
         rip = format!("{:#x}", regs.rip),
         bytes,
-        "the guest cannot go on"
+        "the guest cannot continue"
     );
     if let Ok(sregs) = fd.get_sregs() {
-        error!(?sregs, "its system registers");
+        error!(?sregs, "system registers of the failed vCPU");
     }
     format!(
         "rip {:#x}, bytes {}",

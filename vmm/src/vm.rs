@@ -177,14 +177,14 @@ impl Vm {
         let mut caps = Caps::query(kvm)?;
         let fd = kvm
             .create_vm()
-            .map_err(|error| start_failed("KVM creates no VM", error))?;
+            .map_err(|error| start_failed("KVM cannot create the VM", error))?;
         caps.enable(&fd);
         debug!(?caps, "KVM");
         fd.set_tss_address((KVM_PAGES.start + backing::PAGE) as usize)
-            .map_err(|error| start_failed("task-state address", error))?;
+            .map_err(|error| start_failed("cannot set the task-state address", error))?;
         if caps.identity_map {
             fd.set_identity_map_address(KVM_PAGES.start)
-                .map_err(|error| start_failed("identity map", error))?;
+                .map_err(|error| start_failed("cannot set the identity map address", error))?;
         }
         // Before the interrupt controllers: after their creation KVM waits for a grace period (Linux 6.18), which
         // would delay that of the memory.
@@ -194,7 +194,7 @@ impl Vm {
         let eventfd = || EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
         let line = eventfd().map_err(|error| start_failed("eventfd", error))?;
         fd.register_irqfd(&line, IRQ)
-            .map_err(|error| start_failed("serial port's interrupt", error))?;
+            .map_err(|error| start_failed("cannot register the serial port's interrupt", error))?;
         let ended = eventfd().map_err(|error| start_failed("eventfd", error))?;
         let clone = || ended.try_clone().map_err(|error| start_failed("eventfd", error));
         let (announce, gone) = (clone()?, clone()?);
@@ -286,9 +286,9 @@ impl Vm {
             if let (0, Some(entry)) = (cell.id, entry) {
                 let reset = fd
                     .get_sregs()
-                    .map_err(|error| start_failed("system registers", error))?;
+                    .map_err(|error| start_failed("cannot read the system registers", error))?;
                 fd.set_sregs(&start::sregs(entry, reset))
-                    .map_err(|error| start_failed("system registers", error))?;
+                    .map_err(|error| start_failed("cannot set the system registers", error))?;
                 fd.set_regs(&start::regs(entry))
                     .map_err(|error| start_failed("registers", error))?;
             }
@@ -311,7 +311,7 @@ impl Vm {
             let thread = std::thread::Builder::new()
                 .name(format!("vcpu{}", cell.id))
                 .spawn(move || vcpu::run(&context))
-                .map_err(|error| start_failed("vCPU thread", error))?;
+                .map_err(|error| start_failed("cannot start a vCPU thread", error))?;
             threads.push(thread);
         }
         Ok(())
@@ -480,7 +480,7 @@ impl Vm {
     /// The state of a paused and drained VM.
     pub fn save(&self) -> Result<Saved, ApiError> {
         if !self.io.is_drained() {
-            let message = "a device's request is under way";
+            let message = "a device request is still in progress";
             return Err(ApiError::new(Code::Internal, message));
         }
         let mut vcpus = Vec::with_capacity(self.cells.len());
@@ -548,7 +548,11 @@ impl Vm {
         match (&self.devices.chipset, &saved.chipset) {
             (Some(chipset), Some(saved)) => chipset.restore(saved, plan.elapsed_ns()).map_err(bad)?,
             (None, None) => {}
-            _ => return Err(bad("only one of the saved VM and this one has a firmware")),
+            _ => {
+                return Err(bad(
+                    "the saved VM and this VM differ in whether they boot with firmware",
+                ));
+            }
         }
         self.device_model.fetch_max(saved.device_model, Ordering::Relaxed);
         Ok(())
@@ -651,7 +655,7 @@ fn cells(fd: &VmFd, count: u32) -> Result<Vec<Arc<VcpuCell>>, ApiError> {
         .map(|id| {
             let vcpu = fd
                 .create_vcpu(u64::from(id))
-                .map_err(|error| start_failed(&format!("KVM creates no vCPU {id}"), error))?;
+                .map_err(|error| start_failed(&format!("KVM cannot create vCPU {id}"), error))?;
             Ok(Arc::new(VcpuCell::new(id, vcpu)))
         })
         .collect()

@@ -111,7 +111,11 @@ impl Batch {
 
     fn count(&mut self, pages: usize) {
         self.seen = self.seen.saturating_add(pages);
-        assert!(self.seen <= BATCH_PAGES, "a batch was given {} pages", self.seen);
+        assert!(
+            self.seen <= BATCH_PAGES,
+            "a batch has an invalid size of {} pages",
+            self.seen
+        );
     }
 
     /// Pages with content, those that go as deltas among them.

@@ -49,7 +49,7 @@ pub struct Deltas<'a> {
 fn parts<'a>(kind: &str, payload: &'a [u8]) -> Result<([u32; 4], &'a [u8], Runs<'a>), ApiError> {
     let Some((prefix, rest)) = payload.split_at_checked(PAGES_PREFIX) else {
         return Err(bad_frame(format!(
-            "a {kind} frame has {} bytes, at least {PAGES_PREFIX} are due",
+            "a {kind} frame has {} bytes, expected at least {PAGES_PREFIX}",
             payload.len()
         )));
     };
@@ -87,7 +87,7 @@ impl<'a> CompressedPages<'a> {
         };
         if data.is_empty() || data.len() >= pages as usize * PAGE_SIZE {
             return Err(bad_frame(format!(
-                "{pages} pages are compressed to {} bytes, which is nothing or no less",
+                "{pages} pages are compressed to {} bytes, expected more than 0 and less than their uncompressed size",
                 data.len()
             )));
         }

@@ -277,7 +277,7 @@ impl Refusal {
     /// The fault as the source reports it. A code that this build does not know becomes `target_failed`.
     pub fn fault(&self) -> ApiError {
         let code = Code::parse(&self.code).unwrap_or(Code::TargetFailed);
-        ApiError::new(code, format!("the target says: {}", truncated(&self.message)))
+        ApiError::new(code, format!("the target reports: {}", truncated(&self.message)))
     }
 }
 
@@ -377,7 +377,7 @@ impl Message {
             | Kind::CompressedPages
             | Kind::Deltas
             | Kind::Zeros => {
-                return Err(bad_frame("a page frame is no message"));
+                return Err(bad_frame("received a page frame, expected a control message"));
             }
         };
         decoded.map_err(|error| bad_frame(format!("a {kind:?} frame cannot be read: {error}")))

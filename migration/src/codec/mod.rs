@@ -200,7 +200,7 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES], sequence: u64) -> Result<Header
     let [s0, s1, s2, s3, s4, s5, s6, s7, l0, l1, l2, l3, c0, c1, c2, c3] = rest;
     if [m0, m1, m2, m3] != MAGIC {
         return Err(bad_frame(format!(
-            "a frame begins with {:02x?}, not with {MAGIC:02x?}: the peer is no VMM of Drover, or bytes were lost",
+            "a frame begins with {:02x?}, not with {MAGIC:02x?}: the peer is not a Drover VMM, or bytes were lost",
             [m0, m1, m2, m3]
         )));
     }
@@ -218,7 +218,7 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES], sequence: u64) -> Result<Header
     let found = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
     if found != sequence {
         return Err(bad_frame(format!(
-            "frame {found} came where frame {sequence} was due: frames were lost or reordered"
+            "received frame {found}, expected frame {sequence}: frames were lost or reordered"
         )));
     }
     let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
@@ -270,14 +270,14 @@ pub fn decode_payload<'a>(
 pub fn decode(bytes: &[u8], sequence: u64) -> Result<(Frame<'_>, &[u8]), ApiError> {
     let Some((raw, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(bad_frame(format!(
-            "{} of a header's {HEADER_BYTES} bytes came",
+            "a frame header was cut off: received {} of {HEADER_BYTES} bytes",
             bytes.len()
         )));
     };
     let header = decode_header(raw, sequence)?;
     let Some((payload, rest)) = rest.split_at_checked(header.length) else {
         return Err(bad_frame(format!(
-            "a {:?} frame was cut off: {} of {} bytes came",
+            "a {:?} frame was cut off: received {} of {} bytes",
             header.kind,
             rest.len(),
             header.length
@@ -410,7 +410,10 @@ mod tests {
         for due in [6, 8] {
             let fault = decode(&bytes, due).unwrap_err();
             assert_eq!(fault.code, Code::BadFrame);
-            assert!(fault.message.contains("frame 7 came where frame"), "{fault}");
+            assert!(
+                fault.message.contains("received frame 7, expected frame"),
+                "{fault}"
+            );
         }
     }
 

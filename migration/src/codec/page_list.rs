@@ -32,7 +32,7 @@ impl<'a> PageList<'a> {
     pub(super) fn decode(payload: &'a [u8]) -> Result<Self, ApiError> {
         let Some((prefix, table)) = payload.split_at_checked(PAGE_LIST_PREFIX) else {
             return Err(bad_frame(format!(
-                "a PageList frame has {} bytes, at least {PAGE_LIST_PREFIX} are due",
+                "a PageList frame has {} bytes, expected at least {PAGE_LIST_PREFIX}",
                 payload.len()
             )));
         };

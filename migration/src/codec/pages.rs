@@ -84,7 +84,7 @@ impl<'a> Pages<'a> {
     pub(super) fn decode(payload: &'a [u8]) -> Result<Self, ApiError> {
         let Some((prefix, rest)) = payload.split_at_checked(PAGES_PREFIX) else {
             return Err(bad_frame(format!(
-                "a Pages frame has {} bytes, at least {PAGES_PREFIX} are due",
+                "a Pages frame has {} bytes, expected at least {PAGES_PREFIX}",
                 payload.len()
             )));
         };
@@ -139,7 +139,7 @@ impl<'a> Zeros<'a> {
     pub(super) fn decode(payload: &'a [u8]) -> Result<Self, ApiError> {
         let Some((prefix, table)) = payload.split_at_checked(ZEROS_PREFIX) else {
             return Err(bad_frame(format!(
-                "a Zeros frame has {} bytes, at least {ZEROS_PREFIX} are due",
+                "a Zeros frame has {} bytes, expected at least {ZEROS_PREFIX}",
                 payload.len()
             )));
         };

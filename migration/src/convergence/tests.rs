@@ -222,7 +222,7 @@ fn a_hot_set_that_never_fits_is_aborted_with_measurements_and_advice() {
     assert!(fault.message.contains("64.0 MiB stay dirty"), "{fault}");
     assert!(fault.message.contains("40 ms are allowed: allow "), "{fault}");
     assert!(
-        fault.message.contains("let its vCPUs be held back with throttle"),
+        fault.message.contains("slow its vCPUs down with throttle"),
         "{fault}"
     );
     assert!(end.sample.elapsed >= STUCK_TIME && end.sample.round <= ROUNDS_MAX);
@@ -326,10 +326,7 @@ fn a_throttle_that_is_not_enough_is_named_in_the_abort() {
         panic!("{end:?}")
     };
     assert_eq!(end.throttles, [50]);
-    assert!(
-        fault.message.contains("held back for 50 % of their time"),
-        "{fault}"
-    );
+    assert!(fault.message.contains("vCPUs are throttled by 50 %"), "{fault}");
     assert!(fault.message.contains("allow a throttle above 50 %"), "{fault}");
 }
 
@@ -476,8 +473,8 @@ fn disks_are_flushed_before_a_switchover_and_again_while_only_they_exceed_the_li
     );
     for post_copy in [false, true] {
         for (flush, words) in [
-            (takes(300), "takes 300 ms to reach"),
-            (Flush::Unknown, "no flush came"),
+            (takes(300), "still takes 300 ms after"),
+            (Flush::Unknown, "none of several flushes finished"),
         ] {
             let Decision::Abort(fault) = judged(flush, FLUSHES_MAX, 0, post_copy) else {
                 panic!("its guest would stand still for its disks");

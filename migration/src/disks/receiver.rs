@@ -75,7 +75,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
         }
         self.answer()?;
         if self.receive_until_flush()? {
-            return Err(bad_frame("the first flush of the disks is the last").into());
+            return Err(bad_frame("the source marked its first flush of the disks as the final one").into());
         }
         self.answer()
     }
@@ -86,7 +86,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
         let sorted = |slots: &[u32]| (slots.len(), slots.iter().copied().collect::<BTreeSet<_>>());
         if offer.migration != migration || sorted(&offered) != sorted(&expected) {
             return Err(bad_frame(truncated(&format!(
-                "the disks in slots {expected:?} are expected for {migration}, but {offered:?} come for {:?}",
+                "expected the disks in slots {expected:?} for {migration}, but the source offers {offered:?} for {:?}",
                 offer.migration
             ))));
         }
@@ -134,7 +134,8 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             disk.zero(at, len)
         } else {
             let data = usize::try_from(len).ok().and_then(|len| self.data.get_mut(..len));
-            let data = data.ok_or_else(|| bad_frame(format!("an extent has {len} bytes of data")))?;
+            let data =
+                data.ok_or_else(|| bad_frame(format!("a disk extent has an invalid length of {len} bytes")))?;
             self.stream.receive_content(data)?;
             let before = self.received_bytes / SPACE_CHECK_BYTES;
             self.received_bytes += len;

@@ -37,7 +37,10 @@ impl Method {
 }
 
 fn no_memory(what: &str) -> ApiError {
-    ApiError::new(Code::Internal, format!("zstd has no memory to {what}"))
+    ApiError::new(
+        Code::Internal,
+        format!("zstd cannot allocate memory to {what} pages"),
+    )
 }
 
 /// Compresses batches. The working memory of zstd, about 1 MiB, is allocated when it is first used.
@@ -98,12 +101,16 @@ impl Decompressor {
             Ok(length) if length == out.len() => Ok(()),
             Ok(length) => Err(ApiError::new(
                 Code::BadFrame,
-                format!("{} pages' {} bytes came as {length}", method.name(), out.len()),
+                format!(
+                    "{} pages should decompress to {} bytes, but have {length}",
+                    method.name(),
+                    out.len()
+                ),
             )),
             Err(error) => Err(ApiError::new(
                 Code::BadFrame,
                 format!(
-                    "{} bytes that should be {} of {} cannot be unpacked: {error}",
+                    "cannot decompress {} bytes to {} bytes with {}: {error}",
                     packed.len(),
                     out.len(),
                     method.name()

@@ -65,7 +65,10 @@ pub fn patch(page: &mut [u8], delta: &[u8], expected: u32) -> Result<(), ApiErro
         let Some((header, after)) = rest.split_first_chunk::<PIECE_HEADER>() else {
             return Err(ApiError::new(
                 Code::BadFrame,
-                format!("a delta ends inside a piece's header, {} bytes in", rest.len()),
+                format!(
+                    "a page delta is truncated in the header of a piece, at byte {}",
+                    rest.len()
+                ),
             ));
         };
         let [g0, g1, l0, l1] = *header;
@@ -76,7 +79,8 @@ pub fn patch(page: &mut [u8], delta: &[u8], expected: u32) -> Result<(), ApiErro
             return Err(ApiError::new(
                 Code::BadFrame,
                 format!(
-                    "a delta's piece of {length} bytes at {from} leaves its page, or has only {} bytes",
+                    "a page delta has a piece of {length} bytes at offset {from} that exceeds the page or \
+                     the remaining {} bytes",
                     after.len()
                 ),
             ));

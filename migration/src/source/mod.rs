@@ -166,10 +166,10 @@ pub fn run<S: Stream>(
     match &outcome {
         Outcome::AwaitOutcome => tracing::info!(migration = params.migration, "the target is ready"),
         Outcome::FailedRunning(fault) => {
-            tracing::warn!(migration = params.migration, %fault, "failed, the VM continues here")
+            tracing::warn!(migration = params.migration, %fault, "the migration failed; the VM continues on this host")
         }
         Outcome::FailedPaused(fault) => {
-            tracing::warn!(migration = params.migration, %fault, "failed, paused")
+            tracing::warn!(migration = params.migration, %fault, "the migration failed while the VM is paused")
         }
     }
     outcome
@@ -416,7 +416,7 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
         match self.sender.stream.receive(&mut self.buffer)? {
             (Frame::Message(message), _) => Ok(Event::Received(message)),
             (frame, _) => Err(StreamError::Failed(bad_frame(format!(
-                "the target sent {:?}",
+                "the target sent an unexpected {:?} frame",
                 frame.kind()
             )))),
         }
@@ -514,9 +514,12 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
         };
         let thread = thread::Builder::new().name("push".to_owned());
         let spawned = thread.spawn_scoped(self.scope, log);
-        spawned
-            .map(drop)
-            .map_err(|error| ApiError::new(Code::Internal, format!("no thread for the background: {error}")))
+        spawned.map(drop).map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot start the thread that sends the remaining pages: {error}"),
+            )
+        })
     }
 
     /// Sending failed. A target that refuses closes its page streams and sends the reason on the control channel,

@@ -261,7 +261,7 @@ impl SourceProtocol {
                 message.kind()
             ))),
             (state, event) => {
-                let message = format!("the migration's driver said {event:?} while the source was {state:?}");
+                let message = format!("unexpected migration event {event:?} while the source was {state:?}");
                 self.fail_and_notify(ApiError::new(Code::Internal, message))
             }
         }
@@ -315,9 +315,9 @@ impl SourceProtocol {
         let can_post_copy = agreed.features & feature::POST_COPY != 0 && agreed.streams > 0;
         if self.config.intent.post_copy && !can_post_copy {
             let why = match (agreed.streams, ack.post_copy_unavailable) {
-                (0, _) => "the target takes no streams beside the link".to_owned(),
+                (0, _) => "the target accepts no page streams".to_owned(),
                 (_, reported) if reported.is_empty() => {
-                    "the target's VMM does not know it: upgrade its host".to_owned()
+                    "the target's VMM does not support it: upgrade its host".to_owned()
                 }
                 (_, reported) => reported,
             };
@@ -691,7 +691,7 @@ impl SourceProtocol {
         if ready.digest != self.digest || !counts_fit {
             return self.fail_and_notify(ApiError::new(
                 Code::DigestMismatch,
-                "the target said Ready for another state or other pages than were sent",
+                "the target's digest of the state and pages differs from what the source sent",
             ));
         }
         let report = self.report(now, MigrationPhase::Ready);

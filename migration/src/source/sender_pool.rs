@@ -182,7 +182,12 @@ impl<'a> SenderPool<'a> {
         let worker = Builder::new().name("pages".to_owned());
         worker
             .spawn_scoped(scope, move || self.work(sender))
-            .map_err(|error| ApiError::new(Code::Internal, format!("no thread for a stream: {error}")))?;
+            .map_err(|error| {
+                ApiError::new(
+                    Code::Internal,
+                    format!("cannot start the thread of a page stream: {error}"),
+                )
+            })?;
         self.queue().workers += 1;
         Ok(())
     }

@@ -151,7 +151,7 @@ fn token() -> Result<[u8; TOKEN_BYTES], ApiError> {
     let mut token = [0; TOKEN_BYTES];
     let random = rustls::crypto::ring::default_provider().secure_random;
     let filled = random.fill(&mut token);
-    filled.map_err(|_| ApiError::new(Code::Internal, "the system has no random numbers"))?;
+    filled.map_err(|_| ApiError::new(Code::Internal, "cannot get random numbers from the kernel"))?;
     Ok(token)
 }
 
@@ -308,8 +308,8 @@ where
 
     fn accept_streams(&mut self, auth: &StreamAuth) -> Result<(), ApiError> {
         let accept_streams = self.accept_streams.take();
-        let accept_streams =
-            accept_streams.ok_or_else(|| ApiError::new(Code::Internal, "streams were admitted before"))?;
+        let accept_streams = accept_streams
+            .ok_or_else(|| ApiError::new(Code::Internal, "the page streams were already accepted"))?;
         (0..)
             .zip(accept_streams(auth)?)
             .try_for_each(|(index, stream)| self.streams.spawn_reader(self.scope, index, stream))

@@ -116,7 +116,10 @@ where
 }
 
 fn thread_failed(error: std::io::Error) -> ApiError {
-    ApiError::new(Code::Internal, format!("no thread for a post-copy: {error}"))
+    ApiError::new(
+        Code::Internal,
+        format!("cannot start a thread for post-copy: {error}"),
+    )
 }
 
 impl PageReceivers<'_> {
@@ -218,7 +221,7 @@ impl PageReceivers<'_> {
         if let Err(why) = ended {
             vm.fail_missing(&missing, why);
         } else if let Err(fault) = vm.unregister() {
-            tracing::warn!(%fault, "all pages are there, but memory is still registered for missing pages");
+            tracing::warn!(%fault, "all pages have arrived, but guest memory is still registered with userfaultfd");
         }
     }
 }

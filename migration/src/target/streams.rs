@@ -98,7 +98,12 @@ impl<'a> PageReceivers<'a> {
                 Ok(()) | Err(StreamError::Cancelled) => {}
                 Err(StreamError::Failed(fault)) => self.fail(fault),
             })
-            .map_err(|error| ApiError::new(Code::Internal, format!("no thread for a stream: {error}")))?;
+            .map_err(|error| {
+                ApiError::new(
+                    Code::Internal,
+                    format!("cannot start the thread of a page stream: {error}"),
+                )
+            })?;
         Ok(())
     }
 
@@ -125,7 +130,7 @@ impl<'a> PageReceivers<'a> {
                 (progress, progress_at) = (now, Instant::now());
             } else if is_lost(progress_at.elapsed()) {
                 let message = format!(
-                    "a round has ended, but not on every stream, and none has moved a byte for {} ms",
+                    "a round has not ended on every stream, and no stream has received data for {} ms",
                     progress_at.elapsed().as_millis()
                 );
                 return Err(ApiError::new(Code::LinkLost, message).into());
@@ -227,7 +232,7 @@ impl<'a> PageReceivers<'a> {
             let (frame, bytes) = match stream.receive_without_idle_timeout(&mut buffer) {
                 Ok(received) => received,
                 Err(StreamError::Failed(fault)) if self.protocol().tolerates_broken_stream(index) => {
-                    tracing::info!(index, %fault, "a stream is lost: its missing pages are sent again");
+                    tracing::info!(index, %fault, "a page stream was lost; its missing pages are sent again");
                     self.changed.notify_all();
                     return Ok(());
                 }

@@ -166,7 +166,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
             message,
             IoTimeout::last(FINAL_MESSAGE_TIMEOUT, FINAL_MESSAGE_TIMEOUT),
         ) {
-            tracing::debug!(?error, "the peer could not be told why");
+            tracing::debug!(?error, "cannot send the reason for the failure to the peer");
         }
     }
 
@@ -186,7 +186,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         let (mut rest, mut progress) = (frame, self.last_progress_now());
         while !rest.is_empty() {
             match self.stream.write(rest) {
-                Ok(0) => return Err(ApiError::new(Code::LinkLost, "the peer takes no more bytes").into()),
+                Ok(0) => return Err(ApiError::new(Code::LinkLost, "the peer accepts no more data").into()),
                 Ok(count) => {
                     rest = &rest[count..];
                     progress = self.progress();
@@ -252,7 +252,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.read(rest, 1, inside_frame)?;
         let header = codec::decode_header(&raw, self.received)?;
         if header.kind == Kind::PagesWithoutCrc && !self.has_integrity() {
-            return Err(bad_frame("pages without a checksum came on a stream without TLS").into());
+            return Err(bad_frame("received pages without a checksum on a stream without TLS").into());
         }
         if buffer.len() < header.length {
             buffer.resize(header.length, 0);
@@ -343,7 +343,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         let silent = progress.at.elapsed();
         match timeout.idle {
             Some(idle) if idle.has_expired(silent, || self.stream.unanswered_for()) => {
-                let stalled = format!("{doing}: no byte moved for {} ms", silent.as_millis());
+                let stalled = format!("{doing}: no data was transferred for {} ms", silent.as_millis());
                 Err(ApiError::new(Code::LinkLost, stalled).into())
             }
             _ => Ok(()),

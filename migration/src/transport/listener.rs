@@ -57,7 +57,12 @@ impl Listener {
     /// The address with the port that the kernel chose.
     pub fn addr(&self) -> Result<SocketAddr, ApiError> {
         let addr = self.socket.local_addr();
-        addr.map_err(|error| ApiError::new(Code::Internal, format!("a listener without an address: {error}")))
+        addr.map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot read the address of the migration listener: {error}"),
+            )
+        })
     }
 
     /// Waits for the source. Peers that fail the TLS handshake or `verify` (which gets the peer's certificate chain,
@@ -82,7 +87,12 @@ impl Listener {
                 Ok(true)
             },
         )?;
-        source.ok_or_else(|| ApiError::new(Code::Internal, "a listener took nobody"))
+        source.ok_or_else(|| {
+            ApiError::new(
+                Code::Internal,
+                "the migration listener ended without accepting a connection",
+            )
+        })
     }
 
     /// Waits for the negotiated page streams, each of which presents the token and its number; returns them in that
@@ -111,7 +121,9 @@ impl Listener {
                 let slot = streams
                     .get_mut(index)
                     .filter(|slot| slot.is_none())
-                    .ok_or_else(|| ApiError::new(Code::Denied, format!("stream {index} is there already")))?;
+                    .ok_or_else(|| {
+                        ApiError::new(Code::Denied, format!("stream {index} is already connected"))
+                    })?;
                 *slot = Some(stream);
                 Ok(streams.iter().all(Option::is_some))
             },
@@ -120,7 +132,10 @@ impl Listener {
         accepted.map_err(|fault| match fault.code {
             Code::LinkLost => ApiError::new(
                 Code::LinkLost,
-                format!("{came} of {} streams came: {}", auth.streams, fault.message),
+                format!(
+                    "only {came} of {} streams connected: {}",
+                    auth.streams, fault.message
+                ),
             ),
             _ => fault,
         })?;
@@ -141,8 +156,10 @@ impl Listener {
         let last = Mutex::new(None);
         let log_refusal = |from: SocketAddr, fault: &ApiError| {
             tracing::warn!(%from, %fault, "refused a connection for a migration");
-            *last.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(format!("{from} was turned away: {}", fault.message));
+            *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(format!(
+                "the connection from {from} was refused: {}",
+                fault.message
+            ));
         };
         let authenticate = |tcp, from, evicted: &AtomicBool| {
             let is_finished = || finished.load(Ordering::Acquire) || control.is_cancelled();
@@ -152,7 +169,9 @@ impl Listener {
                 Err(_) if is_finished() => {}
                 Err(_) if evicted.load(Ordering::Acquire) => {
                     let took = began.elapsed().as_millis();
-                    let message = format!("not done shaking hands in {took} ms, and others wait");
+                    let message = format!(
+                        "the handshake did not finish within {took} ms while other connections were waiting"
+                    );
                     log_refusal(from, &ApiError::new(Code::LinkLost, message));
                 }
                 Err(fault) => log_refusal(from, fault),
@@ -212,7 +231,10 @@ impl Listener {
                 }
             }
             if timeout.is_some_and(|timeout| last.elapsed() >= timeout) {
-                let message = format!("nobody has called for {} ms", last.elapsed().as_millis());
+                let message = format!(
+                    "no connection was accepted for {} ms; check the network and the firewalls between the hosts",
+                    last.elapsed().as_millis()
+                );
                 return Err(ApiError::new(Code::LinkLost, message));
             }
             if handshakes.len() == HANDSHAKES_MAX {
@@ -241,7 +263,9 @@ impl Listener {
                     evict,
                     authenticated,
                 }),
-                Err(error) => tracing::warn!(%from, %error, "no thread for a migration's connection"),
+                Err(error) => {
+                    tracing::warn!(%from, %error, "cannot start a thread for a migration's connection")
+                }
             }
         }
         Err(ApiError::new(
@@ -264,7 +288,7 @@ impl Listener {
             Ok(handshake) => Ok(Some(handshake)),
             // A peer that disconnects before it is accepted is no error of the listener.
             Err(error) if is_timeout(&error) || error.kind() == io::ErrorKind::ConnectionAborted => Ok(None),
-            Err(error) => Err(failure("cannot accept the source", &error)),
+            Err(error) => Err(failure("cannot accept the source's connection", &error)),
         }
     }
 }
@@ -328,14 +352,14 @@ fn authenticate_stream(
         }
         Err(StreamError::Failed(fault)) => return Err(fault),
         Err(StreamError::Cancelled) => {
-            return Err(ApiError::new(Code::Cancelled, "a stream showed no token"));
+            return Err(ApiError::new(Code::Cancelled, "a stream sent no token"));
         }
     };
     if !auth.accepts(&join) {
         return Err(ApiError::new(
             Code::Denied,
             format!(
-                "stream {} showed a token that is not this migration's, or was not agreed on",
+                "stream {} was not negotiated, or its token is not this migration's",
                 join.stream
             ),
         ));

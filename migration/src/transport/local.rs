@@ -56,7 +56,7 @@ fn peer_error(doing: &str, path: &Path, error: impl std::fmt::Display) -> ApiErr
 /// Calls `with` with a path for `path` that fits a socket's address: one too long is reached through its folder's descriptor.
 fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "no path of a socket"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid socket path"));
     };
     if path.as_os_str().len() <= PATH_MAX {
         return with(path);
@@ -80,11 +80,11 @@ fn check_user(stream: &UnixStream, expected_user: u32) -> Result<(), ApiError> {
     match getsockopt(stream, PeerCredentials) {
         Ok(peer) if peer.uid() == expected_user => Ok(()),
         Ok(peer) => denied(format!(
-            "the other end of the upgrade's socket is of user {}, only {expected_user} is served",
+            "the peer on the upgrade's socket runs as user {}, expected user {expected_user}",
             peer.uid()
         )),
         Err(error) => denied(format!(
-            "the other end of the upgrade's socket has no credentials: {error}"
+            "cannot read the peer's credentials on the upgrade's socket: {error}"
         )),
     }
 }
@@ -126,7 +126,7 @@ pub fn pass_memory(
         Ok(bytes) => Err(peer_error(
             "offer memory to",
             path,
-            format!("{bytes} bytes went out"),
+            format!("only {bytes} bytes were sent"),
         )),
         Err(error) => Err(peer_error("offer memory to", path, error)),
     }
@@ -172,7 +172,7 @@ impl LocalListener {
             if control.is_cancelled() {
                 return Err(ApiError::new(
                     Code::Cancelled,
-                    "the target's VMM was asked to end",
+                    "the target's VMM was asked to exit",
                 ));
             }
             wait(self.socket.as_fd(), POLL_INTERVAL)?;
@@ -183,7 +183,12 @@ impl LocalListener {
                     Err(fault) => tracing::warn!(%fault, "refused a connection on the upgrade's socket"),
                 },
                 Err(error) if super::is_timeout(&error) => {}
-                Err(error) => return Err(failure("cannot take a caller on the upgrade's socket", &error)),
+                Err(error) => {
+                    return Err(failure(
+                        "cannot accept a connection on the upgrade's socket",
+                        &error,
+                    ));
+                }
             }
         }
     }
@@ -211,25 +216,33 @@ fn receive_memory(stream: &UnixStream, user: u32, control: &Control) -> Result<O
     let until = Instant::now() + MEMORY_TIMEOUT;
     while !wait(stream.as_fd(), POLL_INTERVAL)? {
         if control.is_cancelled() || Instant::now() >= until {
-            return Err(ApiError::new(Code::LinkLost, "it offered nothing in time"));
+            return Err(ApiError::new(
+                Code::LinkLost,
+                "the peer did not offer guest memory in time",
+            ));
         }
     }
     let mut bytes = [0; MEMORY_MESSAGE.len()];
-    let (count, mut descriptors) = receive_descriptors::<DESCRIPTORS_MAX>(stream, &mut bytes)
-        .map_err(|error| ApiError::new(Code::LinkLost, format!("its offer cannot be read: {error}")))?;
+    let (count, mut descriptors) =
+        receive_descriptors::<DESCRIPTORS_MAX>(stream, &mut bytes).map_err(|error| {
+            ApiError::new(
+                Code::LinkLost,
+                format!("cannot read the peer's offer of guest memory: {error}"),
+            )
+        })?;
     if count != bytes.len() || bytes != MEMORY_MESSAGE || descriptors.len() != 1 {
         let message = format!(
-            "it offered {} descriptors with {count} bytes that are no offer; one, of guest memory, is due",
+            "the peer sent {} descriptors and {count} bytes, expected an offer with one descriptor of guest memory",
             descriptors.len()
         );
         return Err(ApiError::new(Code::BadFrame, message));
     }
     stream
         .set_nonblocking(false)
-        .map_err(|error| failure("cannot set a socket", &error))?;
+        .map_err(|error| failure("cannot configure the socket", &error))?;
     descriptors
         .pop()
-        .ok_or_else(|| ApiError::new(Code::Internal, "a descriptor was counted that is not there"))
+        .ok_or_else(|| ApiError::new(Code::Internal, "the descriptor of guest memory is missing"))
 }
 
 /// One message with its descriptors, at most `MOST`, all of which are owned from here on. Does not wait for it.

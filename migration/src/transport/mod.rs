@@ -152,7 +152,7 @@ fn failure(context: &str, error: &io::Error) -> ApiError {
     };
     // rustls adds a link to its manual to this error.
     let what = match error.kind() {
-        io::ErrorKind::UnexpectedEof => "the peer hung up without a word".to_owned(),
+        io::ErrorKind::UnexpectedEof => "the peer closed the connection unexpectedly".to_owned(),
         _ => error.to_string(),
     };
     ApiError::new(code, format!("{context}: {what}{advice}"))

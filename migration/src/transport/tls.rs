@@ -226,7 +226,11 @@ fn encrypt(
 ) -> Result<HostStream, ApiError> {
     let context = context(addr);
     let name = ServerName::try_from(server_name.to_owned()).map_err(|_| {
-        ApiError::new(Code::InvalidArgument, format!("{server_name:?} is no DNS name")).field("target_host")
+        ApiError::new(
+            Code::InvalidArgument,
+            format!("{server_name:?} is not a valid DNS name"),
+        )
+        .field("target_host")
     })?;
     let conn = ClientConnection::new(tls, name).map_err(|error| unusable(&error))?;
     let mut stream = Box::new(StreamOwned::new(conn, sock));
@@ -307,7 +311,7 @@ pub(super) fn accept_tls(
         let should_retry = result.as_ref().map_or_else(is_timeout, |()| true);
         match result {
             Err(error) if !should_retry => return Err(failure(context, &error)),
-            _ if is_cancelled() => return Err(ApiError::new(Code::Cancelled, "the handshake was given up")),
+            _ if is_cancelled() => return Err(ApiError::new(Code::Cancelled, "the handshake was abandoned")),
             _ => {}
         }
     }
@@ -317,7 +321,7 @@ pub(super) fn accept_tls(
 /// The target's end of a connection without TLS.
 pub(super) fn accept_plain(tcp: TcpStream) -> Result<HostStream, ApiError> {
     let sock = Socket::new(tcp, READ_BUFFER_PLAIN);
-    let sock = sock.map_err(|error| failure("a connection cannot be used", &error))?;
+    let sock = sock.map_err(|error| failure("cannot configure the connection", &error))?;
     Ok(HostStream::Plain(sock))
 }
 

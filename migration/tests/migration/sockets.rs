@@ -169,7 +169,10 @@ fn after_a_failed_attempt_the_guest_runs_on_and_a_second_target_gets_everything(
         (fault.code, received.unwrap_err().code),
         (Code::BadState, Code::BadState)
     );
-    assert!(fault.message.contains("the target says: Write fails"), "{fault}");
+    assert!(
+        fault.message.contains("the target reports: Write fails"),
+        "{fault}"
+    );
     assert!(!guest.vm.lock().paused && guest.vm.lock().dirty.is_none());
 
     let target_vm = FakeVm::new(PAGES);

@@ -348,7 +348,10 @@ fn the_error_of_a_target_that_cannot_write_is_received_although_its_streams_clos
         (fault.code, received.unwrap_err().code),
         (Code::BadState, Code::BadState)
     );
-    assert!(fault.message.contains("the target says: Write fails"), "{fault}");
+    assert!(
+        fault.message.contains("the target reports: Write fails"),
+        "{fault}"
+    );
 }
 
 #[test]

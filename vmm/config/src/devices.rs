@@ -137,13 +137,14 @@ impl NicConfig {
         let named = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'%' | b'"');
         if !(1..=TAP_BYTES_MAX).contains(&self.tap.len()) || !self.tap.bytes().all(named) {
             let message = format!(
-                "the tap {:?} of a NIC, must be the name of an interface: 1..={TAP_BYTES_MAX} printable ASCII characters",
+                "invalid tap {:?} of a NIC, must be an interface name of 1..={TAP_BYTES_MAX} printable \
+                 ASCII characters",
                 self.tap
             );
             return Err(invalid("nics", message));
         }
         if self.mtu < MTU_MIN {
-            let message = format!("the MTU {} of a NIC, must be {MTU_MIN}..=65535", self.mtu);
+            let message = format!("invalid MTU {} of a NIC, must be {MTU_MIN}..=65535", self.mtu);
             return Err(invalid("nics", message));
         }
         Ok(mac)
@@ -155,7 +156,7 @@ impl NicConfig {
             .filter(|mac| mac[0] & 1 == 0 && *mac != Mac::default())
             .ok_or_else(|| {
                 let message = format!(
-                    "the address {:?} of a NIC, must be six bytes in hexadecimal between colons, not of a group: 52:54:00:12:34:56",
+                    "invalid MAC address {:?} of a NIC, must be a unicast address such as 52:54:00:12:34:56",
                     self.mac
                 );
                 invalid("nics", message)
@@ -220,7 +221,8 @@ impl DiskConfig {
         let printable = self.serial.bytes().all(|byte| byte.is_ascii_graphic());
         if self.serial.len() > SERIAL_BYTES_MAX || !printable {
             let message = format!(
-                "the serial number {:?} of a disk, must be at most {SERIAL_BYTES_MAX} printable ASCII characters without blanks",
+                "invalid serial number {:?} of a disk, must be at most {SERIAL_BYTES_MAX} printable ASCII \
+                 characters without spaces",
                 self.serial
             );
             return Err(invalid("disks", message));
@@ -234,7 +236,8 @@ impl DiskConfig {
         };
         if !fits {
             let message = format!(
-                "disk {} has the size {:?} and the fence {:?}; the fence of an export must have no path, and a size_bytes beside it, that of a file a path, and no size_bytes",
+                "disk {} has size_bytes {:?} and fence {:?}; a fenced export needs size_bytes and no \
+                 fence path, a file needs a path in its fence and no size_bytes",
                 self.path.display(),
                 self.size_bytes,
                 self.fence
@@ -243,7 +246,7 @@ impl DiskConfig {
         }
         if self.fence.is_some() && self.read_only {
             let message = format!(
-                "disk {} is read-only and has a fence, must have none: nobody is kept off by who only reads",
+                "disk {} is read-only and has a fence; only writable disks can have one",
                 self.path.display()
             );
             return Err(invalid("disks", message));

@@ -295,7 +295,10 @@ impl Config {
 
     fn check_nics(&self) -> Result<(), ApiError> {
         if self.nics.len() > NICS_MAX {
-            let message = format!("{} NICs are too many, at most {NICS_MAX} are", self.nics.len());
+            let message = format!(
+                "{} NICs are too many, at most {NICS_MAX} are allowed",
+                self.nics.len()
+            );
             return Err(invalid("nics", message));
         }
         for (index, nic) in self.nics.iter().enumerate() {
@@ -304,7 +307,7 @@ impl Config {
             if before.iter().any(|other| other.tap == nic.tap)
                 || before.iter().any(|other| other.address() == Ok(mac))
             {
-                let message = format!("tap {} or address {} is of two NICs", nic.tap, nic.mac);
+                let message = format!("tap {} or address {} is used by two NICs", nic.tap, nic.mac);
                 return Err(invalid("nics", message));
             }
         }
@@ -313,7 +316,10 @@ impl Config {
 
     fn check_disks(&self) -> Result<(), ApiError> {
         if self.disks.len() > DISKS_MAX {
-            let message = format!("{} disks are too many, at most {DISKS_MAX} are", self.disks.len());
+            let message = format!(
+                "{} disks are too many, at most {DISKS_MAX} are allowed",
+                self.disks.len()
+            );
             return Err(invalid("disks", message));
         }
         for disk in self.disks.iter().filter(|disk| disk.mirror_path.is_some()) {
@@ -343,11 +349,11 @@ impl Config {
         for (field, slot) in disks.chain(nics).chain(balloon).chain(plain) {
             let Some(slot) = slot else { continue };
             if !(1..=slots::LAST).contains(&slot) {
-                let message = format!("slot {slot}, must be 1..={}", slots::LAST);
+                let message = format!("invalid slot {slot}, must be 1..={}", slots::LAST);
                 return Err(invalid(field, message));
             }
             if !used.insert(slot) {
-                return Err(invalid(field, format!("slot {slot} is told to two devices")));
+                return Err(invalid(field, format!("slot {slot} is assigned to two devices")));
             }
         }
         Ok(())
@@ -381,8 +387,8 @@ impl Config {
             ));
         }
         if self.kernel.is_none() && self.initrd.is_some() {
-            let message =
-                "initrd is told without a kernel, must be null: it is of the disk that is booted from";
+            let message = "initrd is set without a kernel, must be null: a VM that boots from its disk uses the \
+                 initrd on that disk";
             return Err(invalid("initrd", message.to_owned()));
         }
         if self.kernel.is_some() && self.firmware.is_some() {

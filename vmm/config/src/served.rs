@@ -93,7 +93,7 @@ impl FromStr for DiskName {
                 writable: matches!(mode, "rw" | "ro").then_some(mode == "rw")?,
             })
         };
-        parse().ok_or_else(|| format!("is {text:?}; want POOL/VOLUME/CONTENT.rw or .ro"))
+        parse().ok_or_else(|| format!("is {text:?}, expected POOL/VOLUME/CONTENT.rw or .ro"))
     }
 }
 
@@ -192,7 +192,7 @@ impl FromStr for Endpoint {
             return text.parse().map(Self::Remote);
         };
         let (end, _) = (path.rmatch_indices('/').nth(2))
-            .ok_or_else(|| format!("is {text:?}; want {SCHEME}FOLDER/POOL/VOLUME/CONTENT.rw or .ro"))?;
+            .ok_or_else(|| format!("is {text:?}, expected {SCHEME}FOLDER/POOL/VOLUME/CONTENT.rw or .ro"))?;
         Ok(Self::Served(ServedDisk {
             folder: path[..end].into(),
             name: path[end + 1..].parse()?,
@@ -224,7 +224,10 @@ mod tests {
             "agent:/a/p/v/x.rw",
             "agent:/a/p/v/7.wo",
         ] {
-            assert!(path.parse::<Endpoint>().unwrap_err().contains("want"), "{path}");
+            assert!(
+                path.parse::<Endpoint>().unwrap_err().contains("expected"),
+                "{path}"
+            );
         }
     }
 }

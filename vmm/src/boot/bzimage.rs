@@ -56,14 +56,14 @@ pub fn parse(file: &[u8]) -> Result<BzImage<'_>, ApiError> {
     let version = u16_at(0x206);
     if version < VERSION_MIN {
         let message = format!(
-            "boot protocol {}.{}; want 2.12 or newer",
+            "boot protocol {}.{}, expected 2.12 or newer",
             version >> 8,
             version & 0xff
         );
-        return Err(invalid(format!("the bzImage speaks {message}")));
+        return Err(invalid(format!("the bzImage uses {message}")));
     }
     if file[0x211] & LOADED_HIGH == 0 || u16_at(0x236) & KERNEL_64 == 0 {
-        return Err(invalid("the bzImage has no 64-bit entry; want a 64-bit kernel"));
+        return Err(invalid("the bzImage has no 64-bit entry; use a 64-bit kernel"));
     }
     let setup_sectors = if file[HEADER_AT] == 0 {
         4
@@ -83,7 +83,7 @@ pub fn parse(file: &[u8]) -> Result<BzImage<'_>, ApiError> {
     let promised = u64::from(u32_at(0x1f4)) * 16;
     if (kernel.len() as u64) + 16 < promised {
         let message = format!(
-            "promises a kernel of {promised} bytes but has {}: truncated?",
+            "declares a kernel of {promised} bytes but has {}: truncated?",
             kernel.len()
         );
         return Err(invalid(format!("the bzImage {message}")));

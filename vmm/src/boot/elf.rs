@@ -84,7 +84,7 @@ pub fn parse(file: &[u8]) -> Result<Elf<'_>, ApiError> {
     reader.bytes(0, HEADER_BYTES as u64)?;
     if file[4] != CLASS_64 || file[5] != LITTLE_ENDIAN || reader.u16(18)? != MACHINE_X86_64 {
         return Err(invalid(
-            "the ELF file is not for 64-bit x86; want class 64, little-endian, machine x86-64",
+            "the ELF file is not for 64-bit x86, expected class 64, little-endian, machine x86-64",
         ));
     }
     if !matches!(reader.u16(16)?, TYPE_EXEC | TYPE_DYN) {
@@ -94,8 +94,9 @@ pub fn parse(file: &[u8]) -> Result<Elf<'_>, ApiError> {
     }
     let (phoff, phentsize, phnum) = (reader.u64(32)?, reader.u16(54)?, reader.u16(56)?);
     if u64::from(phentsize) != PHDR_BYTES || phnum == 0 || phnum > PHDRS_MAX {
-        let message =
-            format!("{phnum} program headers of {phentsize} bytes; want 1..={PHDRS_MAX} of {PHDR_BYTES}");
+        let message = format!(
+            "{phnum} program headers of {phentsize} bytes, expected 1..={PHDRS_MAX} of {PHDR_BYTES} bytes"
+        );
         return Err(invalid(format!("the ELF file has {message}")));
     }
     let mut elf = Elf {
@@ -106,7 +107,7 @@ pub fn parse(file: &[u8]) -> Result<Elf<'_>, ApiError> {
     for index in 0..u64::from(phnum) {
         let header = phoff
             .checked_add(index * PHDR_BYTES)
-            .ok_or_else(|| invalid("the ELF file's program headers lie beyond any file"))?;
+            .ok_or_else(|| invalid("the offset of the ELF file's program headers overflows"))?;
         reader.bytes(header, PHDR_BYTES)?;
         let (offset, filesz) = (reader.u64(header + 8)?, reader.u64(header + 32)?);
         match reader.u32(header)? {
@@ -131,7 +132,7 @@ fn segment<'a>(reader: &Reader<'a>, header: u64) -> Result<Option<Segment<'a>>, 
     }
     let end = gpa.checked_add(memsz).ok_or_else(|| {
         invalid(format!(
-            "the ELF file has a segment at {gpa:#x} that ends beyond any memory"
+            "the ELF file has a segment at {gpa:#x} whose end address overflows"
         ))
     })?;
     Ok(Some(Segment {
@@ -298,7 +299,7 @@ pub(crate) mod tests {
         let good = build(0x20_0000, &[0xf4; 100], false);
         let cases: [(usize, u64, &str); 5] = [
             (64 + 32, u64::MAX, "in the file but"),
-            (64 + 24, u64::MAX - 8, "beyond any memory"),
+            (64 + 24, u64::MAX - 8, "end address overflows"),
             (64 + 8, u64::MAX - 8, "truncated"),
             (24, 0x1000, "in none of its segments"),
             (32, u64::MAX - 3, "truncated"),

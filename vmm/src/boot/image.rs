@@ -25,7 +25,7 @@ pub fn parse(file: &[u8]) -> Result<Kernel<'_>, ApiError> {
         return bzimage::parse(file).map(Kernel::BzImage);
     }
     Err(invalid(format!(
-        "the image's {} bytes are neither an ELF file nor a Linux bzImage; want one of those for x86-64",
+        "the image's {} bytes are neither an ELF file nor a Linux bzImage; use one of those for x86-64",
         file.len()
     )))
 }
@@ -51,7 +51,8 @@ impl<'a> Kernel<'a> {
         for part in &parts {
             if part.gpa < HIGH_START || part.end > low_end {
                 return Err(invalid(format!(
-                    "the kernel wants {:#x}..{:#x}, the guest offers it {HIGH_START:#x}..{low_end:#x}",
+                    "the kernel needs the memory {:#x}..{:#x}, but the guest has only \
+                     {HIGH_START:#x}..{low_end:#x} for it",
                     part.gpa, part.end
                 )));
             }

@@ -208,10 +208,11 @@ fn read_disk(config: &Config, device_specs: &DeviceSpecs) -> Result<Bootable, Ap
     let name = first.path().display().to_string();
     let found = disk::find(first, &name)?;
     let cmdline = disk::cmdline(&found.cmdline, &config.cmdline);
-    tracing::info!(disk = name, kernel = found.name, cmdline, "boots from its disk");
+    tracing::info!(disk = name, kernel = found.name, cmdline, "booting from the disk");
     if cmdline.len() > CMDLINE_BYTES_MAX || cmdline.contains('\0') {
         let message = format!(
-            "the command line that disk {name} is configured to boot with has {} bytes with the VM's own, must have at most {CMDLINE_BYTES_MAX}, none of them 0",
+            "the kernel command line of disk {name} and the VM has {} bytes in total, must have at most \
+             {CMDLINE_BYTES_MAX} and no zero byte",
             cmdline.len()
         );
         return Err(ApiError::new(Code::KernelInvalid, message).field("cmdline"));
@@ -324,8 +325,10 @@ fn place_initrd(bytes: &[u8], kernel_end: u64, end_max: u64) -> Result<Placed<'_
         .filter(|&gpa| gpa >= kernel_end);
     gpa.map(|gpa| Placed { gpa, bytes }).ok_or_else(|| {
         let room = end_max.saturating_sub(kernel_end);
-        let message =
-            format!("the initial RAM disk has {len} bytes, the guest has {room} left beside its kernel");
+        let message = format!(
+            "the initial RAM disk has {len} bytes, but only {room} bytes are free beside the kernel; give \
+             the VM more memory"
+        );
         ApiError::new(Code::KernelInvalid, message).field("initrd")
     })
 }

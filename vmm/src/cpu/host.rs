@@ -34,7 +34,12 @@ pub struct GuestCpu {
 impl HostCpu {
     /// Queries KVM.
     pub fn query(kvm: &Kvm) -> Result<Self, ApiError> {
-        let unusable = |error| ApiError::new(Code::KvmUnusable, format!("KVM names no CPUID: {error}"));
+        let unusable = |error| {
+            ApiError::new(
+                Code::KvmUnusable,
+                format!("cannot read the supported CPUID from KVM: {error}"),
+            )
+        };
         let cpuid = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(unusable)?;
         let cpuid = cpuid.as_slice().to_vec();
         let arch_capabilities = if kvm.check_extension(Cap::GetMsrFeatures)

@@ -215,8 +215,9 @@ pub fn restore_clock(vm: &VmFd, caps: &Caps, saved: &SavedClock, away: Away) -> 
     if let Elapsed::Clamped(ns) = elapsed {
         let says_ms = (i128::from(now_ns) - i128::from(saved.realtime_ns)) / 1_000_000;
         warn!(
-            "this host's clock and that of the host where the guest was saved differ: it was away for {says_ms} ms by them, and for {} ms as measured here. \
-             Synchronize the hosts' clocks",
+            "the clocks of this host and of the host that saved the guest differ: by these clocks the \
+             guest was paused for {says_ms} ms, but {} ms were measured here. Synchronize the hosts' \
+             clocks",
             ns / 1_000_000
         );
     }
@@ -302,8 +303,8 @@ fn check_tsc_rate(saved_khz: u32, host_khz: u32, can_scale: bool) -> Result<(), 
         return Ok(());
     }
     Err(bad(format!(
-        "the guest's TSC runs at {saved_khz} kHz, this host's at {host_khz} kHz, and its KVM cannot scale it: \
-         a host with a TSC of {saved_khz} kHz, or with TSC scaling, could take it"
+        "the guest's TSC runs at {saved_khz} kHz, this host's at {host_khz} kHz, and its KVM cannot scale \
+         it: use a host with a TSC of {saved_khz} kHz, or with TSC scaling"
     )))
 }
 
@@ -363,7 +364,8 @@ pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> R
             .any(|msr| msr.index == MSR_U_CET && msr.data & SH_STK_EN != 0);
         if shadows && vcpu.sregs.ss.dpl == USER {
             return Err(bad(
-                "a process of the guest runs on a shadow stack, whose pointer is not saved: try again, or stop and start the VM, which hides them"
+                "a guest process uses a shadow stack, whose pointer cannot be saved: try again, or stop \
+                 and start the VM to hide shadow stacks from the guest"
                     .to_owned(),
             ));
         }

@@ -88,11 +88,13 @@ impl Registers {
     ) -> Result<Self, String> {
         let known = |what: &str, value: u32, bits: u16| match value & !u32::from(bits) {
             0 => Ok(value as u16),
-            _ => Err(format!("acpi {what} is {value:#x}, of which {bits:#x} exist")),
+            _ => Err(format!(
+                "acpi {what} is {value:#x}, but only the bits {bits:#x} are valid"
+            )),
         };
         if (filled | leaving) & !SLOT_BITS != 0 || asked & !leaving != 0 {
             return Err(format!(
-                "acpi slots {filled:#x}, {asked:#x}, {leaving:#x} are none that can be"
+                "acpi slot masks are inconsistent: filled {filled:#x}, requested {asked:#x}, leaving {leaving:#x}"
             ));
         }
         Ok(Self {

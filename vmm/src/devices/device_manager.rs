@@ -313,7 +313,9 @@ impl DeviceManager {
         let mut free = (1..SLOTS).filter(|slot| !reserved.contains(slot));
         for (slot, spec) in device_specs {
             let slot = slot.or_else(|| free.next());
-            let slot = slot.ok_or_else(|| ApiError::new(Code::InvalidArgument, "more devices than slots"))?;
+            let slot = slot.ok_or_else(|| {
+                ApiError::new(Code::InvalidArgument, "the VM has more devices than PCI slots")
+            })?;
             let has_variables = matches!(spec, DeviceSpec::Variables(_));
             self.plug(slot, PreparedDevice::new(spec, &self.console)?)?;
             if has_variables {
@@ -426,11 +428,11 @@ impl DeviceManager {
     pub fn connect(&self, port: u32) -> Result<Connection, ApiError> {
         let table = lock(&self.table);
         let Some((vsock, device)) = Self::vsock(&table) else {
-            let message = "the VM has no vsock device: it is given one when it is created";
+            let message = "the VM has no vsock device; it can be added only when a VM is created";
             return Err(ApiError::new(Code::DeviceMissing, message));
         };
         if !device.has_driver() {
-            let message = "the guest has no driver for its vsock device, or not yet";
+            let message = "the guest has not loaded a driver for its vsock device";
             return Err(ApiError::new(Code::NoDriver, message));
         }
         vsock.connect(port)
@@ -447,13 +449,13 @@ impl DeviceManager {
     pub fn set_balloon(&self, target: Target) -> Result<(), ApiError> {
         let table = lock(&self.table);
         let Some((balloon, device)) = Self::balloon(&table) else {
-            let message = "the VM has no balloon: its guest cannot be asked for memory";
+            let message = "the VM has no balloon, so its guest cannot return memory";
             return Err(ApiError::new(Code::VmState, message));
         };
         let before = balloon.level().target;
         if !balloon.set_target(target) {
             let message = format!(
-                "the call is of revision {}, {} was taken: it comes too late",
+                "the request is outdated: it has revision {}, but revision {} was already applied",
                 target.revision, before.revision
             );
             return Err(ApiError::new(Code::DeviceBusy, message).field("revision"));
@@ -471,8 +473,12 @@ impl DeviceManager {
             let message = format!("slot {slot} is not free; slots are 1..={}", SLOTS - 1);
             return Err(ApiError::new(Code::DeviceBusy, message).field("slot"));
         }
-        let start_failed =
-            |error: std::io::Error| ApiError::new(Code::VmmStartFailed, format!("a device's bell: {error}"));
+        let start_failed = |error: std::io::Error| {
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot create a device's notification event: {error}"),
+            )
+        };
         if let Kind::Disk(disk) = &prepared.kind {
             disk.set_changed_event(self.changed_event.try_clone().map_err(start_failed)?);
             disk.set_lost_handler(self.on_lost.clone());
@@ -584,7 +590,7 @@ impl DeviceManager {
         }
         match announce::start(nics, self.gate.clone(), announce::TIMES) {
             Ok(thread) => self.announcers().push(thread),
-            Err(fault) => warn!(%fault, "the VM's NICs are not announced"),
+            Err(fault) => warn!(%fault, "cannot announce the VM's NICs on the network"),
         }
     }
 
@@ -609,7 +615,7 @@ impl DeviceManager {
             let plugged = table.get(slot).and_then(|at| at.plugged.as_ref());
             let plugged = plugged.ok_or_else(|| {
                 format!(
-                    "pci slot {slot}: the saved VM has {:?} there, this one has nothing",
+                    "pci slot {slot}: the saved VM has {:?} there, but this VM has no device",
                     saved.device
                 )
             })?;

@@ -117,7 +117,10 @@ impl IrqRouter {
         doorbells: Vec<EventFd>,
     ) -> Result<KvmEventFds, ApiError> {
         let failed = |error: std::io::Error| {
-            ApiError::new(Code::VmmStartFailed, format!("a device's interrupt: {error}"))
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot create a device's interrupt event: {error}"),
+            )
         };
         let mut event_fds = KvmEventFds {
             router: self.clone(),
@@ -174,7 +177,7 @@ impl IrqRouter {
             });
         if let Err(error) = routed {
             // Only the guest's choice of a message can cause this; it gets no interrupt then.
-            log_guest_error(|| format!("KVM does not route a device's interrupt to {to:?}: {error}"));
+            log_guest_error(|| format!("KVM cannot route a device's interrupt to {to:?}: {error}"));
         }
     }
 }
@@ -205,7 +208,7 @@ impl KvmEventFds {
                 self.router.vm.unregister_ioevent(doorbell, &at, NoDatamatch)
             };
             if let Err(error) = result {
-                debug!(%error, registered, queue, "KVM registers no doorbell; its writes cause exits");
+                debug!(%error, registered, queue, "KVM cannot register an ioeventfd; the device is slower");
             }
         }
     }
@@ -244,7 +247,7 @@ impl Drop for KvmEventFds {
         self.set_doorbell_address(None);
         for (line, event) in &self.lines {
             if let Err(error) = self.router.vm.unregister_irqfd(event, gsi_of(*line)) {
-                debug!(%error, line, "KVM does not release an interrupt line");
+                debug!(%error, line, "KVM cannot release an interrupt line");
             }
             self.router.routes()[*line] = Route::Free;
         }

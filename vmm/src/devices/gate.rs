@@ -182,7 +182,7 @@ impl IoGate {
     pub fn add_acquired(&self, resource: Arc<dyn LeasedResource>) -> Result<(), ApiError> {
         let state = self.state();
         if !state.acquired || !state.open {
-            return Err(ApiError::new(Code::VmState, "the VM does not run"));
+            return Err(ApiError::new(Code::VmState, "the VM is not running"));
         }
         self.resources().push(resource);
         Ok(())
@@ -312,7 +312,7 @@ impl IoGate {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let message = format!(
-                    "{} requests of devices are under way {} ms after the pause",
+                    "{} device requests are still in progress {} ms after the pause",
                     state.in_progress,
                     bound.as_millis()
                 );
@@ -322,7 +322,7 @@ impl IoGate {
             state = waited.expect("no holder of the devices' gate panics").0;
         }
         if state.open {
-            return Err(ApiError::new(Code::Cancelled, "the VM runs again"));
+            return Err(ApiError::new(Code::Cancelled, "the VM was resumed"));
         }
         if sync {
             // Also for a VM that was paused before, whose locks are released already. Without the state's lock: an
@@ -336,7 +336,7 @@ impl IoGate {
             .iter()
             .try_for_each(|resource| resource.check_synced())?;
         if state.open {
-            return Err(ApiError::new(Code::Cancelled, "the VM runs again"));
+            return Err(ApiError::new(Code::Cancelled, "the VM was resumed"));
         }
         state.handing_over = false;
         self.release_if_idle(&mut state);
@@ -356,7 +356,7 @@ impl IoGate {
                 .try_for_each(|resource| resource.check_synced());
         }
         let message = format!(
-            "{} requests of devices are under way {} ms after the pause",
+            "{} device requests are still in progress {} ms after the pause",
             state.in_progress,
             bound.as_millis()
         );

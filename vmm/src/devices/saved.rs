@@ -154,7 +154,7 @@ impl SavedRegisters {
     pub fn put_into(&self, transport: &mut Transport) -> Result<(), String> {
         if self.offered & !transport.offered != 0 || self.queues.len() != transport.queues.len() {
             return Err(format!(
-                "features {:#x} and {} queues; this device has {:#x} and {}",
+                "the saved device has features {:#x} and {} queues; this device has {:#x} and {}",
                 self.offered,
                 self.queues.len(),
                 transport.offered,
@@ -261,7 +261,7 @@ pub fn decode_board(
     let pci = pci.or(idle_bus).map(decode).transpose()?;
     let holds = |slot: usize| pci.as_ref().is_some_and(|pci| pci.devices.contains_key(&slot));
     if let Some(slot) = slots_of(filled | leaving).find(|&slot| !holds(slot)) {
-        return Err(format!("acpi tells of slot {slot}, which is empty"));
+        return Err(format!("acpi refers to slot {slot}, which is empty"));
     }
     Ok((pci, registers))
 }
@@ -333,7 +333,7 @@ pub fn decode(save: PciSave) -> Result<SavedPci, String> {
         slots.is_sorted_by(|one, next| one < next) && slots.iter().all(|slot| (1..SLOTS).contains(slot));
     if !rise || slots.len() != save.devices.len() {
         return Err(format!(
-            "pci has {} devices in slots {:?}; a slot each, rising, within 1..={}, is due",
+            "pci has {} devices in slots {:?}, expected one slot for each, in ascending order within 1..={}",
             save.devices.len(),
             save.slots,
             SLOTS - 1
@@ -365,30 +365,38 @@ fn decode_device(save: VirtioSave) -> Result<SavedVirtio, String> {
         || save.queues.len() > QUEUES_MAX
     {
         return Err(format!(
-            "{} bytes of configuration, {table} and {pending} of MSI-X, {} queues; {CONFIG_BYTES} are due, then at most {}, {} and {QUEUES_MAX}",
+            "the saved device has {} bytes of configuration, {table} bytes of MSI-X table, {pending} \
+             bytes of pending bits and {} queues; expected {CONFIG_BYTES}, and at most {}, {} and \
+             {QUEUES_MAX}",
             save.config.len(),
             save.queues.len(),
             VECTORS_MAX * ENTRY_BYTES,
             VECTORS_MAX / 8
         ));
     }
-    let device = match save.device.ok_or("of no known kind")? {
+    let device = match save.device.ok_or("the saved device is of an unknown kind")? {
         Device::Rng(VirtioRngSave {}) => SavedDevice::Rng,
         Device::Blk(blk) if blk.serial.len() > SERIAL_BYTES_MAX => {
-            return Err(format!("a serial number of {} bytes", blk.serial.len()));
+            return Err(format!(
+                "the saved serial number of {} bytes is too long",
+                blk.serial.len()
+            ));
         }
         Device::Blk(blk) => SavedDevice::Blk(blk),
         Device::Net(net) => SavedDevice::Net(decode_net(net)?),
         Device::Balloon(balloon) => SavedDevice::Balloon(balloon),
         Device::Console(console) if console.input.len() > INPUT_BYTES_MAX => {
-            return Err(format!("a console's input of {} bytes", console.input.len()));
+            return Err(format!(
+                "the saved console input of {} bytes is too long",
+                console.input.len()
+            ));
         }
         Device::Console(console) => SavedDevice::Console(console),
         Device::Cd(cd) => SavedDevice::Cd(cd),
         Device::Tablet(tablet) => SavedDevice::Tablet(tablet),
         Device::Vsock(vsock) if vsock.stale_connections.len() > LOST_MAX => {
             return Err(format!(
-                "{} connections of a vsock device",
+                "the saved vsock device has {} connections, which is too many",
                 vsock.stale_connections.len()
             ));
         }
@@ -402,7 +410,7 @@ fn decode_device(save: VirtioSave) -> Result<SavedVirtio, String> {
         && queues.len() != 2 * net.held.len() + 1
     {
         return Err(format!(
-            "{} queues of a NIC with {} pairs",
+            "the saved NIC has {} queues, which does not match its {} pairs",
             queues.len(),
             net.held.len()
         ));
@@ -461,7 +469,8 @@ fn decode_net(save: VirtioNetSave) -> Result<SavedNet, String> {
     let longest = held.iter().map(Vec::len).max().unwrap_or_default();
     let (Ok(mac), true) = (mac, longest <= FRAME_BYTES_MAX) else {
         return Err(format!(
-            "a NIC's address of {} bytes and a frame of {longest}, must be 6 and at most {FRAME_BYTES_MAX}",
+            "the saved NIC has an address of {} bytes and a frame of {longest} bytes, must be 6 and at \
+             most {FRAME_BYTES_MAX}",
             save.mac.len()
         ));
     };
@@ -470,7 +479,7 @@ fn decode_net(save: VirtioNetSave) -> Result<SavedNet, String> {
         .min(PAIRS_MAX);
     if held.len() > PAIRS_MAX || pairs > held.len() {
         return Err(format!(
-            "a NIC that uses {pairs} of {} pairs of queues; it can have {PAIRS_MAX}",
+            "the saved NIC uses {pairs} of {} pairs of queues; at most {PAIRS_MAX} are allowed",
             held.len()
         ));
     }

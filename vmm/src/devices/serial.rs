@@ -48,13 +48,17 @@ impl SavedSerial {
     pub fn check(&self) -> Result<(), String> {
         if self.scrollback.len() > SCROLLBACK_BYTES || self.scrollback.len() as u64 > self.console_next {
             return Err(format!(
-                "the console's scroll-back has {} bytes, at most {SCROLLBACK_BYTES} and no more than the {} ever written can be",
+                "the console's scroll-back has {} bytes, must have at most {SCROLLBACK_BYTES} and at most \
+                 the {} bytes written in total",
                 self.scrollback.len(),
                 self.console_next
             ));
         }
         if self.input.len() > FIFO_BYTES + QUEUE_BYTES_MAX {
-            return Err(format!("the console's input has {} bytes", self.input.len()));
+            return Err(format!(
+                "the console's input has {} bytes, which is too long",
+                self.input.len()
+            ));
         }
         Ok(())
     }

@@ -74,7 +74,7 @@ impl Machine {
             let core = self.core();
             let Some(vm) = self.vm().filter(|_| core.running) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
-                let message = format!("a VM in {state} is asked for no memory");
+                let message = format!("cannot change the memory target of a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));
             };
             vm.devices().manager.set_balloon(target)?;

@@ -16,7 +16,7 @@ impl Machine {
         let core = self.core();
         let Some(vm) = self.vm().filter(|_| core.running) else {
             let state = core.permission.state(boottime_ns()).as_str_name();
-            let message = format!("nobody can be connected to a VM in {state}");
+            let message = format!("cannot connect to a VM in {state}");
             return Err(ApiError::new(Code::VmState, message));
         };
         vm.devices().manager.connect(port)

@@ -100,8 +100,8 @@ impl Machine {
     pub(super) fn check_changeable(&self, core: &Core) -> Result<&Vm, ApiError> {
         let moving = core.migration.as_ref().filter(|migration| migration.outgoing);
         if moving.is_some() || core.engine_busy {
-            let id = moving.map_or("an aborted one that winds down", |migration| &migration.id);
-            let message = format!("a migration of this VM is under way: {id}");
+            let id = moving.map_or("an aborted one that is still ending", |migration| &migration.id);
+            let message = format!("a migration of this VM is in progress: {id}");
             return Err(ApiError::new(Code::MigrationActive, message));
         }
         core.snapshots.newest.refuse_if_active()?;
@@ -109,7 +109,7 @@ impl Machine {
             Some(vm) if core.running => Ok(vm),
             _ => {
                 let state = core.permission.state(boottime_ns()).as_str_name();
-                let message = format!("of a VM in {state} nothing is changed or taken");
+                let message = format!("cannot change or snapshot a VM in {state}");
                 Err(ApiError::new(Code::VmState, message))
             }
         }
@@ -120,7 +120,7 @@ impl Machine {
             return Ok(());
         }
         let message = format!(
-            "the call is of revision {revision}, {} was taken: it comes too late",
+            "the request is outdated: it has revision {revision}, but revision {} was already applied",
             core.hotplug.revision
         );
         Err(ApiError::new(Code::DeviceBusy, message).field("revision"))
@@ -136,7 +136,7 @@ impl Machine {
             return Ok(true);
         }
         let message = format!(
-            "slot {slot} has a {} {}{}, which was not given up yet",
+            "slot {slot} still has the {} {}{}, which has not been released",
             at.kind, at.path, at.mac
         );
         Err(ApiError::new(Code::DeviceBusy, message).field("slot"))
@@ -182,7 +182,7 @@ impl Machine {
                 .acpi
                 .change(|registers| registers.report_device(slot));
             core.hotplug.revision = revision;
-            info!(slot, "attached");
+            info!(slot, "the device was attached");
             self.publish(&core);
         }
         Ok(self.info())
@@ -281,7 +281,7 @@ impl Machine {
                 (_, true) => ("tap", tap),
                 _ => continue,
             };
-            let message = format!("the NIC in slot {} has the {field} {value}", at.slot);
+            let message = format!("the NIC in slot {} already has the {field} {value}", at.slot);
             return Err(ApiError::new(Code::DeviceBusy, message).field(field));
         }
         Ok(())
@@ -319,7 +319,7 @@ impl Machine {
             let mut core = self.core();
             let Some(vm) = self.vm().filter(|_| core.running) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
-                let message = format!("the power button of a VM in {state} does nothing");
+                let message = format!("cannot press the power button of a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));
             };
             if request.request > core.hotplug.pressed {

@@ -63,7 +63,7 @@ impl TargetVm for Target<'_> {
         let memory = memory
             .ok()
             .flatten()
-            .ok_or_else(|| ApiError::new(Code::Internal, "no memory came with the link"))?;
+            .ok_or_else(|| ApiError::new(Code::Internal, "the previous VMM passed no guest memory"))?;
         self.machine.adopt(&memory)
     }
 
@@ -255,7 +255,12 @@ fn receive_local(
             uffd: Err(post_copy::unavailable()),
             disks,
         };
-        let none = |_: &StreamAuth| Err(ApiError::new(Code::Internal, "an upgrade has no streams"));
+        let none = |_: &StreamAuth| {
+            Err(ApiError::new(
+                Code::Internal,
+                "a VMM upgrade cannot use page streams",
+            ))
+        };
         let received = target::run(&vm, stream, none, &params(machine, incoming), control)?;
         Ok(disks.add_to(received))
     })?;

@@ -99,10 +99,10 @@ impl Machine {
                 .filter(|m| m.outgoing)
                 .map(|m| m.id.clone());
             if core.engine_busy || in_progress.is_some() {
-                let id = in_progress.unwrap_or_else(|| "an aborted one that winds down".to_owned());
+                let id = in_progress.unwrap_or_else(|| "an aborted one that is still ending".to_owned());
                 return Err(ApiError::new(
                     Code::MigrationActive,
-                    format!("a migration is under way: {id}"),
+                    format!("a migration is in progress: {id}"),
                 ));
             }
             core.snapshots.newest.refuse_if_active()?;
@@ -110,7 +110,7 @@ impl Machine {
                 let state = self.info().state().as_str_name();
                 return Err(ApiError::new(
                     Code::VmState,
-                    format!("a VM in {state} cannot be moved"),
+                    format!("cannot migrate a VM in {state}"),
                 ));
             }
             let control = self.control(&request.migration);
@@ -128,7 +128,7 @@ impl Machine {
                 self.dirty_log.release();
                 return Err(ApiError::new(
                     Code::Internal,
-                    format!("no thread for the migration: {error}"),
+                    format!("cannot start the migration's thread: {error}"),
                 ));
             }
             self.publish(&core);
@@ -155,7 +155,12 @@ impl Machine {
             .name("incoming".to_owned())
             .spawn(move || incoming::run(&machine, &incoming, resources, &control))
             .map(drop)
-            .map_err(|error| ApiError::new(Code::VmmStartFailed, format!("incoming thread: {error}")))
+            .map_err(|error| {
+                ApiError::new(
+                    Code::VmmStartFailed,
+                    format!("cannot start the thread of the incoming migration: {error}"),
+                )
+            })
     }
 
     fn control(self: &Arc<Self>, id: &str) -> Arc<Control> {
@@ -214,7 +219,7 @@ impl Machine {
             self.apply_run_permission(&mut core);
             return Err(ApiError::new(
                 Code::SourceFailed,
-                "the VM ended as it was paused for the switchover",
+                "the VM stopped while it was being paused for the switchover",
             ));
         }
         Ok(core.migration.as_ref().is_some_and(|migration| migration.flushes))
@@ -356,7 +361,7 @@ impl Machine {
             migration.post_copy = false;
             if let Some((granted_at, running_at)) = running_since {
                 let receipt = received.finish(granted_at, running_at);
-                info!(?receipt, "all pages are there");
+                info!(?receipt, "all pages have arrived");
                 migration.receipt = Some(receipt);
             } else {
                 core.received = Some(received);

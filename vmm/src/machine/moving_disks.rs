@@ -29,7 +29,7 @@ pub(crate) fn disks_in(vm: &Vm, slots: &[u32]) -> Result<Vec<(u32, Arc<Disk>)>, 
         let missing = || {
             ApiError::new(
                 Code::DeviceMissing,
-                format!("slot {slot} has no disk that could move"),
+                format!("slot {slot} has no disk that can be moved"),
             )
         };
         disk.map(|disk| (*slot, disk)).ok_or_else(missing)
@@ -55,8 +55,12 @@ fn beside<T>(
         };
         let thread = thread::Builder::new().name("disks".to_owned());
         let spawned = thread.spawn_scoped(scope, follow);
-        spawned
-            .map_err(|error| ApiError::new(Code::Internal, format!("no thread for the disks: {error}")))?;
+        spawned.map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot start the thread that copies the disks: {error}"),
+            )
+        })?;
         let result = migrate();
         stop(&result);
         Ok(result)

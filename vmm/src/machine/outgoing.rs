@@ -186,7 +186,7 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
     }
     let dial = |way| {
         let addr: SocketAddr = request.target_addr.parse().map_err(|_| {
-            let message = format!("target_addr {:?} is no ip:port", request.target_addr);
+            let message = format!("invalid target_addr {:?}, expected ip:port", request.target_addr);
             ApiError::new(Code::InvalidArgument, message).field("target_addr")
         })?;
         let plaintext = way == (ConnectionKind::Pages { plaintext: true });
@@ -260,7 +260,7 @@ fn pass_memory_to(path: &Path, memory: BorrowedFd<'_>) -> Result<UnixStream, Api
 fn ended(machine: &Machine, id: &str, outcome: Outcome) {
     match outcome {
         // After the commit an error of the engine no longer matters.
-        _ if machine.post_copy_source_ended(id) => info!(migration = id, ?outcome, "over"),
+        _ if machine.post_copy_source_ended(id) => info!(migration = id, ?outcome, "the post-copy has ended"),
         Outcome::AwaitOutcome => info!(migration = id, "the target is ready; waiting for the outcome"),
         Outcome::FailedRunning(fault) => machine.migration_failed(id, fault),
         Outcome::FailedPaused(fault) => {

@@ -27,7 +27,7 @@ impl Machine {
             .filter(|_| matches!(state, VmmState::Running | VmmState::Frozen));
         let found = vm.and_then(|vm| Some((vm, vm.devices().chipset.as_ref()?)));
         found.ok_or_else(|| {
-            let message = format!("a VM in {} shows no screen", state.as_str_name());
+            let message = format!("cannot show the screen of a VM in {}", state.as_str_name());
             ApiError::new(Code::VmState, message).field("vm")
         })
     }

@@ -158,7 +158,7 @@ fn complete(
 fn thread_failed(error: &std::io::Error) -> ApiError {
     ApiError::new(
         Code::SnapshotFailed,
-        format!("no thread for the snapshot: {error}"),
+        format!("cannot start a thread for the snapshot: {error}"),
     )
 }
 

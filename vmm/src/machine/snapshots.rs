@@ -41,7 +41,7 @@ impl SnapshotState {
     /// The VM has ended, or is about to end: stops a snapshot in progress.
     pub(super) fn vm_ended(&mut self) {
         if self.newest.on_vm_ended() {
-            self.stop(Code::VmStopped, "the VM ended");
+            self.stop(Code::VmStopped, "the VM stopped");
         }
     }
 }
@@ -90,7 +90,7 @@ impl Machine {
         let machine = self.clone();
         let thread = std::thread::Builder::new().name("snapshot".to_owned());
         if let Err(error) = thread.spawn(move || snapshot_engine::run(&machine, &task)) {
-            let message = format!("no thread for the snapshot: {error}");
+            let message = format!("cannot start a thread for the snapshot: {error}");
             let fault = ApiError::new(Code::SnapshotFailed, message);
             core.snapshots.newest.ended(Err(fault.clone()));
             core.snapshots.queue = None;
@@ -124,7 +124,7 @@ impl Machine {
             self.apply_run_permission(&mut core);
             return Err(ApiError::new(
                 Code::VmStopped,
-                "the VM ended as it was paused for its snapshot",
+                "the VM stopped while it was being paused for its snapshot",
             ));
         }
         Ok(())

@@ -29,7 +29,7 @@ impl Memory {
             while !self.discard_run(run)? {
                 tries += 1;
                 if tries == DISCARD_TRIES {
-                    let message = format!("of pages {}..{} some cannot be discarded", run.first, run.end());
+                    let message = format!("cannot discard some of the pages {}..{}", run.first, run.end());
                     return Err(ApiError::new(Code::PostCopyUnavailable, message));
                 }
                 std::thread::sleep(DISCARD_PAUSE);

@@ -94,7 +94,7 @@ pub fn restrict(keep: Option<&Path>) -> io::Result<Partly> {
     };
     match ruleset.restrict_self().map_err(|error| failed(&error))?.ruleset {
         RulesetStatus::FullyEnforced => Ok(Ok(())),
-        RulesetStatus::PartiallyEnforced => Ok(Err("it came with Linux 6.12")),
-        RulesetStatus::NotEnforced => Err(io::Error::other("this kernel has none")),
+        RulesetStatus::PartiallyEnforced => Ok(Err("needs Linux 6.12")),
+        RulesetStatus::NotEnforced => Err(io::Error::other("not available in this kernel")),
     }
 }

@@ -55,7 +55,7 @@ pub fn limit() -> io::Result<()> {
 /// Becomes another user for good, without further groups.
 pub fn become_user(uid: u32, gid: u32) -> io::Result<()> {
     if uid == 0 || gid == 0 {
-        return Err(io::Error::other("the user to become is root"));
+        return Err(io::Error::other("the configured user or group is root"));
     }
     forget_bounding_set()?;
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
@@ -63,7 +63,7 @@ pub fn become_user(uid: u32, gid: u32) -> io::Result<()> {
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;
     match setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0)) {
-        Ok(()) => Err(io::Error::other("root could be had again")),
+        Ok(()) => Err(io::Error::other("the process could regain root privileges")),
         Err(_) => Ok(()),
     }
 }

@@ -180,14 +180,14 @@ fn layers(config: &SandboxConfig, folder: &Path, root: bool) -> (Report, Option<
     let apart = root && !report.is_missing(Layer::Namespaces) && attempt::has(Layer::Namespaces);
     report.apply(Layer::Root, || {
         if !apart {
-            return Err(io::Error::other("no mounts of its own"));
+            return Err(io::Error::other("no separate mount namespace"));
         }
         filesystem::empty_root(folder, points.as_deref())
     });
     if root {
         report.apply(Layer::User, || match (config.uid, config.gid) {
             (Some(uid), Some(gid)) => identity::become_user(uid, gid),
-            _ => Err(io::Error::other("the agent names none")),
+            _ => Err(io::Error::other("the agent configured no user")),
         });
     }
     report.apply(Layer::Capabilities, identity::drop_capabilities);
@@ -219,23 +219,23 @@ pub fn enter(config: &SandboxConfig, folder: &Path, nics: usize) -> Result<Repor
         match open_tun() {
             Ok(tun) => passed_fds.add(Kind::Tun, "", vec![tun.into()]),
             // The VM's NICs report the reason if they need one.
-            Err(error) => warn!(%error, "{TUN}"),
+            Err(error) => warn!(%error, "cannot open {TUN}"),
         }
     }
     let (report, filters) = layers(config, folder, owner == 0);
     if config.required && report.is_essential_missing() {
         return Err(ApiError::new(
             Code::VmmStartFailed,
-            format!("the agent requires a sandbox, and this host gives none: {report}"),
+            format!("the agent requires a sandbox, but this host cannot provide one: {report}"),
         ));
     }
     if report.missing.is_empty() {
-        info!("in its sandbox");
+        info!("entered the sandbox");
     } else {
-        warn!("in its sandbox {report}");
+        warn!("entered the sandbox: {report}");
     }
     if INSIDE.set(Inside { filters, passed_fds }).is_err() {
-        return Err(ApiError::new(Code::Internal, "a sandbox is entered once"));
+        return Err(ApiError::new(Code::Internal, "the sandbox was already entered"));
     }
     Ok(report)
 }
@@ -267,7 +267,7 @@ pub fn open_file(path: &Path, read_only: bool) -> io::Result<File> {
     };
     let name = path.to_string_lossy();
     passed_fds.take(Kind::File, &name).map(File::from).ok_or_else(|| {
-        let what = "this VMM is in its sandbox, and its agent has not handed the file in";
+        let what = "the agent has not passed the file to this sandboxed VMM";
         io::Error::new(io::ErrorKind::PermissionDenied, what)
     })
 }
@@ -287,7 +287,7 @@ pub fn nbd_connection(export: &Endpoint, waits: impl Fn() -> bool) -> io::Result
             return Ok(socket);
         }
         if !waits() {
-            let what = "this VMM is in its sandbox, and its agent has handed in no connection";
+            let what = "the agent has not passed a connection to this sandboxed VMM";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
         }
         passed_fds.wait(POLL_INTERVAL);
@@ -303,7 +303,7 @@ pub fn tun() -> io::Result<File> {
         return open_tun();
     };
     let passed = passed_fds.take(Kind::Tun, "").map(File::from).ok_or_else(|| {
-        let what = "this VMM is in its sandbox, and its agent has handed in no further tun descriptor";
+        let what = "the agent has not passed another tun descriptor to this sandboxed VMM";
         io::Error::new(io::ErrorKind::PermissionDenied, what)
     })?;
     // Set even if it was opened without: a blocking read would hold the lock of the NIC's state until a frame
@@ -330,9 +330,7 @@ fn open_tun() -> io::Result<File> {
 fn fd_not_passed(what: &str, migration: &str) -> ApiError {
     ApiError::new(
         Code::Denied,
-        format!(
-            "this VMM is in its sandbox, and its agent has not handed in {what} for migration {migration}"
-        ),
+        format!("the agent has not passed {what} for migration {migration} to this sandboxed VMM"),
     )
 }
 
@@ -360,7 +358,7 @@ pub fn tls(migration: &str) -> Result<Option<[File; 3]>, ApiError> {
     };
     let files = passed_fds.all(Kind::Tls, migration);
     let files: Option<[OwnedFd; 3]> = files.and_then(|files| files.try_into().ok());
-    let files = files.ok_or_else(|| fd_not_passed("its host's certificate", migration))?;
+    let files = files.ok_or_else(|| fd_not_passed("the host's certificate", migration))?;
     Ok(Some(files.map(File::from)))
 }
 
@@ -381,7 +379,7 @@ pub fn peer(path: &Path) -> Result<Option<(UnixStream, u32)>, ApiError> {
     };
     let name = path.to_string_lossy();
     let peer = passed_fds.take(Kind::Peer, &name).ok_or_else(|| {
-        let what = "this VMM is in its sandbox, and its agent has handed in no connection to";
+        let what = "the agent has not passed this sandboxed VMM a connection to";
         ApiError::new(Code::Denied, format!("{what} {name}"))
     })?;
     Ok(Some((UnixStream::from(peer), passed_fds.owner())))

@@ -72,7 +72,7 @@ impl PassedFds {
         // Closed without the lock.
         let refused = self.insert(kind, name, descriptors);
         if let Err((why, _closed)) = refused {
-            warn!(?kind, name, "descriptors are not kept: {why}");
+            warn!(?kind, name, "passed descriptors were closed: {why}");
         }
     }
 
@@ -92,7 +92,7 @@ impl PassedFds {
         }
         let key = (kind, name.to_owned());
         if table.len() >= NAMES_MAX && !table.contains_key(&key) {
-            return Err(("too many lie here unused", descriptors));
+            return Err(("the limit of unused descriptors is reached", descriptors));
         }
         let entry = table.entry(key).or_default();
         if kind != Kind::Tun {
@@ -157,7 +157,7 @@ impl PassedFds {
             match listener.accept() {
                 Ok((caller, _)) => self.handle_connection(&caller),
                 Err(error) => {
-                    error!(%error, "no descriptors can be received");
+                    error!(%error, "cannot receive descriptors from the agent");
                     std::thread::sleep(ACCEPT_RETRY_INTERVAL);
                 }
             }
@@ -179,20 +179,20 @@ impl PassedFds {
     fn receive(&self, caller: &UnixStream) -> Result<(), String> {
         let peer = getsockopt(caller, PeerCredentials).map_err(|error| error.to_string())?;
         if peer.uid() != self.owner && peer.uid() != 0 {
-            return Err(format!("user {} is not this VMM's agent's", peer.uid()));
+            return Err(format!("user {} is not the user of this VMM's agent", peer.uid()));
         }
         let mut fds = [PollFd::new(caller.as_fd(), PollFlags::POLLIN)];
         if poll(&mut fds, PollTimeout::from(MESSAGE_TIMEOUT_MS)) != Ok(1) {
-            return Err("nothing was said in time".to_owned());
+            return Err("no message arrived in time".to_owned());
         }
         let mut message = vec![0; MESSAGE_BYTES_MAX + 1];
         let (length, descriptors) =
             receive_descriptors::<COUNT_MAX>(caller, &mut message).map_err(|error| error.to_string())?;
         let (kind, name) = decode(&message[..length])?;
         if descriptors.is_empty() {
-            return Err(format!("no descriptor came for {name:?}"));
+            return Err(format!("the message for {name:?} contains no descriptor"));
         }
-        debug!(?kind, name, count = descriptors.len(), "handed in");
+        debug!(?kind, name, count = descriptors.len(), "received descriptors");
         self.insert(kind, name, descriptors)
             .map_err(|(why, _closed)| why.to_owned())
     }

@@ -351,7 +351,7 @@ impl Filters {
     /// The kernel refuses the filter.
     pub fn apply_seccomp(&self, thread: Thread) -> Result<(), String> {
         let program = self.threads.iter().find(|(kind, _)| *kind == thread);
-        let (_, program) = program.ok_or("a kind of thread without a list")?;
+        let (_, program) = program.ok_or("no system call filter is defined for this kind of thread")?;
         apply_filter(program).map_err(|error| error.to_string())
     }
 }

@@ -30,8 +30,7 @@ pub struct Folder {
 
 /// The error of a VMM in its sandbox to which the agent has not passed a descriptor.
 pub fn fd_not_passed(what: &str) -> ApiError {
-    let message =
-        format!("this VMM is in its sandbox, and its agent has not handed in {what} for the snapshot");
+    let message = format!("the agent has not passed {what} for the snapshot to this sandboxed VMM");
     ApiError::new(Code::Denied, message)
 }
 
@@ -63,7 +62,7 @@ impl Folder {
                 };
                 if let Some((file, _)) = files.iter().find(|(_, file)| !is_empty(file)) {
                     let what = format!(
-                        "is not empty: {} was handed in, and is no empty file",
+                        "is not empty: the passed file {} is not an empty regular file",
                         file.display()
                     );
                     return Err(refused(what));

@@ -122,7 +122,7 @@ impl FileEntry {
     fn check(&self, bytes_max: u64) -> Result<(), ApiError> {
         let Self { file, bytes, .. } = self;
         if !is_name(file) {
-            return Err(damaged(format!("manifest: {file:?} is no name of a file")));
+            return Err(damaged(format!("manifest: {file:?} is not a valid file name")));
         }
         if !(1..=bytes_max).contains(bytes) {
             return Err(damaged(format!(
@@ -132,14 +132,15 @@ impl FileEntry {
         let (chunk, count) = (chunk_bytes(*bytes), bytes.div_ceil(chunk_bytes(*bytes)));
         if self.chunk_bytes != chunk || self.digests.len() as u64 != count {
             return Err(damaged(format!(
-                "manifest: {file} has {} chunks of {}, {bytes} bytes are {count} of {chunk}",
+                "manifest: {file} has {} chunks of {} bytes, but its {bytes} bytes need {count} chunks of \
+                 {chunk} bytes",
                 self.digests.len(),
                 self.chunk_bytes
             )));
         }
         let is_digest = |text: &String| text.is_empty() || blake3::Hash::from_hex(text).is_ok();
         if !self.digests.iter().all(is_digest) {
-            return Err(damaged(format!("manifest: {file} has a digest that is none")));
+            return Err(damaged(format!("manifest: {file} has an invalid digest")));
         }
         Ok(())
     }
@@ -232,9 +233,7 @@ impl Manifest {
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(none)?;
         if manifest.digest != manifest.own_digest() {
-            return Err(damaged(
-                "manifest: it is not what was written: its digest is of other content",
-            ));
+            return Err(damaged("manifest: the content does not match its digest"));
         }
         manifest.check()?;
         Ok(manifest)
@@ -247,13 +246,13 @@ impl Manifest {
         if self.memory.file != MEMORY || self.state.file != STATE || !(1..=VCPUS_MAX).contains(&self.vcpus) {
             let (memory, state) = (&self.memory.file, &self.state.file);
             return Err(damaged(format!(
-                "manifest: {} vCPUs, memory in {memory:?}, state in {state:?}",
+                "manifest: invalid vCPU count ({}), memory file ({memory:?}) or state file ({state:?})",
                 self.vcpus
             )));
         }
         if self.disks.len() > DISKS_MAX {
             return Err(damaged(format!(
-                "manifest: {} disks, at most {DISKS_MAX} are",
+                "manifest: {} disks, at most {DISKS_MAX} are allowed",
                 self.disks.len()
             )));
         }
@@ -263,7 +262,10 @@ impl Manifest {
             let is_slot = usize::try_from(disk.slot).is_ok_and(|slot| (1..SLOTS).contains(&slot));
             let once = slots.insert(disk.slot) && names.insert(&disk.content.file);
             if !is_slot || !once || !is_disk_name(&disk.content.file) {
-                let message = format!("manifest: the disk {:?} in slot {}", disk.content.file, disk.slot);
+                let message = format!(
+                    "manifest: the disk {:?} in slot {} has an invalid or duplicate name or slot",
+                    disk.content.file, disk.slot
+                );
                 return Err(damaged(message));
             }
         }
@@ -288,7 +290,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<&[u8], ApiError> {
     let short = || damaged(format!("state: {} bytes are too few", bytes.len()));
     let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or_else(short)?;
     if head[..8] != MAGIC {
-        return Err(damaged("state: it does not begin as a state does"));
+        return Err(damaged("state: the file has an invalid magic number"));
     }
     let version = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
     if version != STATE_VERSION {
@@ -303,13 +305,11 @@ pub fn decode_state(bytes: &[u8]) -> Result<&[u8], ApiError> {
     if length != saved.len() as u64 || saved.len() > SAVE_BYTES_MAX {
         let has = saved.len();
         return Err(damaged(format!(
-            "state: it says that it has {length} bytes, and has {has}"
+            "state: the header declares {length} bytes, but the file has {has}"
         )));
     }
     if blake3::hash(&bytes[..HEAD_BYTES + saved.len()]) != blake3::Hash::from_bytes(*digest) {
-        return Err(damaged(
-            "state: it is not what was written: its digest is of other content",
-        ));
+        return Err(damaged("state: the content does not match its digest"));
     }
     Ok(saved)
 }

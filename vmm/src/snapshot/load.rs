@@ -97,7 +97,7 @@ fn verify(
         }
         if fold(&blocks) != *expected {
             return Err(damaged(format!(
-                "{what}: bytes {start}..{end} are not what they were at the snapshot's instant"
+                "{what}: bytes {start}..{end} do not match the snapshot's digest"
             )));
         }
     }
@@ -237,7 +237,7 @@ pub fn restore(vm: &Vm, config: &Config, files: &Files) -> Result<(), ApiError> 
     info!(
         snapshot = manifest.id,
         of = manifest.vm,
-        "restored, and waiting for a lease"
+        "the VM was restored and is waiting for a lease"
     );
     Ok(())
 }

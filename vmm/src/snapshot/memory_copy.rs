@@ -62,7 +62,7 @@ pub fn channels() -> (EngineChannel, CopierChannel) {
 }
 
 fn thread_ended() -> ApiError {
-    ApiError::new(Code::Internal, "whoever takes part in the snapshot has ended")
+    ApiError::new(Code::Internal, "a thread of the snapshot has ended unexpectedly")
 }
 
 impl EngineChannel {

@@ -36,7 +36,7 @@ impl<'a> FrozenDisks<'a> {
             for StorageSnapshot { disk, number, .. } in self.0 {
                 let fail = move |error: io::Error| {
                     let message = format!(
-                        "the storage of disk {} took no snapshot: {error}",
+                        "the storage of disk {} failed to take a snapshot: {error}",
                         disk.path().display()
                     );
                     queue.fail(ApiError::new(Code::SnapshotFailed, message));

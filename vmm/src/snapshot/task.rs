@@ -59,7 +59,7 @@ impl Task {
         let folder = Folder::new(Path::new(&request.folder), files)?;
         if request.disks.len() > DISKS_MAX {
             let message = format!(
-                "{} disks are too many, at most {DISKS_MAX} are",
+                "{} disks are too many, at most {DISKS_MAX} are allowed",
                 request.disks.len()
             );
             return Err(invalid("disks", message));
@@ -84,7 +84,7 @@ impl Task {
                 .any(|one| one.slot == disk_entry.slot || one.name == disk_entry.name)
             {
                 let message = format!(
-                    "slot {} or file {:?} is told twice",
+                    "slot {} or file {:?} is listed twice",
                     disk_entry.slot, disk_entry.name
                 );
                 return Err(invalid("disks", message));
@@ -119,7 +119,7 @@ impl Task {
                 .disk(slot)
                 .is_some_and(|disk| Arc::ptr_eq(&disk, requested));
             if !same || registers.is_release_requested(slot) {
-                let message = format!("slot {slot} is being given up");
+                let message = format!("the device in slot {slot} is being detached");
                 return Err(ApiError::new(Code::DeviceBusy, message).field("disks"));
             }
         }
@@ -144,7 +144,7 @@ fn find_disk(vm: &Vm, folder: &Path, slot: u32, path: &str) -> Result<SnapshotDi
         .filter(|name| is_disk_name(name));
     let Some(name) = name.filter(|_| path.parent() == Some(folder)) else {
         let message = format!(
-            "the file {} for slot {slot}, must lie in {} and not be called as one of a snapshot's own",
+            "the file {} for slot {slot} must be in {}, and must not have a name that the snapshot reserves",
             path.display(),
             folder.display()
         );

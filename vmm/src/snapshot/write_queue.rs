@@ -90,8 +90,12 @@ impl WriteQueue {
     /// A queue with all buffers free.
     pub fn new() -> Result<Self, ApiError> {
         let buffer_event = EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
-        let buffer_event = buffer_event
-            .map_err(|error| ApiError::new(Code::Internal, format!("a snapshot's event: {error}")))?;
+        let buffer_event = buffer_event.map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot create a snapshot's event: {error}"),
+            )
+        })?;
         Ok(Self {
             state: Mutex::default(),
             changed: Condvar::new(),
@@ -164,7 +168,8 @@ impl WriteQueue {
             if left.is_zero() {
                 drop(state);
                 let message = format!(
-                    "the snapshot's files have taken too little for {} ms, or until the lease ended, and the guest would have to wait for them",
+                    "the snapshot's storage was too slow for {} ms, or until the lease ended, and would \
+                     have blocked the guest; check the storage",
                     BUFFER_TIMEOUT.as_millis()
                 );
                 self.fail(ApiError::new(Code::SnapshotFailed, message));

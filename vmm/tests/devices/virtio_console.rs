@@ -309,7 +309,7 @@ fn another_devices_state_and_too_much_input_are_refused() {
             .device
             .restore(&saved)
             .unwrap_err()
-            .contains("no console")
+            .contains("not a console")
     );
     let too_much = SavedConsole {
         input: vec![b'x'; INPUT_BYTES_MAX + 1],

@@ -397,7 +397,7 @@ fn a_saved_device_is_bounded_and_of_its_kind() {
     for port in [0, 1023, u32::MAX] {
         let wrong = saved::decode(with(&|vsock| vsock.next_port = port)).unwrap();
         let refused = Vsocked::new().rig.device.restore(&wrong.devices[&28]);
-        assert!(refused.unwrap_err().contains("as its next"), "{port}");
+        assert!(refused.unwrap_err().contains("and the next port"), "{port}");
     }
 }
 

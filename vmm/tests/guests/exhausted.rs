@@ -74,7 +74,11 @@ mod scarce {
         let info = await_info(&source, "failure", |info| failed(info).is_some());
         let reason = failed(&info).unwrap();
         assert_eq!(reason.code, Code::MemoryExhausted.as_str(), "{}", reason.message);
-        assert!(reason.message.contains("the target says"), "{}", reason.message);
+        assert!(
+            reason.message.contains("the target reports"),
+            "{}",
+            reason.message
+        );
         assert_eq!(source.info().state(), VmmState::Running);
         let theirs = Runtime::new().unwrap().block_on(async {
             let mut vmm = process.client().await;

@@ -100,11 +100,14 @@ fn an_export_that_is_no_disk_for_this_vm_is_refused_with_what_would_be() {
         bytes: Some(MIB as u64 + 512),
         ..part(1)
     };
-    assert!(refused(&server.uri(), large).contains("must have 1049088 for the disk and 65536 behind it"));
+    assert!(
+        refused(&server.uri(), large)
+            .contains("must have 1049088 for the disk and 65536 more for its fencing token")
+    );
     let other = server.uri().replace("data", "nowhere");
-    assert!(refused(&other, part(1)).contains("not known to its server, which says"));
+    assert!(refused(&other, part(1)).contains("not known to its server (server message:"));
     server.set_flags(FLAGS | 2);
-    assert!(refused(&server.uri(), part(1)).contains("cannot be written to"));
+    assert!(refused(&server.uri(), part(1)).contains("is read-only on its server"));
     let read_only = DiskOnExport {
         read_only: true,
         token: None,
@@ -211,7 +214,7 @@ fn what_a_server_has_not_taken_when_the_vm_stands_does_not_reach_it_before_it_go
         std::thread::yield_now();
     }
     disk.set_paused(true);
-    while !disk.connection_status().error.contains("the VM stands") {
+    while !disk.connection_status().error.contains("the VM is paused") {
         std::thread::yield_now();
     }
     server.hang(false);
@@ -235,7 +238,12 @@ fn an_export_that_is_empty_when_it_is_back_is_not_taken_for_the_disk() {
     server.crash();
     let reader = disk.clone();
     let read = std::thread::spawn(move || reader.read_at(&mut [0; SECTOR], 0));
-    while !read.is_finished() && !disk.connection_status().error.contains("has gone back") {
+    while !read.is_finished()
+        && !disk
+            .connection_status()
+            .error
+            .contains("was replaced or rolled back")
+    {
         std::thread::yield_now();
     }
     assert!(!read.is_finished(), "the guest was given another disk's content");

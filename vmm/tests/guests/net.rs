@@ -401,7 +401,7 @@ fn a_tap_that_is_none_or_anothers_is_refused_by_name_and_freed_by_whoever_ends()
     refused(&nowhere, ["tap tap9", "ip tuntap add"]);
     let none = world.machine("host2", 3, |config| with_nic(config, "br0"));
     grant(&none);
-    refused(&none, ["tap br0", "is no tap"]);
+    refused(&none, ["tap br0", "is not a tap device"]);
     let anothers = world.machine("host2", 4, |config| with_nic(config, "tap1"));
     grant(&anothers);
     refused(&anothers, ["tap tap1", "open in another"]);

@@ -210,10 +210,7 @@ async fn a_disk_comes_to_a_running_guest_if_the_agent_hands_it_in() {
     let refused = caged.vmm.attach_disk(request.clone()).await.unwrap_err();
     let refused = ApiError::from(&refused);
     assert_eq!(refused.code, Code::DiskUnusable, "{refused}");
-    assert!(
-        refused.message.contains("has not handed the file in"),
-        "{refused}"
-    );
+    assert!(refused.message.contains("has not passed the file"), "{refused}");
     hand_disk(&caged.folder, &path);
     caged.vmm.attach_disk(request).await.unwrap();
     caged
@@ -333,7 +330,7 @@ async fn what_is_no_use_is_refused_and_nobody_else_is_heard() {
     );
     let said = Command::new("python3").arg("-c").arg(script).output().unwrap();
     let said = String::from_utf8_lossy(&said.stdout);
-    assert!(said.contains("is not this VMM's agent's"), "{said}");
+    assert!(said.contains("is not the user of this VMM's agent"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -359,7 +356,7 @@ async fn an_older_agents_vmm_has_no_sandbox_and_a_required_one_that_is_none_does
     assert!(!refused.status.success());
     let log = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        log.contains("requires a sandbox") && log.contains("own user (the agent names none)"),
+        log.contains("requires a sandbox") && log.contains("own user (the agent configured no user)"),
         "{log}"
     );
 }
@@ -375,6 +372,9 @@ fn the_program_says_what_its_sandbox_would_lack() {
     };
     if is_root() {
         assert_eq!(ask(&format!("--sandbox={UID}:{UID}")), "ok\n");
-        assert_eq!(ask("--sandbox"), "no sandbox: own user (the agent names none)\n");
+        assert_eq!(
+            ask("--sandbox"),
+            "no sandbox: own user (the agent configured no user)\n"
+        );
     }
 }

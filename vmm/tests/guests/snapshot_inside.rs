@@ -162,7 +162,7 @@ async fn without_what_it_takes_it_is_refused_by_name_and_the_guest_runs_on() {
     caged.console("line", has_seconds(1)).await;
     let refused = take(&mut caged, "s1", &folder, &[SLOT]).await.unwrap_err();
     assert_eq!(refused.code, Code::Denied, "{refused}");
-    assert!(refused.message.contains("has not handed in"), "{refused}");
+    assert!(refused.message.contains("has not passed"), "{refused}");
     // Of another folder, without a disk's, without the device, and one that holds something.
     hand_snapshot(&caged.folder, world.path(), &[SLOT]);
     let refused = take(&mut caged, "s1", &folder, &[SLOT]).await.unwrap_err();

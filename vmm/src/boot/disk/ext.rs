@@ -142,12 +142,16 @@ impl<'a> Ext<'a> {
         let unknown = incompatible & !KNOWN;
         if unknown != 0 {
             return Err(damaged(format!(
-                "has features that are not known here: {unknown:#x}"
+                "the file system has unsupported features: {unknown:#x}"
             )));
         }
         let shift = le32(superblock, 0x18);
         let block = 1024u64.checked_shl(shift).filter(|_| shift <= 6);
-        let block = block.ok_or_else(|| damaged(format!("has blocks of 2^{shift} KiB")))?;
+        let block = block.ok_or_else(|| {
+            damaged(format!(
+                "the file system has an unsupported block size of 2^{shift} KiB"
+            ))
+        })?;
         let (inodes_a_group, blocks_a_group) = (le32(superblock, 0x28), le32(superblock, 0x20));
         let inode_bytes = if le32(superblock, 0x4c) == 0 {
             128
@@ -160,7 +164,7 @@ impl<'a> Ext<'a> {
             le16(superblock, 0xfe)
         };
         if inodes_a_group == 0 || blocks_a_group == 0 || inode_bytes < 128 || descriptor_bytes < 32 {
-            return Err(damaged("its superblock has sizes of zero"));
+            return Err(damaged("the superblock has invalid sizes"));
         }
         let first_apart = if incompatible & META_BG == 0 {
             u32::MAX
@@ -201,7 +205,7 @@ impl<'a> Ext<'a> {
     pub fn read_blocks(&self, out: &mut [u8], at: u64) -> io::Result<()> {
         let place = at
             .checked_mul(self.block)
-            .ok_or_else(|| damaged("a block beyond its end"))?;
+            .ok_or_else(|| damaged("a block number is beyond the end of the file system"))?;
         self.window.read_at(out, place)?;
         let count = (out.len() as u64).div_ceil(self.block);
         let step = usize::try_from(self.block).expect("a block is at most 64 KiB");
@@ -233,11 +237,13 @@ impl<'a> Ext<'a> {
             .and_then(|len| found.get(from..)?.get(..len));
         bytes
             .map(<[u8]>::to_vec)
-            .ok_or_else(|| damaged("something lies across blocks"))
+            .ok_or_else(|| damaged("a record crosses a block boundary"))
     }
 
     fn inode(&self, number: u32) -> io::Result<Inode> {
-        let index = number.checked_sub(1).ok_or_else(|| damaged("inode 0 is named"))?;
+        let index = number
+            .checked_sub(1)
+            .ok_or_else(|| damaged("invalid inode number 0"))?;
         let group = u64::from(index / self.inodes_a_group);
         let (block, at) = self.groups.descriptor(group, self.block, self.first_block);
         let descriptor = self.read_within(block, at, self.groups.descriptor_bytes)?;
@@ -258,7 +264,7 @@ impl<'a> Ext<'a> {
     pub fn run(&self, inode: &Inode, from: u64) -> io::Result<Run> {
         if inode.flags & (INLINE | ENCRYPTED) != 0 {
             return Err(damaged(
-                "a file is encrypted, or lies in its inode: neither is read here",
+                "a file is encrypted or has inline data, which is not supported",
             ));
         }
         if inode.flags & EXTENTS == 0 {
@@ -269,7 +275,7 @@ impl<'a> Ext<'a> {
         loop {
             let (count, depth) = (usize::from(le16(&node, 2)), le16(&node, 6));
             if le16(&node, 0) != EXTENT_MAGIC || depth > depth_max {
-                return Err(damaged("a file's tree of extents is none"));
+                return Err(damaged("a file's extent tree is damaged"));
             }
             let entries: Vec<&[u8]> = node[EXTENT_BYTES..]
                 .chunks_exact(EXTENT_BYTES)
@@ -319,7 +325,7 @@ impl<'a> Ext<'a> {
                 covered *= a_block;
                 levels += 1;
                 if levels > 3 {
-                    return Err(damaged("a file is longer than its blocks can be listed"));
+                    return Err(damaged("a file is too large for its block map"));
                 }
             }
             index = beyond;
@@ -356,7 +362,7 @@ impl<'a> Ext<'a> {
     fn content(&self, inode: &Inode, max: u64) -> io::Result<Vec<u8>> {
         if inode.bytes > max {
             return Err(damaged(format!(
-                "has {} bytes, at most {max} are read",
+                "the file has {} bytes, at most {max} are allowed",
                 inode.bytes
             )));
         }
@@ -433,7 +439,7 @@ impl<'a> Ext<'a> {
             }
             links += 1;
             if links > LINKS_MAX {
-                return Err(damaged("symbolic links lead in a circle"));
+                return Err(damaged("too many levels of symbolic links"));
             }
             let target = self.target(&inode)?;
             if target.starts_with(b"/") {

@@ -174,7 +174,8 @@ struct Log<'a> {
 impl<'a> Log<'a> {
     fn open(ext: &'a Ext<'a>, inode: &'a Inode) -> io::Result<Self> {
         let at = ext.run(inode, 0)?.at;
-        let superblock = ext.read_block(at.ok_or_else(|| damaged("the journal is a hole"))?)?;
+        let superblock =
+            ext.read_block(at.ok_or_else(|| damaged("the journal has an unallocated block"))?)?;
         if be32(&superblock, 0) != MAGIC || !SUPERBLOCKS.contains(&be32(&superblock, 4)) {
             return Err(damaged("the journal has no superblock"));
         }

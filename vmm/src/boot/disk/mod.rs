@@ -81,8 +81,8 @@ const OTHERS: [(u64, &[u8], &str); 9] = [
     (0, b"XFSB", "xfs"),
     (0x1_0040, b"_BHRfS_M", "btrfs"),
     (0, b"LUKS\xba\xbe", "encrypted by LUKS"),
-    (512, b"LABELONE", "of LVM"),
-    (536, b"LVM2", "of LVM"),
+    (512, b"LABELONE", "an LVM volume"),
+    (536, b"LVM2", "an LVM volume"),
     (4086, b"SWAPSPACE2", "swap"),
     (0, b"hsqs", "squashfs"),
     (82, b"FAT32", "vfat"),
@@ -303,8 +303,9 @@ pub fn find(disk: &dyn Storage, name: &str) -> Result<Found, ApiError> {
     why.extend(seen);
     why.dedup();
     let message = format!(
-        "disk {name} has nothing to boot that can be read: {}; looked for on ext2, ext3 and ext4: loader/entries/*.conf, grub/grub.cfg, \
-         extlinux.conf, vmlinuz-*, also in boot/; else the VM needs firmware (--boot uefi or bios) or a kernel from outside: --image, --initrd, --cmdline",
+        "disk {name} has no readable kernel: {}; searched ext2, ext3 and ext4 for loader/entries/*.conf, \
+         grub/grub.cfg, extlinux.conf and vmlinuz-*, also in boot/; boot the VM with firmware (--boot \
+         uefi or bios), or give it a kernel (--image, --initrd, --cmdline)",
         why.join("; ")
     );
     Err(ApiError::new(Code::BootNotFound, message).field("disks"))

@@ -107,12 +107,13 @@ impl Window<'_> {
         let len = out.len() as u64;
         if at.checked_add(len).is_none_or(|end| end > self.bytes) {
             return Err(damaged(format!(
-                "{len} bytes at {at} are beyond its end at {}",
+                "{len} bytes at offset {at} are beyond the end of the disk or partition at {}",
                 self.bytes
             )));
         }
         let left = self.disk.steps.get().checked_sub(1 + len / STEP_BYTES);
-        let left = left.ok_or_else(|| damaged("what it says of itself leads too far"))?;
+        let left =
+            left.ok_or_else(|| damaged("the disk's metadata needs too many reads, and may be damaged"))?;
         self.disk.steps.set(left);
         self.disk.storage.read_at(out, self.start + at)
     }

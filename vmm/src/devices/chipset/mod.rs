@@ -61,7 +61,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn start_failed(error: std::io::Error) -> ApiError {
-    ApiError::new(Code::VmmStartFailed, format!("a thread of the chipset: {error}"))
+    ApiError::new(
+        Code::VmmStartFailed,
+        format!("cannot start a thread of the chipset: {error}"),
+    )
 }
 
 /// The chipset of a VM.

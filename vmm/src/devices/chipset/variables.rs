@@ -104,7 +104,7 @@ pub(super) fn keep(flash: &Flash, disk: &Disk, gate: &IoGate) {
     while !gate.quits() {
         let Some(permit) = flash.is_unsaved().then(|| gate.begin()).flatten() else {
             if let Err(error) = flash.wake_event.read() {
-                return error!(%error, "the UEFI variables are not saved any more");
+                return error!(%error, "the UEFI variables are no longer saved");
             }
             continue;
         };

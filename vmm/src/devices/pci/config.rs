@@ -180,14 +180,15 @@ impl ConfigSpace {
     pub fn restore(&mut self, saved: &[u8]) -> Result<(), String> {
         if saved.len() != CONFIG_BYTES {
             return Err(format!(
-                "a configuration space of {} bytes, must have {CONFIG_BYTES}",
+                "the saved configuration space has {} bytes, must have {CONFIG_BYTES}",
                 saved.len()
             ));
         }
         let fixed = |bytes: &[u8], at: usize| bytes[at] & !self.writable[at];
         if let Some(at) = (0..CONFIG_BYTES).find(|&at| fixed(saved, at) != fixed(&self.bytes, at)) {
             return Err(format!(
-                "the configuration space is another device's: byte {at:#x} is {:#04x} there and {:#04x} here",
+                "the saved configuration space is another device's: byte {at:#x} is {:#04x} in the saved \
+                 state and {:#04x} here",
                 saved[at], self.bytes[at]
             ));
         }

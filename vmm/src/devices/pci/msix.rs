@@ -154,7 +154,7 @@ impl Msix {
     pub fn restore(&mut self, table: &[u8], pending: &[u8], control: u16) -> Result<(), String> {
         if table.len() != self.table.len() || pending.len() != self.vectors().div_ceil(8) {
             return Err(format!(
-                "an MSI-X table of {} bytes and {} of pending bits, must have {} and {}",
+                "the saved MSI-X table has {} bytes and {} bytes of pending bits, must have {} and {}",
                 table.len(),
                 pending.len(),
                 self.table.len(),

@@ -105,7 +105,7 @@ fn short(missing: usize) -> DriverError {
 }
 
 fn gone(error: vm_memory::GuestMemoryError) -> DriverError {
-    DriverError(format!("a request's buffer: {error}"))
+    DriverError(format!("cannot access a request's buffer: {error}"))
 }
 
 #[cfg(test)]

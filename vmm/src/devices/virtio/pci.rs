@@ -276,7 +276,7 @@ impl VirtioPci {
     fn set_needs_reset(&self, inner: &mut Inner, error: &DriverError) {
         log_guest_error(|| {
             format!(
-                "the guest's driver of its device of kind {}: {}",
+                "guest driver error on a virtio device of type {}: {}",
                 self.device.id(),
                 error.0
             )

@@ -120,7 +120,7 @@ impl Queue {
         let size = u64::from(self.size);
         if !self.size.is_power_of_two() || self.size > self.size_max {
             return driver_error(format!(
-                "a queue of {size}, must be a power of two up to {}",
+                "the queue size is {size}, must be a power of two up to {}",
                 self.size_max
             ));
         }
@@ -132,7 +132,7 @@ impl Queue {
             let fits = usize::try_from(bytes).is_ok_and(|len| memory.check_range(GuestAddress(at), len));
             if !at.is_multiple_of(align) || !fits {
                 return driver_error(format!(
-                    "the {what} at {at:#x}: {bytes} bytes of guest memory, aligned to {align}, are due"
+                    "the {what} at {at:#x} must be {bytes} bytes of guest memory, aligned to {align} bytes"
                 ));
             }
         }
@@ -180,7 +180,7 @@ impl Queue {
         while chain.heads.len() < usize::from(most) && self.next_available != end {
             self.pop(memory, chain)?;
             if !chain.readable.is_empty() {
-                return driver_error("a buffer to be filled that is to be read");
+                return driver_error("a receive buffer is read-only");
             }
             room += chain.heads.last().map_or(0, |(_, room)| *room);
             if room >= bytes {
@@ -201,18 +201,18 @@ impl Queue {
         let (mut index, mut left, mut indirect) = (head, self.size, false);
         loop {
             if index >= entries {
-                return driver_error(format!("descriptor {index} of {entries}"));
+                return driver_error(format!("descriptor {index} is outside a table of {entries}"));
             }
             let descriptor = self.descriptor(memory, table + DESCRIPTOR_BYTES * u64::from(index))?;
             if descriptor.flags & INDIRECT != 0 {
                 let count = u64::from(descriptor.len) / DESCRIPTOR_BYTES;
                 let whole = u64::from(descriptor.len).is_multiple_of(DESCRIPTOR_BYTES);
                 if indirect || descriptor.flags & NEXT != 0 {
-                    return driver_error("an indirect descriptor within or beside others of its chain");
+                    return driver_error("an indirect descriptor is nested or chained with others");
                 }
                 if !whole || !(1..=u64::from(self.size)).contains(&count) {
                     return driver_error(format!(
-                        "an indirect table of {} bytes, for a queue of {}",
+                        "an indirect table of {} bytes is invalid for a queue of {}",
                         descriptor.len, self.size
                     ));
                 }
@@ -222,7 +222,10 @@ impl Queue {
                 continue;
             }
             if left == 0 {
-                return driver_error(format!("a chain longer than its queue of {}", self.size));
+                return driver_error(format!(
+                    "a descriptor chain is longer than its queue of {}",
+                    self.size
+                ));
             }
             left -= 1;
             self.check_range(memory, descriptor.gpa, descriptor.len)?;
@@ -236,7 +239,7 @@ impl Queue {
             } else if chain.writable.len() == earlier {
                 chain.readable.push(buffer);
             } else {
-                return driver_error("a buffer to be read after one to be written");
+                return driver_error("a readable buffer follows a writable one");
             }
             if descriptor.flags & NEXT == 0 {
                 chain.heads.push((head, room));
@@ -249,7 +252,7 @@ impl Queue {
     fn check_range(&self, memory: &Mapped, gpa: u64, len: u32) -> Result<(), DriverError> {
         let is_memory = usize::try_from(len).is_ok_and(|len| memory.check_range(GuestAddress(gpa), len));
         if len == 0 || !is_memory {
-            return driver_error(format!("{len} bytes at {gpa:#x} are no guest memory"));
+            return driver_error(format!("{len} bytes at {gpa:#x} are outside guest memory"));
         }
         Ok(())
     }
@@ -258,7 +261,7 @@ impl Queue {
         let mut bytes = [0; 16];
         memory
             .read_slice(&mut bytes, GuestAddress(at))
-            .map_err(|error| DriverError(format!("a descriptor at {at:#x}: {error}")))?;
+            .map_err(|error| DriverError(format!("cannot read the descriptor at {at:#x}: {error}")))?;
         let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
         let word = |at: usize| u32::from(half(at)) | u32::from(half(at + 2)) << 16;
         Ok(Descriptor {
@@ -277,7 +280,7 @@ impl Queue {
             self.next_available = self.next_available.wrapping_sub(1);
             let slot = self.available + 4 + 2 * u64::from(self.next_available % self.size);
             let written = memory.store(head.to_le(), GuestAddress(slot), Ordering::Release);
-            written.map_err(|error| DriverError(format!("a ring at {slot:#x}: {error}")))?;
+            written.map_err(|error| DriverError(format!("cannot access the ring at {slot:#x}: {error}")))?;
         }
         Ok(())
     }
@@ -292,7 +295,8 @@ impl Queue {
             entry[..4].copy_from_slice(&u32::from(head).to_le_bytes());
             entry[4..].copy_from_slice(&here.to_le_bytes());
             let written = memory.write_slice(&entry, GuestAddress(slot));
-            written.map_err(|error| DriverError(format!("the used ring at {slot:#x}: {error}")))?;
+            written
+                .map_err(|error| DriverError(format!("cannot write the used ring at {slot:#x}: {error}")))?;
             (next, left) = (next.wrapping_add(1), left - here);
         }
         self.next_used = next;
@@ -309,7 +313,7 @@ fn load(memory: &Mapped, at: u64) -> Result<u16, DriverError> {
     memory
         .load::<u16>(GuestAddress(at), Ordering::Acquire)
         .map(u16::from_le)
-        .map_err(|error| DriverError(format!("a ring at {at:#x}: {error}")))
+        .map_err(|error| DriverError(format!("cannot access the ring at {at:#x}: {error}")))
 }
 
 /// The words of a queue's rings in guest memory.
@@ -348,7 +352,7 @@ impl Words for RingWords<'_> {
         let at = self.place(word);
         self.memory
             .store(value.to_le(), GuestAddress(at), Ordering::Release)
-            .map_err(|error| DriverError(format!("a ring at {at:#x}: {error}")))
+            .map_err(|error| DriverError(format!("cannot access the ring at {at:#x}: {error}")))
     }
 
     fn memory_barrier(&self) -> Result<(), DriverError> {

@@ -18,7 +18,12 @@ pub struct RxEvent {
 impl RxEvent {
     /// One that is silent.
     pub fn new() -> Result<Self, ApiError> {
-        let failed = |error| ApiError::new(Code::VmmStartFailed, format!("a device's bell: {error}"));
+        let failed = |error| {
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot create a device's notification event: {error}"),
+            )
+        };
         let event = EventFd::new(libc::EFD_CLOEXEC | libc::EFD_NONBLOCK).map_err(failed)?;
         let source = Epoll::new().map_err(failed)?;
         let ready = EpollEvent::new(EventSet::IN, 0);

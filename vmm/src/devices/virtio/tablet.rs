@@ -210,11 +210,14 @@ impl Device for Tablet {
 
     fn restore(&self, saved: &SavedDevice) -> Result<(), String> {
         let SavedDevice::Tablet(saved) = saved else {
-            return Err("the saved device is no tablet, this VM has one there".to_owned());
+            return Err("the saved device is not a tablet, but this VM has one in that slot".to_owned());
         };
         let (events, rest) = saved.events.as_chunks();
         if events.len() > EVENTS_MAX || !rest.is_empty() {
-            return Err(format!("a tablet's events have {} bytes", saved.events.len()));
+            return Err(format!(
+                "the saved tablet events have an invalid length of {} bytes",
+                saved.events.len()
+            ));
         }
         let restored = State {
             events: events.iter().copied().collect(),

@@ -287,7 +287,7 @@ impl Transport {
     pub fn check(&self, memory: &Mapped) -> Result<(), String> {
         let fits = |vector: u16| vector == NO_VECTOR || vector < self.vectors;
         if self.resetting || !fits(self.config_vector) {
-            return Err("the registers of a device that cannot be".to_owned());
+            return Err("the saved device registers are invalid".to_owned());
         }
         if self.status & status::FEATURES_OK != 0 && self.accepted & !self.offered != 0 {
             return Err(format!(
@@ -297,7 +297,10 @@ impl Transport {
         }
         for (index, queue) in self.queues.iter().enumerate() {
             if !fits(queue.vector) {
-                return Err(format!("queue {index} has vector {}", queue.vector));
+                return Err(format!(
+                    "queue {index} has the invalid interrupt vector {}",
+                    queue.vector
+                ));
             }
             if queue.enabled {
                 queue

@@ -90,7 +90,12 @@ fn start_group(device: Arc<VirtioPci>, slot: usize, queue_group: usize) -> Resul
         average_ns: AtomicU64::new(0),
         extra_workers: Mutex::default(),
     });
-    let failed = |error| ApiError::new(Code::VmmStartFailed, format!("a device's thread: {error}"));
+    let failed = |error| {
+        ApiError::new(
+            Code::VmmStartFailed,
+            format!("cannot start a device's thread: {error}"),
+        )
+    };
     pool.device.add_wake_event(queue_group).map_err(failed)?;
     let run = move || {
         // Threads started by this one inherit its system call filter.
@@ -159,7 +164,7 @@ impl WorkerPool {
             match device.wait(self.queue_group, outcome) {
                 Ok(notified) => leader.busy_poll.on_slept(slept.elapsed(), notified),
                 Err(error) => {
-                    error!(%error, "a device's worker cannot wait; the device stops");
+                    error!(%error, "a device's worker cannot wait for events; the device stops");
                     return None;
                 }
             }
@@ -180,7 +185,7 @@ impl WorkerPool {
         match thread(self.slot, move || work(&pool)) {
             Ok(thread) => extra_workers.threads.push(thread),
             // When a worker has completed its request, it leads again.
-            Err(error) => error!(%error, "a device has no further worker"),
+            Err(error) => error!(%error, "cannot start an additional worker for a device"),
         }
     }
 

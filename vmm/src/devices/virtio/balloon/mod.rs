@@ -117,7 +117,8 @@ fn numbers(chain: &Chain, memory: &Mapped) -> Result<Vec<u32>, DriverError> {
     let len = usize::try_from(bytes).unwrap_or(usize::MAX);
     if !chain.writable.is_empty() || !len.is_multiple_of(NUMBER_BYTES) || len > NUMBERS_MAX * NUMBER_BYTES {
         return Err(DriverError(format!(
-            "{bytes} bytes of page numbers, and {} to be written: at most {NUMBERS_MAX} numbers of {NUMBER_BYTES} bytes to be read are due",
+            "a balloon request has {bytes} readable and {} writable bytes, expected at most {NUMBERS_MAX} \
+             readable page numbers of {NUMBER_BYTES} bytes",
             total(&chain.writable)
         )));
     }
@@ -127,7 +128,7 @@ fn numbers(chain: &Chain, memory: &Mapped) -> Result<Vec<u32>, DriverError> {
     let numbers: Vec<u32> = read.chunks_exact(NUMBER_BYTES).map(number).collect();
     let is_there = |number: u32| memory.address_in_range(GuestAddress(u64::from(number) * PAGE));
     match numbers.iter().find(|&&number| !is_there(number)) {
-        Some(number) => Err(DriverError(format!("page {number:#x} is no guest memory"))),
+        Some(number) => Err(DriverError(format!("page {number:#x} is outside guest memory"))),
         None => Ok(numbers),
     }
 }
@@ -136,7 +137,7 @@ fn numbers(chain: &Chain, memory: &Mapped) -> Result<Vec<u32>, DriverError> {
 fn release_or_log(memory: &Mapped, gpa: u64, len: u64) {
     if let Err(error) = release_pages(memory, gpa, len) {
         log_guest_error(|| {
-            format!("{len} bytes of memory at {gpa:#x} that the guest gave up cannot be had: {error}")
+            format!("cannot reclaim {len} bytes at {gpa:#x} that the guest released: {error}")
         });
     }
 }
@@ -151,7 +152,7 @@ fn inflate(chain: &Chain, memory: &Mapped) -> Result<(), DriverError> {
 fn report(chain: &Chain, memory: &Mapped) -> Result<(), DriverError> {
     if !chain.readable.is_empty() {
         return Err(DriverError(
-            "free pages in a buffer that is to be read".to_owned(),
+            "a free page report has a read-only buffer".to_owned(),
         ));
     }
     let mut left = REPORT_BYTES_MAX;
@@ -209,9 +210,7 @@ impl Device for Balloon {
             INFLATE => inflate(chain, memory)?,
             DEFLATE => drop(numbers(chain, memory)?),
             _ if features & F_REPORTING == 0 => {
-                return Err(DriverError(
-                    "a report of free pages, which was not agreed".to_owned(),
-                ));
+                return Err(DriverError("free page reporting was not negotiated".to_owned()));
             }
             _ => report(chain, memory)?,
         }
@@ -244,7 +243,7 @@ impl Device for Balloon {
                 Ok(())
             }
             SavedDevice::Balloon(saved) => Err(format!(
-                "a balloon that is to hold {} pages, of a VM with {}",
+                "the saved balloon has a target of {} pages, but the VM has only {}",
                 saved.target_pages, self.pages
             )),
             other => Err(format!(

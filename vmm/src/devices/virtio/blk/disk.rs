@@ -100,7 +100,7 @@ impl Disk {
     fn read_size(&self) -> Result<(), ApiError> {
         let bytes = self.backend_bytes()?;
         if bytes == 0 || !bytes.is_multiple_of(SECTOR) {
-            let what = format!("has {bytes} bytes, must have whole sectors of {SECTOR}");
+            let what = format!("has {bytes} bytes, must have whole sectors of {SECTOR} bytes");
             return Err(unusable(&self.path, &what));
         }
         self.sectors.store(bytes / SECTOR, Ordering::SeqCst);
@@ -134,7 +134,7 @@ impl Disk {
     pub fn set_changed_event(&self, changed_event: EventFd) {
         match changed_event.try_clone() {
             Ok(changed_event) => self.held_requests.set_changed_event(changed_event),
-            Err(error) => tracing::warn!(%error, "a full storage will be reported late"),
+            Err(error) => tracing::warn!(%error, "reports of full storage will be delayed"),
         }
         self.backend.set_changed_event(changed_event);
     }
@@ -184,7 +184,7 @@ impl Disk {
     pub fn set_lost_handler(&self, lost_handler: LostHandler) {
         self.backend.set_lost_handler(lost_handler.clone());
         if self.lost_handler.0.set(lost_handler).is_err() {
-            tracing::error!(path = %self.path.display(), "a disk is given to a VM twice");
+            tracing::error!(path = %self.path.display(), "a disk was attached to a VM twice");
         }
     }
 
@@ -256,8 +256,9 @@ impl Disk {
         self.backend.grow(bytes);
         let has = self.backend_bytes()?;
         if has < bytes || !bytes.is_multiple_of(SECTOR) {
-            let what =
-                format!("has {has} bytes, it is to be a disk of {bytes}, in whole sectors of {SECTOR}");
+            let what = format!(
+                "has {has} bytes, expected a disk of {bytes} bytes in whole sectors of {SECTOR} bytes"
+            );
             return Err(unusable(&self.path, &what));
         }
         Ok(self.sectors.fetch_max(bytes / SECTOR, Ordering::SeqCst) < bytes / SECTOR)
@@ -413,7 +414,7 @@ impl LeasedResource for Disk {
 
     fn check_synced(&self) -> Result<(), ApiError> {
         let whole = self.backend.check_synced();
-        whole.map_err(|error| unusable(&self.path, &format!("cannot be handed on: {error}")))
+        whole.map_err(|error| unusable(&self.path, &format!("cannot be handed over: {error}")))
     }
 
     fn limit_unflushed(&self, limited: bool) {

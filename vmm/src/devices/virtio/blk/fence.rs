@@ -103,10 +103,7 @@ impl FencingToken {
     pub fn from_record(record: &[u8]) -> io::Result<Option<Self>> {
         let token = Self::decode(record);
         if !record.is_empty() && token.is_none() {
-            let what = format!(
-                "holds {} bytes that are no record of who had the disk last",
-                record.len()
-            );
+            let what = format!("has an invalid fencing token of {} bytes", record.len());
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
         Ok(token)
@@ -126,7 +123,8 @@ impl FencingToken {
             return Ok(false);
         }
         if was_synced {
-            let what = "is another than it was: the record of who had the disk last has gone back";
+            let what =
+                "was replaced or rolled back: its fencing token is older than the one that this VM wrote";
             return Err(io::Error::new(io::ErrorKind::InvalidData, what).into());
         }
         record.store(&self.encode())?;
@@ -214,7 +212,7 @@ impl Fence {
         lock(&self.file, FlockOperation::NonBlockingLockExclusive, &self.path)?;
         let claimed = self.token.claim(self, false);
         if let Err(error) = flock(self.file.as_fd(), FlockOperation::Unlock) {
-            tracing::error!(%error, path = %self.path.display(), "a record's lock cannot be given back");
+            tracing::error!(%error, path = %self.path.display(), "cannot release the lock of a fencing token");
         }
         match claimed {
             Ok(written) => {

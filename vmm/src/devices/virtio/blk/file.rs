@@ -176,7 +176,8 @@ impl Backend for FileDisk {
     fn connection_status(&self) -> ConnectionStatus {
         let error = |failure| {
             format!(
-                "could not be synced ({failure}): what its guest wrote before may be lost, so it is told of an error at each flush until it is started again"
+                "could not be synced ({failure}): earlier writes may be lost, and every flush fails until \
+                 the VM is started again"
             )
         };
         ConnectionStatus {
@@ -248,7 +249,7 @@ impl Backend for FileDisk {
 
     fn release(&self) {
         if let Err(error) = flock(self.file.as_fd(), FlockOperation::Unlock) {
-            tracing::error!(%error, path = %self.path.display(), "a disk's lock cannot be given back");
+            tracing::error!(%error, path = %self.path.display(), "cannot release the lock of a disk");
         }
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn lock_within(
                 std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                let message = format!("disk {} is locked by another that runs with it", path.display());
+                let message = format!("disk {} is locked by another process", path.display());
                 return Err(ApiError::new(Code::DiskLocked, message).field("disks"));
             }
             Err(error) => return Err(unusable(path, &format!("cannot be locked: {error}"))),

@@ -74,7 +74,7 @@ impl FileSync {
     pub fn check_synced(&self) -> io::Result<()> {
         self.failure().map_or(Ok(()), |failure| {
             Err(io::Error::other(format!(
-                "what was written before may be lost, since it could not be synced: {failure}"
+                "earlier writes may be lost, because the disk could not be synced: {failure}"
             )))
         })
     }

@@ -51,7 +51,7 @@ pub fn serve(
     let mut writable = Cursor::new(memory, &chain.writable);
     let Some(room) = writable.left().checked_sub(1) else {
         return Err(DriverError(
-            "a disk request without room for its answer".to_owned(),
+            "a disk request has no buffer for its status".to_owned(),
         ));
     };
     // The status is the last byte, whatever is written before it.

@@ -299,7 +299,9 @@ impl Device for CdDrive {
     /// A CD that was changed just before the migration is in this drive already: the guest is told now.
     fn restore(&self, saved: &SavedDevice) -> Result<(), String> {
         let SavedDevice::Cd(saved) = saved else {
-            return Err("the saved device is no CD-ROM drive, this VM has one there".to_owned());
+            return Err(
+                "the saved device is not a CD-ROM drive, but this VM has one in that slot".to_owned(),
+            );
         };
         let mut state = self.state();
         let (name, blocks) = state

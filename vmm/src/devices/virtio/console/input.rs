@@ -17,7 +17,7 @@ impl Input {
     pub fn saved(waiting: &[u8], accepts_input: bool) -> Result<Self, String> {
         if waiting.len() > INPUT_BYTES_MAX {
             return Err(format!(
-                "a console's input of {} bytes, at most {INPUT_BYTES_MAX} wait for a driver",
+                "the saved console input has {} bytes, at most {INPUT_BYTES_MAX} are allowed",
                 waiting.len()
             ));
         }

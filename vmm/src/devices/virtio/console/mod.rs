@@ -98,7 +98,8 @@ impl Port {
         let fits = usize::try_from(len).ok().filter(|&len| len <= WRITE_BYTES_MAX);
         let (Some(len), true) = (fits, chain.writable.is_empty()) else {
             return Err(DriverError(format!(
-                "{len} bytes for a console, and {} to be written: at most {WRITE_BYTES_MAX} to be read are due",
+                "a console request has {len} readable and {} writable bytes, expected at most \
+                 {WRITE_BYTES_MAX} readable bytes",
                 total(&chain.writable)
             )));
         };
@@ -146,7 +147,7 @@ impl Device for Port {
         match queue {
             RECEIVE => self.received(chain, memory),
             TRANSMIT => self.written(chain, memory).map(|()| 0),
-            _ => Err(DriverError(format!("queue {queue} of a console"))),
+            _ => Err(DriverError(format!("the console has no queue {queue}"))),
         }
     }
 
@@ -179,7 +180,7 @@ impl Device for Port {
 
     fn restore(&self, saved: &SavedDevice) -> Result<(), String> {
         let SavedDevice::Console(saved) = saved else {
-            return Err("the saved device is no console, this VM has one there".to_owned());
+            return Err("the saved device is not a console, but this VM has one in that slot".to_owned());
         };
         let mut state = self.state();
         state.input = Input::saved(&saved.input, saved.driver_ready)?;

@@ -62,7 +62,12 @@ pub fn start(nics: Vec<NicOnBus>, gate: Arc<IoGate>, times: Times) -> Result<Joi
     std::thread::Builder::new()
         .name("announce".to_owned())
         .spawn(move || run(&nics, &gate, times))
-        .map_err(|error| ApiError::new(Code::Internal, format!("no thread that announces: {error}")))
+        .map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot start the thread that announces NICs: {error}"),
+            )
+        })
 }
 
 fn run(nics: &[NicOnBus], gate: &IoGate, times: Times) {
@@ -90,7 +95,7 @@ fn run(nics: &[NicOnBus], gate: &IoGate, times: Times) {
             if permit.before_deadline()
                 && let Err(error) = net.send_announcement(&frame(net.mac()))
             {
-                log_guest_error(|| format!("a NIC is not announced: {error}"));
+                log_guest_error(|| format!("cannot announce a NIC on the network: {error}"));
             }
         }
         asked = true;

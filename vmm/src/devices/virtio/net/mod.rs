@@ -270,9 +270,7 @@ impl Device for Net {
             Some(QueueRole::Receive(pair)) => pair.receive(chain, memory, features),
             Some(QueueRole::Transmit(pair)) => pair.transmit(chain, memory, features, permit).map(|()| 0),
             Some(QueueRole::Control) => self.command(chain, memory, features),
-            None => Err(DriverError(format!(
-                "queue {queue} of a NIC that was to have fewer"
-            ))),
+            None => Err(DriverError(format!("the NIC has no queue {queue}"))),
         }
     }
 
@@ -323,7 +321,7 @@ impl Device for Net {
                 mac_text(self.mac),
                 self.mtu
             )),
-            _ => Err("the saved device is no NIC, this VM has one there".to_owned()),
+            _ => Err("the saved device is not a NIC, but this VM has one in that slot".to_owned()),
         }
     }
 }

@@ -145,7 +145,7 @@ impl QueuePair {
         let len = total(&chain.readable);
         if !chain.writable.is_empty() || len < HEADER_BYTES as u64 {
             return Err(DriverError(format!(
-                "a frame to be sent of {len} bytes with its header"
+                "an outgoing frame has an invalid length of {len} bytes, including its header"
             )));
         }
         let mut state = self.state();
@@ -159,7 +159,9 @@ impl QueuePair {
         Cursor::new(memory, &chain.readable).read(frame)?;
         let header = frame.first_chunk_mut().expect("a header at least");
         if !header::transmit(header, features) {
-            log_guest_error(|| format!("the guest's frame asks for what was not agreed: {header:?}"));
+            log_guest_error(|| {
+                format!("the guest's frame requests an offload that was not negotiated: {header:?}")
+            });
             return Ok(());
         }
         traffic::NETWORK_SENT.add(len - HEADER_BYTES as u64);
@@ -167,7 +169,7 @@ impl QueuePair {
         if permit.before_deadline()
             && let Err(error) = self.backend.send(self.number, frame)
         {
-            log_guest_error(|| format!("a frame of the guest's is not sent: {error}"));
+            log_guest_error(|| format!("cannot send a frame of the guest: {error}"));
         }
         Ok(())
     }

@@ -142,7 +142,7 @@ impl Tap {
         // is not created.
         if !sandbox::entered() && if_nametoindex(name).is_err() {
             return Err(fault(&format!(
-                "is not there: make it with `ip tuntap add {name} mode tap vnet_hdr`"
+                "does not exist: create it with `ip tuntap add {name} mode tap vnet_hdr`"
             )));
         }
         let queue = |_| {
@@ -160,7 +160,7 @@ impl Tap {
                 offloads: 0,
                 pairs: 1,
             }),
-            queues: queues.map_err(|error| fault(&format!("cannot be waited for: {error}")))?,
+            queues: queues.map_err(|error| fault(&format!("cannot be polled: {error}")))?,
         };
         if early == EarlyOpen::Yes {
             tap.acquire()?;
@@ -204,7 +204,10 @@ impl Tap {
                 Err(error) => {
                     if !is_busy(&error) {
                         log_guest_error(|| {
-                            format!("the NIC of tap {} does without pair {pair}: {error}", self.name)
+                            format!(
+                                "the NIC of tap {} cannot use queue pair {pair}: {error}",
+                                self.name
+                            )
                         });
                     }
                     break;
@@ -240,8 +243,8 @@ impl Tap {
     fn open_error(&self, error: &io::Error) -> ApiError {
         let why = match error.raw_os_error() {
             _ if is_busy(error) => "is open in another process".to_owned(),
-            Some(libc::EINVAL) => "is no tap".to_owned(),
-            _ => format!("cannot be opened by {DEVICE}: {error}"),
+            Some(libc::EINVAL) => "is not a tap device".to_owned(),
+            _ => format!("cannot be opened through {DEVICE}: {error}"),
         };
         unusable(&self.name, &why)
     }

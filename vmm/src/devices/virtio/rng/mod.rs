@@ -24,7 +24,7 @@ impl Rng {
         fill(&mut [0; 8]).map_err(|error| {
             ApiError::new(
                 Code::VmmStartFailed,
-                format!("the host's random numbers: {error}"),
+                format!("cannot get random numbers from the host: {error}"),
             )
         })?;
         Ok(Self(()))
@@ -62,14 +62,14 @@ impl Device for Rng {
     ) -> Result<u32, DriverError> {
         if !chain.readable.is_empty() || chain.writable.is_empty() {
             return Err(DriverError(
-                "random numbers into a buffer that is to be read".to_owned(),
+                "a request for random numbers has a read-only buffer".to_owned(),
             ));
         }
         let mut cursor = Cursor::new(memory, &chain.writable);
         let mut bytes = [0; BYTES_MAX];
         let len = usize::try_from(cursor.left()).map_or(BYTES_MAX, |left| left.min(BYTES_MAX));
         fill(&mut bytes[..len])
-            .map_err(|error| DriverError(format!("the host's random numbers: {error}")))?;
+            .map_err(|error| DriverError(format!("cannot get random numbers from the host: {error}")))?;
         cursor.write(&bytes[..len])?;
         Ok(u32::try_from(len).expect("at most a page"))
     }
@@ -81,7 +81,10 @@ impl Device for Rng {
     fn restore(&self, saved: &SavedDevice) -> Result<(), String> {
         match saved {
             SavedDevice::Rng => Ok(()),
-            _ => Err("the saved device is no source of random numbers, this VM has one there".to_owned()),
+            _ => Err(
+                "the saved device is not a random number generator, but this VM has one in that slot"
+                    .to_owned(),
+            ),
         }
     }
 }

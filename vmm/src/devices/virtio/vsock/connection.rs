@@ -64,21 +64,24 @@ impl Connection {
             CloseReason::Closed => (Code::ConnectionReset, "the connection was closed".to_owned()),
             CloseReason::Refused => (
                 Code::PortClosed,
-                format!("nobody in the guest listens on its vsock port {port}"),
+                format!("no program in the guest listens on vsock port {port}"),
             ),
             CloseReason::Reset => (
                 Code::ConnectionReset,
-                format!("the guest has ended the connection to its port {port} in the middle"),
+                format!("the guest has reset the connection to its port {port}"),
             ),
             CloseReason::DriverGone => (
                 Code::ConnectionReset,
-                "the guest's driver of its vsock device is gone: it boots, has unloaded it, or it has broken a rule".to_owned(),
+                "the guest's vsock driver has stopped: the guest is rebooting, has unloaded the driver, \
+                 or has violated the protocol"
+                    .to_owned(),
             ),
             CloseReason::Moved => (
                 Code::VmMoved,
-                "the VM has moved to another VMM; its connections do not move with it: connect again".to_owned(),
+                "the VM has moved to another VMM; its connections do not move with it: connect again"
+                    .to_owned(),
             ),
-            CloseReason::Stopped => (Code::VmStopped, "the VM has ended".to_owned()),
+            CloseReason::Stopped => (Code::VmStopped, "the VM has stopped".to_owned()),
         };
         ApiError::new(code, message)
     }

@@ -108,8 +108,7 @@ impl Vsock {
             Some(pair)
         });
         let pair = pair.ok_or_else(|| {
-            let message =
-                format!("the VM has {STREAMS_MAX} connections by vsock, which is the most: end one first");
+            let message = format!("the VM has {STREAMS_MAX} vsock connections, the maximum: close one first");
             ApiError::new(Code::DeviceBusy, message)
         })?;
         Ok(Connection::new(self.clone(), pair, wakeups))
@@ -128,7 +127,7 @@ impl Vsock {
         let room = usize::try_from(cursor.left()).unwrap_or(usize::MAX);
         let Some(max) = room.checked_sub(HEADER_BYTES).filter(|&max| max > 0) else {
             return Err(DriverError(format!(
-                "{room} bytes for a packet of a vsock device: a header of {HEADER_BYTES} and a byte are due"
+                "a vsock receive buffer has {room} bytes, expected more than the header's {HEADER_BYTES}"
             )));
         };
         let packet = self.change(|state| {
@@ -147,7 +146,7 @@ impl Vsock {
     fn transmitted(&self, chain: &Chain, memory: &Mapped) -> Result<(), DriverError> {
         if !chain.writable.is_empty() {
             return Err(DriverError(
-                "a packet of a vsock device in buffers to be written".to_owned(),
+                "an outgoing vsock packet has writable buffers".to_owned(),
             ));
         }
         let mut cursor = Cursor::new(memory, &chain.readable);
@@ -216,7 +215,7 @@ impl Device for Vsock {
         match queue {
             RECEIVE => self.receive(chain, memory),
             TRANSMIT => self.transmitted(chain, memory).map(|()| 0),
-            _ => Err(DriverError(format!("queue {queue} of a vsock device"))),
+            _ => Err(DriverError(format!("the vsock device has no queue {queue}"))),
         }
     }
 
@@ -242,7 +241,9 @@ impl Device for Vsock {
 
     fn restore(&self, saved: &SavedDevice) -> Result<(), String> {
         let SavedDevice::Vsock(saved) = saved else {
-            return Err("the saved device is no vsock, this VM has one there".to_owned());
+            return Err(
+                "the saved device is not a vsock device, but this VM has one in that slot".to_owned(),
+            );
         };
         let streams = Streams::saved(&saved.lost, saved.next_port)?;
         self.change(|state| state.streams = streams);

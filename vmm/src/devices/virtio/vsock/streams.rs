@@ -252,7 +252,8 @@ impl Streams {
     pub fn saved(lost: &BTreeSet<PortPair>, next_port: u32) -> Result<Self, String> {
         if lost.len() > LOST_MAX || !(PORT_FIRST..=PORT_LAST).contains(&next_port) {
             return Err(format!(
-                "{} connections of a vsock device, and port {next_port} as its next: at most {LOST_MAX}, and {PORT_FIRST}..={PORT_LAST}, are due",
+                "the saved vsock device has {} connections and the next port {next_port}, expected at \
+                 most {LOST_MAX} and a port in {PORT_FIRST}..={PORT_LAST}",
                 lost.len()
             ));
         }

@@ -117,15 +117,15 @@ impl Handshake {
     fn on_greeting(&mut self, bytes: &mut &[u8]) -> Result<Step, String> {
         let (magic, style, flags) = (take(bytes), take(bytes), take(bytes));
         if magic.map(u64::from_be_bytes) != Some(MAGIC) {
-            return Err("is no export: what answers there is no NBD server".to_owned());
+            return Err("is not an export: the peer is not an NBD server".to_owned());
         }
         let flags = flags.map_or(0, u16::from_be_bytes);
         if style.map(u64::from_be_bytes) != Some(IHAVEOPT) || flags & FLAG_FIXED_NEWSTYLE == 0 {
-            return Err("is of a server that speaks only an old form of NBD, want fixed newstyle".to_owned());
+            return Err("is on a server with an old NBD handshake, expected fixed newstyle".to_owned());
         }
         let flags = flags & (FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES);
         let name = self.export.as_bytes();
-        let length = u32::try_from(name.len()).map_err(|_| "has too long a name".to_owned())?;
+        let length = u32::try_from(name.len()).map_err(|_| "has a name that is too long".to_owned())?;
         let mut message = u32::from(flags).to_be_bytes().to_vec();
         message.extend(IHAVEOPT.to_be_bytes());
         message.extend(OPT_GO.to_be_bytes());
@@ -147,7 +147,7 @@ impl Handshake {
             && option.map(u32::from_be_bytes) == Some(OPT_GO);
         self.replies += 1;
         if !is_ours || length > DATA_BYTES_MAX || self.replies > REPLIES_MAX {
-            return Err("is of a server that breaks the NBD protocol as it begins".to_owned());
+            return Err("is on a server that violates the NBD protocol during the handshake".to_owned());
         }
         if length == 0 {
             return self.on_reply(kind, &[]);
@@ -167,7 +167,7 @@ impl Handshake {
     }
 
     fn on_info(&mut self, data: &mut &[u8]) -> Result<(), String> {
-        let truncated = || "is of a server that says half of what it is".to_owned();
+        let truncated = || "is on a server that sent truncated export information".to_owned();
         match take(data).map(u16::from_be_bytes).ok_or_else(truncated)? {
             INFO_EXPORT => {
                 let bytes = take(data).map(u64::from_be_bytes).ok_or_else(truncated)?;
@@ -180,12 +180,12 @@ impl Handshake {
                 let most = take(data).map(u32::from_be_bytes).ok_or_else(truncated)?;
                 if u64::from(least) > SECTOR {
                     return Err(format!(
-                        "takes requests of whole blocks of {least} bytes only, want {SECTOR} or less"
+                        "has a minimum block size of {least} bytes, expected {SECTOR} or less"
                     ));
                 }
                 if most < PAYLOAD_BYTES_MIN {
                     return Err(format!(
-                        "takes at most {most} bytes at once, want {PAYLOAD_BYTES_MIN} or more"
+                        "has a maximum request size of {most} bytes, expected {PAYLOAD_BYTES_MIN} or more"
                     ));
                 }
                 let sector = u32::try_from(SECTOR).expect("a sector is small");
@@ -199,7 +199,7 @@ impl Handshake {
     fn done(&self) -> Result<ExportInfo, String> {
         let (bytes, flags) = self
             .export_info
-            .ok_or("is of a server that does not say how large it is")?;
+            .ok_or("is on a server that does not report the export's size")?;
         Ok(ExportInfo {
             bytes,
             flags,
@@ -211,12 +211,12 @@ impl Handshake {
 /// Describes a refusal; the server's own text is quoted.
 fn refusal(kind: u32, data: &[u8]) -> String {
     let why = match kind & !REP_IS_ERROR {
-        1 => "is of a server that does not know NBD_OPT_GO, want a newer one",
+        1 => "is on a server that does not support NBD_OPT_GO; upgrade the server",
         2 => "is refused by its server's policy",
-        5 => "takes TLS, with which exports are not reached",
+        5 => "requires TLS, which Drover does not support for exports",
         6 => "is not known to its server",
-        7 => "is of a server that is shutting down",
-        8 => "takes requests of other sizes than a disk makes",
+        7 => "is on a server that is shutting down",
+        8 => "requires block sizes that Drover does not support",
         _ => "is refused by its server",
     };
     let words: String = String::from_utf8_lossy(data)
@@ -226,7 +226,7 @@ fn refusal(kind: u32, data: &[u8]) -> String {
         .collect();
     match words.as_str() {
         "" => why.to_owned(),
-        words => format!("{why}, which says {words:?}"),
+        words => format!("{why} (server message: {words:?})"),
     }
 }
 
@@ -306,22 +306,22 @@ mod tests {
         let after = |more: &[Vec<u8>]| [&good[..], &more.concat()].concat();
         let error = |number: u32, words: &[u8]| after(&[reply(REP_IS_ERROR | number, words)]);
         for (server, why) in [
-            (b"HTTP/1.1 400 Bad R".to_vec(), "no NBD server"),
+            (b"HTTP/1.1 400 Bad R".to_vec(), "not an NBD server"),
             (greeting(0x0000_4202_8186_1253, 1), "fixed newstyle"),
             (greeting(IHAVEOPT, 0), "fixed newstyle"),
             (
                 error(6, b"no\n such"),
-                "not known to its server, which says \"no such\"",
+                "not known to its server (server message: \"no such\")",
             ),
-            (error(5, b""), "takes TLS"),
+            (error(5, b""), "requires TLS"),
             (error(99, b""), "refused by its server"),
-            (after(&[reply(REP_ACK, &[])]), "how large"),
-            (after(&[reply(REP_INFO, &[0, 0, 1])]), "half"),
-            (after(&[blocks(4096, 1 << 20)]), "blocks of 4096"),
-            (after(&[blocks(1, 512)]), "at most 512"),
-            (after(&[vec![7; REPLY_HEADER_BYTES]]), "breaks"),
-            (after(&[reply(REP_INFO, &[9; 5000])]), "breaks"),
-            (after(&vec![reply(2, &[]); 70]), "breaks"),
+            (after(&[reply(REP_ACK, &[])]), "does not report the export's size"),
+            (after(&[reply(REP_INFO, &[0, 0, 1])]), "truncated"),
+            (after(&[blocks(4096, 1 << 20)]), "minimum block size of 4096"),
+            (after(&[blocks(1, 512)]), "maximum request size of 512"),
+            (after(&[vec![7; REPLY_HEADER_BYTES]]), "violates"),
+            (after(&[reply(REP_INFO, &[9; 5000])]), "violates"),
+            (after(&vec![reply(2, &[]); 70]), "violates"),
         ] {
             let (outcome, _) = shake(&server);
             let message = outcome.expect(why).unwrap_err();

@@ -84,18 +84,20 @@ impl DiskOnExport {
         let size_bytes = export_info.bytes;
         if export_info.is_read_only() && !self.read_only {
             return Err(
-                "cannot be written to, says its server: want a read-only disk, or a writable export"
+                "is read-only on its server: attach the disk read-only, or make the export writable"
                     .to_owned(),
             );
         }
         let bytes = self.bytes.unwrap_or(size_bytes);
         if bytes == 0 || !bytes.is_multiple_of(SECTOR) {
-            return Err(format!("has {bytes} bytes, must have whole sectors of {SECTOR}"));
+            return Err(format!(
+                "has {bytes} bytes, must have whole sectors of {SECTOR} bytes"
+            ));
         }
         let tail = if self.token.is_some() { TAIL_BYTES } else { 0 };
         if bytes.checked_add(tail).is_none_or(|needs| needs > size_bytes) {
             return Err(format!(
-                "has {size_bytes} bytes, must have {bytes} for the disk and {tail} behind it"
+                "has {size_bytes} bytes, must have {bytes} for the disk and {tail} more for its fencing token"
             ));
         }
         Ok(bytes)
@@ -158,7 +160,7 @@ pub fn probe(export: &Endpoint, socket: OwnedFd) -> Result<ProbeResult, ApiError
     if bytes == 0 {
         let size_bytes = export_info.bytes;
         return Err(fault(format!(
-            "has {size_bytes} bytes, must have a disk and {tail} behind it"
+            "has {size_bytes} bytes, too few for a disk and the {tail} bytes for its fencing token"
         )));
     }
     if !read_only {
@@ -190,14 +192,14 @@ impl NbdDisk {
     }
 
     fn session(&self) -> io::Result<&Session> {
-        let not_probed = || io::Error::other("nobody has asked what it is yet");
+        let not_probed = || io::Error::other("the export has not been probed yet");
         self.session.get().ok_or_else(not_probed)
     }
 
     fn probe_export(&self) -> Result<Session, ApiError> {
         let fault = |what: &str| unusable(&self.export, what);
         let socket = self.first.lock().expect("no holder of this lock panics").take();
-        let socket = socket.ok_or_else(|| fault("is met twice"))?;
+        let socket = socket.ok_or_else(|| fault("was already probed"))?;
         let stream = Stream::new(socket).map_err(|error| fault(&error.to_string()))?;
         let export_info = SyncClient::with(&stream, CONNECT_CHECK_TIMEOUT).handshake(self.export.name());
         let export_info = export_info.map_err(|what| fault(&what))?;
@@ -207,7 +209,8 @@ impl NbdDisk {
             .map_err(|what| fault(&what))?;
         if !export_info.can(CAN_MULTI_CONN) && !self.disk_on_export.read_only {
             warn!(
-                "{} does not say that its connections see what another has flushed (NBD_FLAG_CAN_MULTI_CONN), which a migration needs",
+                "{} does not advertise NBD_FLAG_CAN_MULTI_CONN, which a migration needs: its connections \
+                 may not see each other's flushed writes",
                 self.export
             );
         }
@@ -225,7 +228,7 @@ impl NbdDisk {
     /// Before a change: checks that the disk belongs to this VM, syncs the fencing token, and grows a served disk.
     fn prepare_change(&self, session: &Session) -> io::Result<()> {
         if !session.ownership.is_owned() {
-            return Err(io::Error::other("it is not this VM's now"));
+            return Err(io::Error::other("this VM does not own the export at present"));
         }
         if session.ownership.needs_sync() {
             self.flush_until(session, None)?;
@@ -254,9 +257,7 @@ impl NbdDisk {
             return Ok(());
         }
         if session.ownership.needs_replay() {
-            return Err(io::Error::other(
-                "its server may have lost what it was told to write",
-            ));
+            return Err(io::Error::other("the NBD server may have lost unflushed writes"));
         }
         let mark = session.ownership.unflushed().begin_flush();
         session.client.call(Command::Flush, &[], until)?;
@@ -289,7 +290,7 @@ impl NbdDisk {
 impl Backend for NbdDisk {
     fn probe(&self) -> Result<(), ApiError> {
         let session = self.probe_export()?;
-        let again = || unusable(&self.export, "is met twice");
+        let again = || unusable(&self.export, "was already probed");
         self.session.set(session).map_err(|_| again())
     }
 
@@ -400,9 +401,7 @@ impl Backend for NbdDisk {
         // From now on every new connection is checked before it is used.
         session.ownership.set_owned(true);
         if session.ownership.needs_replay() {
-            session
-                .client
-                .reconnect("it has yet to be told what is not flushed");
+            session.client.reconnect("unflushed writes must be sent again");
             return Ok(());
         }
         let until = Instant::now() + FENCE_TIMEOUT;
@@ -422,7 +421,7 @@ impl Backend for NbdDisk {
                 FenceError::Io(error) if error.kind() == ErrorKind::TimedOut => {
                     session
                         .client
-                        .reconnect("the record of who writes to it was not answered in time");
+                        .reconnect("the request for the fencing token timed out");
                     return Ok(());
                 }
                 FenceError::Io(error) => unusable(&self.export, &error.to_string()),

@@ -67,7 +67,7 @@ impl PendingRequests {
             Some(PendingRequest::Waiting(reply_bytes, _)) => Ok(*reply_bytes),
             Some(PendingRequest::Done(_)) => Err(ProtocolError(format!("answered request {cookie} twice"))),
             None => Err(ProtocolError(format!(
-                "answered request {cookie}, which nobody made"
+                "answered request {cookie}, which was never sent"
             ))),
         }
     }
@@ -126,7 +126,7 @@ impl Replies {
         let cookie = take(&mut head).map_or(0, u64::from_be_bytes);
         if magic != Some(REPLY) {
             return Err(ProtocolError(
-                "sent something else than a simple reply".to_owned(),
+                "sent a reply that is not a simple reply".to_owned(),
             ));
         }
         let reply_bytes = pending.reply_bytes(cookie)?;
@@ -210,10 +210,10 @@ mod tests {
     #[test]
     fn an_invalid_reply_ends_the_connection() {
         for (stream, why) in [
-            (reply(7, 0, b""), "nobody made"),
+            (reply(7, 0, b""), "never sent"),
             ([reply(1, 0, b""), reply(1, 0, b"")].concat(), "twice"),
             (reply(1, SHUTTING_DOWN, b""), "shutting down"),
-            (vec![0; 16], "something else"),
+            (vec![0; 16], "not a simple reply"),
         ] {
             let (mut replies, mut pending) = (Replies::default(), PendingRequests::default());
             pending.begin(0);

@@ -124,11 +124,11 @@ struct Shared {
 pub struct ReconnectingClient(Arc<Shared>);
 
 fn closed_error() -> io::Error {
-    io::Error::other("the disk was given up")
+    io::Error::other("the disk was released")
 }
 
 fn timed_out() -> io::Error {
-    io::Error::new(ErrorKind::TimedOut, "its server has not answered in time")
+    io::Error::new(ErrorKind::TimedOut, "the NBD server has not answered in time")
 }
 
 impl ReconnectingClient {
@@ -141,8 +141,12 @@ impl ReconnectingClient {
         first: Stream,
         connect_check: Arc<dyn ConnectCheck>,
     ) -> Result<Self, ApiError> {
-        let failed =
-            |error: io::Error| ApiError::new(Code::VmmStartFailed, format!("a thread for {export}: {error}"));
+        let failed = |error: io::Error| {
+            ApiError::new(
+                Code::VmmStartFailed,
+                format!("cannot start a thread for {export}: {error}"),
+            )
+        };
         let wake_event = EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC).map_err(failed)?;
         let first = Arc::new(first);
         let state = State {
@@ -266,7 +270,7 @@ impl Shared {
         self.replied.iter().for_each(Condvar::notify_all);
         self.changed.notify_all();
         if let Err(error) = self.wake_event.write(1) {
-            warn!(%error, "the client's thread cannot be woken");
+            warn!(%error, "the NBD client's thread cannot be woken");
         }
     }
 
@@ -438,7 +442,7 @@ impl Shared {
             }
             if Instant::now() >= until {
                 return Err(io::Error::other(
-                    "the VM stands, and its server does not take what it was sent",
+                    "the VM is paused, and the NBD server does not accept the pending requests",
                 ));
             }
             let waited = self.changed.wait_timeout(state, SEND_DRAIN_INTERVAL);
@@ -474,7 +478,7 @@ impl Shared {
             drop(state);
             match self.open_checked() {
                 Ok(next) => {
-                    info!(export = %self.export, "connected again");
+                    info!(export = %self.export, "reconnected to the NBD server");
                     return Some(next);
                 }
                 Err(error) => {

@@ -66,7 +66,7 @@ impl Stream {
             setsockopt(&socket, Linger, &no_linger)
         };
         if let Err(error) = options() {
-            debug!(%error, "a connection to an export is no TCP connection");
+            debug!(%error, "the connection to an export is not a TCP connection");
         }
         fcntl_setfl(&socket, OFlags::NONBLOCK)?;
         Ok(Self(socket.into()))
@@ -133,7 +133,12 @@ impl Stream {
     ) -> io::Result<usize> {
         loop {
             match (&self.0).read(buffer) {
-                Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "its server has hung up")),
+                Ok(0) => {
+                    return Err(io::Error::new(
+                        ErrorKind::UnexpectedEof,
+                        "its server closed the connection",
+                    ));
+                }
                 Ok(bytes) => return Ok(bytes),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -178,14 +183,13 @@ impl<'a> SyncClient<'a> {
     /// # Errors
     /// What is wrong, as the rest of a sentence that begins with the export's name.
     pub fn handshake(&self, export: &str) -> Result<ExportInfo, String> {
-        let failed = |error: io::Error| {
-            match error.kind() {
+        let failed = |error: io::Error| match error.kind() {
             ErrorKind::TimedOut => {
-                "cannot be had: its server takes the connection and says nothing; does it serve several clients at once?"
+                "cannot be opened: its server accepts the connection but sends nothing; check that it \
+                 serves several clients at once"
                     .to_owned()
             }
-            _ => format!("cannot be had: {error}"),
-        }
+            _ => format!("cannot be opened: {error}"),
         };
         let mut handshake = Handshake::new(export);
         loop {

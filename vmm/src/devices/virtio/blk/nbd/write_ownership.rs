@@ -78,7 +78,8 @@ impl FenceStore for FenceArea<'_> {
         for (at, len) in parts(self.at, TAIL_BYTES, PAYLOAD_BYTES_MIN) {
             if !is_zero(&self.read(at, len)?) {
                 let what = format!(
-                    "has something in its last {} KiB, which are for the record of who writes to it: make the export larger by so much, or its end zero",
+                    "has data in its last {} KiB, which are reserved for the fencing token: enlarge the \
+                     export by that size, or zero its end",
                     TAIL_BYTES >> 10
                 );
                 return Err(io::Error::new(ErrorKind::InvalidData, what));
@@ -278,7 +279,7 @@ impl ConnectCheck for WriteOwnership {
     fn check(&self, export_info: &ExportInfo, connection: &dyn Requester) -> Result<(), String> {
         if !self.is_compatible(export_info) {
             return Err(format!(
-                "is another than it was: {export_info:?}, it was {:?}, of which the disk needs {} bytes",
+                "has changed: it is now {export_info:?}, it was {:?}, and the disk needs {} bytes",
                 self.export_info, self.bytes
             ));
         }
@@ -294,7 +295,7 @@ impl ConnectCheck for WriteOwnership {
                     superseded_handler(last, own);
                 }
                 format!(
-                    "is another's: a later run has taken it (placement {}, epoch {})",
+                    "is fenced: a later run has taken it (placement {}, epoch {})",
                     last.writers, last.epoch
                 )
             }
