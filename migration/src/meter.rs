@@ -20,6 +20,15 @@ const ROUNDS_KEPT: usize = 4;
 /// Taken for the bandwidth while no round had enough content to measure it (an idle guest whose memory is zero), bytes/s.
 const ASSUMED: u64 = 100 << 20;
 
+/// The rate of `bytes` in `took` for a progress report, in bytes per second; 0 if they are too few to measure it.
+pub fn reported_rate(bytes: u64, took: Duration) -> u64 {
+    if bytes < SAMPLE_BYTES_MIN {
+        0
+    } else {
+        rate(bytes, took)
+    }
+}
+
 /// The measured bandwidth: that of the last round or that of the last few together, whichever is lower. One lucky
 /// round does not raise it, and one slow round lowers it immediately.
 #[derive(Clone, Debug, Default)]
@@ -65,6 +74,12 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_handshake_is_not_reported_as_a_rate() {
+        assert_eq!(reported_rate(90, Duration::ZERO), 0);
+        assert_eq!(reported_rate(MIB, Duration::from_millis(500)), 2 * MIB);
+    }
 
     #[test]
     fn small_rounds_leave_the_estimate_alone() {

@@ -19,6 +19,14 @@ fn post_copy_line(post_copy: &PostCopyView) -> String {
     )
 }
 
+/// A rate of a progress report, in which 0 means that it was not measured yet.
+fn rate(bytes_per_s: u64) -> String {
+    match bytes_per_s {
+        0 => dash(None),
+        _ => format!("{}/s", bytes(bytes_per_s)),
+    }
+}
+
 /// How much vCPUs are held back.
 fn throttle(percent: u32) -> String {
     match percent {
@@ -131,11 +139,8 @@ impl Detailed for MigrationView {
                         bytes(progress.bytes_total)
                     ),
                 ),
-                ("guest writes", format!("{}/s", bytes(progress.dirty_bytes_per_s))),
-                (
-                    "bandwidth",
-                    format!("{}/s", bytes(progress.bandwidth_bytes_per_s)),
-                ),
+                ("guest writes", rate(progress.dirty_bytes_per_s)),
+                ("bandwidth", rate(progress.bandwidth_bytes_per_s)),
                 ("throttle", throttle(progress.throttle_percent)),
                 ("ETA", dash(progress.eta_ms.map(millis).as_deref())),
             ]);

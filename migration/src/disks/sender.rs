@@ -12,6 +12,7 @@ use crate::bandwidth;
 use crate::codec::{DiskBody, DiskFlush, DiskOffer, Extent, Extents, Message, OfferedDisk, bad_frame};
 use crate::control::Control;
 use crate::convergence::Intent;
+use crate::meter;
 use crate::rate_limiter::RateLimiter;
 use crate::source::Params;
 use crate::transport::{FramedStream, Stream, StreamError};
@@ -115,7 +116,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             phase: MigrationPhase::PreCopy.into(),
             bytes_total: memory_bytes,
             bytes_remaining: memory_bytes,
-            bandwidth_bytes_per_s: bandwidth::rate(self.sent_bytes, took),
+            bandwidth_bytes_per_s: meter::reported_rate(self.sent_bytes, took),
             eta_ms: eta.map_or(0, |eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
             disks: Some(SnapshotProgress {
                 bytes_done: done,
@@ -234,7 +235,10 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         self.stream.send(&message(body))?;
         match body_of(self.stream.receive(&mut Vec::new())?.0)? {
             DiskBody::Done(()) => Ok(()),
-            _ => Err(bad_frame("the target has sent a message of the source on the disk connection").into()),
+            _ => Err(bad_frame(
+                "the target sent a message on the disk connection that only the source may send",
+            )
+            .into()),
         }
     }
 

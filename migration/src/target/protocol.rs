@@ -24,7 +24,6 @@ use std::time::Duration;
 use drover_proto::v1::{Blackout, EncodingReceipt, MigrationPhase, PostCopyReceipt, Progress, Receipt};
 use drover_proto::{ApiError, Code};
 
-use crate::bandwidth;
 use crate::codec::{
     Complete, CompressedPages, Deltas, Frame, HelloAck, Message, PageList, PageRequest, Pages, Ready,
     Refusal, RoundAck, RoundEnd, Runs, StateFrame, Zeros, bad_frame, truncated,
@@ -33,6 +32,7 @@ use crate::convergence::{self, THROTTLE_MAX};
 use crate::digest::{Totals, digest};
 use crate::encode::compress::Method;
 use crate::handshake::{self, Expected, Negotiated, feature};
+use crate::meter;
 use crate::pages::{PAGE_SIZE, PageSet};
 use crate::post_copy::{self, FaultAction, MissingPages};
 use crate::target::events::{Action, Event, ReadyVm, StreamAuth};
@@ -143,19 +143,19 @@ impl TargetProtocol {
             }
             Event::MemoryAdopted => Err(ApiError::new(
                 Code::Internal,
-                "memory was taken over without being asked for",
+                "unexpected event: guest memory was adopted without a request",
             )),
             Event::Restored if self.state == State::Restoring => Ok(self.restored(now)),
             Event::Restored => Err(ApiError::new(
                 Code::Internal,
-                "the VM was restored without being asked to",
+                "unexpected event: the VM was restored without a request",
             )),
             Event::MissingRegistered if self.state == State::RegisteringMissing => {
                 Ok(self.on_missing_registered(now))
             }
             Event::MissingRegistered => Err(ApiError::new(
                 Code::Internal,
-                "the VM was armed without being asked to",
+                "unexpected event: the VM was armed without a request",
             )),
             Event::MarkedReady => {
                 self.marked_ready = true;
@@ -171,7 +171,7 @@ impl TargetProtocol {
             Event::ConnectionFailed(fault) | Event::VmFailed(fault) => Err(fault),
             Event::Cancelled => Err(ApiError::new(
                 Code::Cancelled,
-                "the target's VMM was asked to end",
+                "the target's VMM was asked to exit",
             )),
         };
         step.unwrap_or_else(|fault| {
@@ -306,7 +306,7 @@ impl TargetProtocol {
                 Ok(Vec::new())
             }
             (state, frame) => Err(bad_frame(format!(
-                "{:?} came on stream {stream} in round {} while the target was {state:?}",
+                "received an unexpected {:?} frame on stream {stream} in round {} while the target was {state:?}",
                 frame.kind(),
                 self.round
             ))),
@@ -389,13 +389,15 @@ impl TargetProtocol {
             Frame::Zeros(zeros) => (zeros.round, zeros.runs),
             Frame::PageList(_) | Frame::CompressedPages(_) | Frame::Deltas(_) | Frame::Message(_) => {
                 return Err(bad_frame(format!(
-                    "{:?} came where plain pages are due",
+                    "received {:?}, expected plain pages",
                     frame.kind()
                 )));
             }
         };
         let Some(missing_pages) = self.missing_pages.as_ref().filter(|_| round == self.round + 1) else {
-            return Err(bad_frame(format!("pages of round {round} came after the state")));
+            return Err(bad_frame(format!(
+                "received pages of round {round} after the VM's state"
+            )));
         };
         missing_pages.check(runs)?;
         Ok(vec![match frame {
@@ -454,7 +456,7 @@ impl TargetProtocol {
             Frame::Zeros(zeros) => self.zeros(now, zeros),
             Frame::CompressedPages(compressed) => self.compressed(now, compressed),
             Frame::Deltas(deltas) => self.deltas(now, deltas),
-            Frame::PageList(_) | Frame::Message(_) => Err(bad_frame("the frame holds no memory")),
+            Frame::PageList(_) | Frame::Message(_) => Err(bad_frame("the frame contains no guest memory")),
         }
     }
 
@@ -462,7 +464,7 @@ impl TargetProtocol {
     fn check_encoding(&self, form: u32, name: &str) -> Result<(), ApiError> {
         if self.negotiated.features & form == 0 {
             return Err(bad_frame(format!(
-                "pages came as {name}, which was not agreed on"
+                "received pages as {name}, which was not negotiated"
             )));
         }
         Ok(())
@@ -488,12 +490,15 @@ impl TargetProtocol {
     fn deltas<'a>(&mut self, now: Duration, deltas: Deltas<'a>) -> Result<Vec<Action<'a>>, ApiError> {
         self.check_encoding(feature::DELTAS, "deltas")?;
         if deltas.round < 2 || deltas.runs.end() > self.total_pages {
-            return Err(bad_frame(format!("deltas came in round {}", deltas.round)));
+            return Err(bad_frame(format!(
+                "received unexpected deltas in round {}",
+                deltas.round
+            )));
         }
         if let Some(covered) = &self.covered
             && !deltas.iter().all(|(page, ..)| covered.contains(page))
         {
-            return Err(bad_frame("a delta came for a page that never came"));
+            return Err(bad_frame("received a delta for a page that was never sent"));
         }
         self.encoding.delta_pages += deltas.runs.pages();
         self.round_pages += deltas.runs.pages();
@@ -541,20 +546,20 @@ impl TargetProtocol {
     fn check_pages(&mut self, round: u32, runs: Runs<'_>) -> Result<(), ApiError> {
         if round != self.round {
             return Err(bad_frame(format!(
-                "pages of round {round} came in round {}",
+                "received pages of round {round} in round {}",
                 self.round
             )));
         }
         if runs.end() > self.total_pages {
             return Err(bad_frame(format!(
-                "page {} was sent, memory has {} pages",
+                "received page {}, but guest memory has {} pages",
                 runs.end() - 1,
                 self.total_pages
             )));
         }
         if self.round_pages.saturating_add(self.round_zero_pages) > self.total_pages {
             return Err(bad_frame(format!(
-                "round {round} holds more pages than memory, which has {}",
+                "round {round} has more pages than guest memory, which has {}",
                 self.total_pages
             )));
         }
@@ -567,13 +572,13 @@ impl TargetProtocol {
     fn end_round<'a>(&mut self, now: Duration, end: RoundEnd) -> Result<Vec<Action<'a>>, ApiError> {
         if end.round != self.round || end.round >= ROUNDS_ACCEPTED_MAX {
             return Err(bad_frame(format!(
-                "round {} was ended in round {}; {ROUNDS_ACCEPTED_MAX} are too many",
+                "the source ended round {}, expected round {} and fewer than {ROUNDS_ACCEPTED_MAX} rounds",
                 end.round, self.round
             )));
         }
         if !self.streams_have_ended() {
             return Err(bad_frame(format!(
-                "round {} was ended before its pages had come on every stream",
+                "the source ended round {} before its pages had arrived on every stream",
                 end.round
             )));
         }
@@ -581,7 +586,7 @@ impl TargetProtocol {
             return Err(ApiError::new(
                 Code::DigestMismatch,
                 format!(
-                    "round {} had {} pages and {} zero pages for the source, {} and {} came",
+                    "in round {} the source sent {} pages and {} zero pages, but the target received {} and {}",
                     end.round, end.pages, end.zero_pages, self.round_pages, self.round_zero_pages
                 ),
             ));
@@ -592,7 +597,7 @@ impl TargetProtocol {
             return Err(ApiError::new(
                 Code::DigestMismatch,
                 format!(
-                    "the source says that {} pages are missing, it named {declared}",
+                    "the source reports {} missing pages, but listed {declared}",
                     end.missing
                 ),
             ));
@@ -611,7 +616,7 @@ impl TargetProtocol {
             return Err(ApiError::new(
                 Code::DigestMismatch,
                 format!(
-                    "{missing} of {} pages had not come when round {} ended",
+                    "{missing} of {} pages had not arrived when round {} ended",
                     self.total_pages, end.round
                 ),
             ));
@@ -651,14 +656,14 @@ impl TargetProtocol {
             let came = self.totals;
             return Err(ApiError::new(
                 Code::DigestMismatch,
-                format!("the source counts {announced:?}, {came:?} came"),
+                format!("the source sent {announced:?}, but the target received {came:?}"),
             ));
         }
         self.digest = digest(&frame.state, announced);
         if frame.digest != self.digest {
             return Err(ApiError::new(
                 Code::DigestMismatch,
-                "the saved state is not the one that the source saved",
+                "the digest of the received VM state differs from the source's",
             ));
         }
         let mut tracker = frame.tracker;
@@ -699,7 +704,7 @@ impl TargetProtocol {
         let Some(mut done) = self.done.take() else {
             return self.fail(ApiError::new(
                 Code::Internal,
-                "a VM was restored before its state was judged",
+                "the VM was restored before its state was verified",
             ));
         };
         done.ready_at = now;
@@ -734,7 +739,7 @@ impl TargetProtocol {
         let fault = match self.state {
             State::PostCopy if self.marked_ready => ApiError::new(
                 Code::PostCopyLost,
-                format!("{left} pages were missing, which only the source had: {fault}"),
+                format!("{left} pages that only the source had were still missing: {fault}"),
             ),
             _ => fault,
         };
@@ -758,7 +763,7 @@ impl TargetProtocol {
             round: self.round,
             bytes_sent: self.bytes,
             bytes_total: self.total_pages.saturating_mul(PAGE_SIZE as u64),
-            bandwidth_bytes_per_s: bandwidth::rate(self.bytes, now.saturating_sub(self.began_at)),
+            bandwidth_bytes_per_s: meter::reported_rate(self.bytes, now.saturating_sub(self.began_at)),
             streams: self.negotiated.streams.max(1),
             bytes_remaining: left.saturating_mul(PAGE_SIZE as u64),
             ..Progress::default()

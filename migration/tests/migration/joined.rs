@@ -631,7 +631,11 @@ impl World {
     ) -> Result<Option<target::Event<'static>>, ApiError> {
         use target::{Action, Event};
         match action {
-            Action::PausePoint(_) | Action::Report(_) => {}
+            Action::PausePoint(_) => {}
+            Action::Report(progress) => assert!(
+                progress.bytes_sent >= 1 << 20 || progress.bandwidth_bytes_per_s == 0,
+                "a rate from too few bytes: {progress:?}"
+            ),
             Action::AcceptStreams(_) | Action::AdoptMemory => {
                 panic!("neither streams nor an upgrade were asked for")
             }
@@ -875,7 +879,7 @@ fn a_vm_that_fails_to_restore_leaves_the_source_paused_with_the_targets_reason()
         };
         assert_eq!(fault.code, Code::BadState);
         assert!(
-            fault.message.contains("the target says: Restore fails"),
+            fault.message.contains("the target reports: Restore fails"),
             "{fault}"
         );
         assert!(!world.ready_said);

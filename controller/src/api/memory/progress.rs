@@ -134,8 +134,8 @@ impl ProgressTable {
         }
     }
 
-    /// The migration for clients: with the most advanced phase, and the progress of the source, or of the target if the
-    /// source has not reported any.
+    /// The migration for clients: with the most advanced phase, and the progress of the source. From the switchover on,
+    /// the target's progress stands in if the source has not reported any.
     pub fn merge(&self, mut migration: Migration) -> Migration {
         let phase = self.phase(&migration);
         if drover_state::is_ended(&migration) {
@@ -144,6 +144,8 @@ impl ProgressTable {
         let figures = self.lock().get(&migration.id).and_then(|entry| match phase {
             // Then only the target knows which pages are missing.
             MigrationPhase::PostCopy => entry.target.clone(),
+            // The target does not know how much is left to send.
+            _ if phase < MigrationPhase::Switchover => entry.source.clone(),
             _ => entry.source.as_ref().or(entry.target.as_ref()).cloned(),
         });
         if let Some(mut progress) = figures {
@@ -238,6 +240,21 @@ mod tests {
         );
         let done = migration(MigrationPhase::Done);
         assert_eq!(table.merge(done.clone()), done);
+    }
+
+    #[test]
+    fn the_targets_figures_are_not_shown_during_pre_copy() {
+        let (table, now) = (ProgressTable::default(), Instant::now());
+        let copying = migration(MigrationPhase::PreCopy);
+        let shown_after = |phase, bytes_sent| {
+            table.report(&copying, Side::Target, &progress(phase, bytes_sent), now);
+            table
+                .merge(copying.clone())
+                .progress
+                .map(|shown| shown.bytes_sent)
+        };
+        assert_eq!(shown_after(MigrationPhase::PreCopy, 90), None);
+        assert_eq!(shown_after(MigrationPhase::Ready, 4096), Some(4096));
     }
 
     #[test]

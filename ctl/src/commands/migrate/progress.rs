@@ -188,11 +188,13 @@ fn details(migration: &MigrationView) -> String {
     };
     if let Some(disks) = progress.disks.filter(|_| progress.round == 0) {
         let left = progress.eta_ms.map(|ms| format!(", about {} left", millis(ms)));
+        let rate = Some(progress.bandwidth_bytes_per_s).filter(|&rate| rate > 0);
+        let rate = rate.map(|rate| format!(" at {}/s", bytes(rate)));
         return format!(
-            "disks: {} of {} at {}/s{}",
+            "disks: {} of {}{}{}",
             bytes(disks.bytes_done),
             bytes(disks.bytes_total),
-            bytes(progress.bandwidth_bytes_per_s),
+            rate.unwrap_or_default(),
             left.unwrap_or_default()
         );
     }

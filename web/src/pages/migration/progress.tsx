@@ -36,7 +36,11 @@ export function Charts({ migration, readMs }: { migration: Migration; readMs: nu
       </Panel>
       <Panel title="Throughput and guest write rate">
         <Chart
-          summary={`The network carries ${rate(progress.bandwidth_bytes_per_s)}, the guest writes ${rate(progress.dirty_bytes_per_s)}`}
+          summary={
+            progress.bandwidth_bytes_per_s === 0
+              ? "The throughput is not measured yet"
+              : `The network carries ${rate(progress.bandwidth_bytes_per_s)}, the guest writes ${rate(progress.dirty_bytes_per_s)}`
+          }
           lines={SPEEDS}
           data={[seconds, throughput, dirtyRate, throttle]}
         />
