@@ -2,7 +2,7 @@
 //!
 //! Notes about what was done are results of the table form too; in JSON the object itself tells.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -114,6 +114,14 @@ impl Output {
     pub fn note(self, text: &str) {
         if self.is_verbose() {
             eprintln!("{}", readable(text));
+        }
+    }
+
+    /// A note while a console is attached. The terminal is raw then, and does not return the carriage by itself.
+    pub fn console_note(self, text: &str) {
+        if self.is_verbose() {
+            let line_end = if io::stderr().is_terminal() { "\r\n" } else { "\n" };
+            eprint!("{}{line_end}", readable(text).replace('\n', line_end));
         }
     }
 }

@@ -114,6 +114,32 @@ fn a_cold_start_begins_the_console_again() {
 }
 
 #[test]
+fn notes_end_their_lines_for_a_terminal_or_a_pipe() {
+    let stopped = || {
+        let fake = fake();
+        fake.state().console = vec![Ok(part("bye", 0, 1))];
+        stop(&fake);
+        fake
+    };
+    assert_eq!(stopped().run("vm console vm1").stderr, "\n[vm1 is stopped]\n");
+
+    let fake = stopped();
+    let terminal = openpty(None, None).unwrap();
+    let mut command = fake.ctl("vm console vm1");
+    command
+        .stdin(terminal.slave.try_clone().unwrap())
+        .stderr(terminal.slave);
+    assert!(command.output().unwrap().status.success());
+    drop(command);
+    let mut shown = Vec::new();
+    // Ends with EIO, because the other side is closed.
+    let _ = File::from(terminal.master).read_to_end(&mut shown);
+    let shown = String::from_utf8(shown).unwrap();
+    let notes = "attached to vm1, Ctrl-] detaches\r\n\r\n[vm1 is stopped]\r\n";
+    assert!(shown.starts_with(notes), "{shown:?}");
+}
+
+#[test]
 fn input_that_is_not_taken_at_once_is_offered_again() {
     let fake = fake();
     fake.state().input_at_once = 3;

@@ -65,7 +65,7 @@ pub async fn run(session: &Session, args: &ConsoleArgs) -> Result<()> {
     if raw.is_some() {
         session
             .out
-            .note(&format!("attached to {}, Ctrl-] detaches\r", args.vm));
+            .console_note(&format!("attached to {}, Ctrl-] detaches", args.vm));
     }
     let ended = tokio::select! {
         ended = follow(session, args) => ended,
@@ -154,8 +154,8 @@ async fn follow(session: &Session, args: &ConsoleArgs) -> Result<()> {
                 };
                 let missed = place.missed(&answer, moved);
                 if missed > 0 {
-                    session.out.note(&format!(
-                        "\r\n[{missed} bytes of output lost: the guest wrote them too fast]\r"
+                    session.out.console_note(&format!(
+                        "\n[{missed} bytes of output lost: the guest wrote them too fast]"
                     ));
                 }
                 if place.advance(&answer, moved) {
@@ -164,12 +164,14 @@ async fn follow(session: &Session, args: &ConsoleArgs) -> Result<()> {
                         not_too_soon(asked).await;
                     }
                 } else {
-                    session.out.note(&format!("\r\n[{} was restarted]\r", args.vm));
+                    session
+                        .out
+                        .console_note(&format!("\n[{} was restarted]", args.vm));
                 }
             }
             Err(failure) if passing(&failure) => {
                 if let Some(state) = ended_state(session, &args.vm).await? {
-                    session.out.note(&format!("\r\n[{} is {state}]\r", args.vm));
+                    session.out.console_note(&format!("\n[{} is {state}]", args.vm));
                     return Ok(());
                 }
                 if heard.elapsed() >= QUIET_TIMEOUT {
@@ -269,15 +271,15 @@ async fn offer(session: &Session, vm: &str, mut typed: &[u8]) -> Result<()> {
             Ok(None) => {
                 session
                     .out
-                    .note("\r\n[input may be lost: connection lost while sending it]\r");
+                    .console_note("\n[input may be lost: connection lost while sending it]");
                 return Ok(());
             }
             Err(failure) if passing(&failure) => {}
             Err(failure) => return Err(failure),
         }
         if last_accepted.elapsed() >= INPUT_TIMEOUT {
-            session.out.note(&format!(
-                "\r\n[{} bytes of input dropped: {vm} does not read its console]\r",
+            session.out.console_note(&format!(
+                "\n[{} bytes of input dropped: {vm} does not read its console]",
                 typed.len()
             ));
             return Ok(());
