@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use drover_pki::{ClusterCa, IdentityKind};
-use drover_proto::{ApiError, rpc, v1};
+use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::{ClusterView, RevocationView};
 
 use super::{Global, Session};
@@ -64,6 +64,9 @@ pub enum CaCommand {
         /// Revoke only this certificate of a user or monitor
         #[arg(long, conflicts_with = "subject")]
         file: Option<PathBuf>,
+        /// Revoke even if the cluster does not know the name, as with every monitor
+        #[arg(long, conflicts_with = "file")]
+        force: bool,
     },
     /// List the revoked certificates
     Revoked,
@@ -97,7 +100,7 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
             save(&ca.map_err(ApiError::from)?, folder, out)
         }
         CaCommand::Entrust { dir } => entrust(&Session::open(global).await?, dir).await,
-        CaCommand::Revoke { subject, file } => {
+        CaCommand::Revoke { subject, file, force } => {
             let request = v1::RevokeCertificatesRequest {
                 request_id: String::new(),
                 subject: subject.clone().unwrap_or_default(),
@@ -107,7 +110,11 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
                     .transpose()?
                     .unwrap_or_default(),
             };
-            revoke(&Session::open(global).await?, request).await
+            let session = Session::open(global).await?;
+            if !force {
+                check_known(&session.client, &request.subject).await?;
+            }
+            revoke(&session, request).await
         }
         CaCommand::Revoked => {
             let client = Session::open(global).await?.client;
@@ -188,6 +195,62 @@ fn read_certificate(path: &Path) -> Result<String> {
         )));
     }
     Ok(text)
+}
+
+/// Refuses a name that the cluster has no record of: after a typing error, the leaked certificate would stay valid.
+///
+/// The controllers accept any name, because `ctl ca issue` creates certificates without them.
+async fn check_known(client: &Client, subject: &str) -> Result<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_name = |name: &str| !name.is_empty() && name.bytes().all(is_allowed);
+    let (is_known, code, advice) = match subject.split_once('/').filter(|(_, name)| is_name(name)) {
+        Some(("user", name)) => (
+            is_known_user(client, name).await?,
+            Code::UserNotFound,
+            "compare the name with `ctl user list` and `ctl audit`",
+        ),
+        Some(("controller", name)) => {
+            let cluster = client.ask::<rpc::GetCluster>(Default::default()).await?;
+            (
+                cluster.members.iter().any(|member| member.name == name),
+                Code::ControllerNotFound,
+                "compare the name with `ctl cluster status`",
+            )
+        }
+        Some(("monitor", _)) => (
+            false,
+            Code::UserNotFound,
+            "it keeps no list of monitors, so check the spelling or use --file",
+        ),
+        // The controllers check all other subjects.
+        _ => return Ok(()),
+    };
+    if is_known {
+        return Ok(());
+    }
+    let revoked = client.ask::<rpc::ListRevocations>(Default::default()).await?;
+    if revoked.revocations.iter().any(|entry| entry.subject == subject) {
+        return Ok(());
+    }
+    let message = format!(
+        "nothing was revoked, because the cluster does not know {subject}: {advice}; if the name is right, add --force"
+    );
+    Err(ApiError::new(code, message).field("subject").into())
+}
+
+/// A user who has only a certificate is not in the list of users, but may be in the audit log.
+async fn is_known_user(client: &Client, name: &str) -> Result<bool> {
+    let users = client.ask::<rpc::ListUsers>(Default::default()).await?.users;
+    if users.iter().any(|user| user.name == name) {
+        return Ok(true);
+    }
+    let request = v1::ListAuditRequest {
+        caller: format!("user/{name}"),
+        ..Default::default()
+    };
+    let records = client.ask::<rpc::ListAudit>(request).await?.records;
+    // A refused log-in may have a mistyped name as well.
+    Ok(records.iter().any(|record| record.error.is_none()))
 }
 
 async fn revoke(session: &Session, request: v1::RevokeCertificatesRequest) -> Result<()> {

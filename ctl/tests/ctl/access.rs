@@ -239,6 +239,11 @@ fn a_user_who_sees_no_hosts_lists_volumes_all_the_same() {
 #[test]
 fn certificates_are_revoked_and_listed_and_a_private_key_is_not_sent() {
     let fake = Fake::start();
+    let ada = v1::User {
+        name: "ada".into(),
+        ..Default::default()
+    };
+    fake.state().users.push((ada, String::new()));
     let ended = fake.run("ca revoke user/ada");
     assert!(
         ended
@@ -262,4 +267,42 @@ fn certificates_are_revoked_and_listed_and_a_private_key_is_not_sent() {
         );
     }
     assert_eq!(fake.calls("revoke_certificates"), 2);
+}
+
+#[test]
+fn revoking_an_unknown_name_needs_force() {
+    let fake = Fake::start();
+    fake.state().members = vec![v1::Member {
+        name: "c1".into(),
+        ..Default::default()
+    }];
+    let record = |seq, caller: &str, error| v1::AuditRecord {
+        seq,
+        caller: caller.into(),
+        error,
+        ..Default::default()
+    };
+    fake.state().audit = vec![
+        record(1, "user/admin", None),
+        record(2, "user/amdin", Some(v1::Reason::default())),
+    ];
+    for (subject, code) in [
+        ("user/amdin", "user_not_found"),
+        ("controller/c7", "controller_not_found"),
+        ("monitor/retired", "user_not_found"),
+    ] {
+        let before = fake.calls("revoke_certificates");
+        let refused = fake.run(&format!("ca revoke {subject}"));
+        assert_eq!(refused.code, Some(3), "{refused:?}");
+        for part in [subject, code, "add --force"] {
+            assert!(refused.stderr.contains(part), "{refused:?}");
+        }
+        assert_eq!(fake.calls("revoke_certificates"), before);
+        assert_eq!(fake.run(&format!("ca revoke {subject} --force")).code, Some(0));
+    }
+    // Known from the audit log, the members and an earlier revocation.
+    for subject in ["user/admin", "controller/c1", "monitor/retired", "ca"] {
+        let ended = fake.run(&format!("ca revoke {subject}"));
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+    }
 }

@@ -76,6 +76,7 @@ test("certificates are revoked by name, but not those of the only CA", async ({ 
   await expect(dialog.getByText("no new CA")).toBeVisible();
   await dialog.getByLabel("Scope").selectOption("monitor");
   await dialog.getByLabel("Name").fill("retired");
+  await dialog.getByLabel("I have checked the spelling").check();
   await submit.click();
   await expect(page.getByRole("row", { name: /monitor\/retired/ })).toBeVisible();
 });

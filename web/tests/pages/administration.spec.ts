@@ -116,3 +116,19 @@ test("a refused clone leaves no snapshot", async ({ page }) => {
   await expect(page.getByRole("alert")).toContainText("volume_exists");
   expect(changes).toEqual(["POST /vms/web/snapshots", "POST /snapshots/s7/restore", "DELETE /snapshots/s7"]);
 });
+
+test("revoking the certificates of an unknown name needs a confirmation", async ({ page }) => {
+  await serve(page, admin);
+  await page.goto("/access");
+  await click(page, "Revoke certificates");
+  const dialog = page.getByRole("dialog");
+  const revoke = dialog.getByRole("button", { name: "Revoke", exact: true });
+  await dialog.getByLabel("Name").fill("ada");
+  await expect(revoke).toBeEnabled();
+  await dialog.getByLabel("Name").fill("aad");
+  await expect(revoke).toBeDisabled();
+  await dialog.getByLabel("does not list user/aad").check();
+  await expect(revoke).toBeEnabled();
+  await dialog.getByLabel("Name").fill("aadd");
+  await expect(revoke).toBeDisabled();
+});

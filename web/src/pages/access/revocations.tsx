@@ -3,9 +3,10 @@ import { useState } from "preact/hooks";
 import { change } from "../../api/client";
 import { list, touch, useLive, type Source } from "../../api/live";
 import type { components } from "../../api/schema";
+import { cluster, users } from "../../api/sources";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
-import { Choice, TextArea, TextField } from "../../parts/field";
+import { Check, Choice, TextArea, TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
@@ -69,18 +70,28 @@ export function RevocationsPanel() {
           )
         }
       </Loaded>
-      {asking && <RevokeDialog onClose={() => setAsking(false)} />}
+      {asking && <RevokeDialog revoked={live.value ?? []} onClose={() => setAsking(false)} />}
     </Panel>
   );
 }
 
-function RevokeDialog({ onClose }: { onClose: () => void }) {
+function RevokeDialog({ revoked, onClose }: { revoked: readonly Revocation[]; onClose: () => void }) {
   const [scope, setScope] = useState<(typeof SCOPES)[number][0]>("user");
   const [name, setName] = useState("");
   const [certificate, setCertificate] = useState("");
   const isCertificate = certificate.includes("BEGIN CERTIFICATE") && !certificate.includes("PRIVATE KEY");
+  const [confirmed, setConfirmed] = useState<string | null>(null);
+  const isNamed = scope !== "file" && scope !== "ca";
+  const subject = isNamed ? `${scope}/${name.trim()}` : scope;
+  const known = [
+    ...(useLive(users).value ?? []).map((user) => `user/${user.name}`),
+    ...(useLive(cluster).value?.members ?? []).map((member) => `controller/${member.name}`),
+    ...revoked.map((entry) => entry.subject),
+  ];
+  // After a typing error, the leaked certificate would stay valid.
+  const isUnknown = isNamed && name.trim() !== "" && !known.includes(subject);
+  const unconfirmed = isUnknown && confirmed !== subject ? "Check the name, and confirm it" : null;
   const submit = async () => {
-    const subject = scope === "ca" ? scope : `${scope}/${name.trim()}`;
     await change("POST", "/revocations", { body: scope === "file" ? { certificate } : { subject } });
     touch("cluster/");
   };
@@ -89,13 +100,13 @@ function RevokeDialog({ onClose }: { onClose: () => void }) {
       title="Revoke certificates"
       submit="Revoke"
       danger
-      why={scope === "file" && !isCertificate ? "Paste a certificate, without its key" : null}
+      why={scope === "file" && !isCertificate ? "Paste a certificate, without its key" : unconfirmed}
       onSubmit={submit}
       onClose={onClose}
     >
       <Choice label="Scope" value={scope} onValue={setScope} options={SCOPES} />
       {scope === "file" && <TextArea label="Certificate, PEM" value={certificate} onValue={setCertificate} />}
-      {scope !== "file" && scope !== "ca" && (
+      {isNamed && (
         <TextField
           label="Name"
           hint="Certificates that are issued later are valid."
@@ -103,6 +114,11 @@ function RevokeDialog({ onClose }: { onClose: () => void }) {
           onValue={setName}
           required
         />
+      )}
+      {isUnknown && (
+        <Check checked={confirmed === subject} onValue={(checked) => setConfirmed(checked ? subject : null)}>
+          The cluster does not list {subject}. I have checked the spelling
+        </Check>
       )}
       <Notice tone="warn">This cannot be undone. Passwords and tokens stay valid.</Notice>
     </FormDialog>
