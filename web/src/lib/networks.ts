@@ -48,6 +48,11 @@ export function kindOf({ nat, vni, vlan, trunk }: Network): string {
   return vni === null ? "bridge" : `VXLAN ${vni}`;
 }
 
+/** The network that a form selects until the user chooses: the only one, or else none. */
+export function defaultNetwork(existing: readonly Pick<Network, "name">[] | null): string {
+  return existing?.length === 1 ? (existing[0]?.name ?? "") : "";
+}
+
 /** The hosts' bridges that are not networks yet, then a NAT network if there is none and hosts have tunnels. */
 export function suggestedNetworks(
   hosts: readonly Pick<Host, "networks" | "vxlan">[],

@@ -2,7 +2,7 @@
 
 import { expect, type Page, test } from "@playwright/test";
 
-import { admin, type Answers, serve, vm, volume } from "./fixtures";
+import { admin, type Answers, lan, serve, vm, volume } from "./fixtures";
 import { click, onChange, recordChanges, refuse } from "./steps";
 
 const CREATED = ["POST /networks", "POST /volumes"];
@@ -18,6 +18,30 @@ async function fill(page: Page, image: string, answers: Answers = {}, isDiskNew 
   await page.getByLabel("Network").selectOption({ label: "create nat0 (NAT)" });
   await page.getByLabel("Image", { exact: true }).fill(image);
   return recordChanges(page);
+}
+
+for (const [names, choice, nics] of [
+  [["lan"], null, [{ network: "lan" }]],
+  [["lan"], "none", []],
+  [["lan", "dmz"], null, []],
+] as const) {
+  test(`with the networks ${names.join()} and the choice ${choice}, a VM gets ${nics.length} NICs`, async ({
+    page,
+  }) => {
+    const items = names.map((name) => ({ ...lan, name }));
+    await serve(page, admin, { "/networks": { items, next_page: null } });
+    await refuse(page, "GET /vms/shop", "vm_not_found", 1);
+    const bodies: unknown[] = [];
+    await onChange(page, "POST /vms", (body) => bodies.push(body));
+    await page.goto("/add/vm");
+    await expect(page.getByLabel("Network")).toContainText("lan (bridge)");
+    if (choice) await page.getByLabel("Network").selectOption({ label: choice });
+    await page.getByLabel("Name").fill("shop");
+    await page.getByLabel("Boots from").selectOption("volume");
+    await page.getByLabel("Volume", { exact: true }).fill("archive");
+    await click(page, "Create");
+    await expect.poll(() => bodies).toMatchObject([{ nics }]);
+  });
 }
 
 test("an ISO becomes a CD beside an empty disk", async ({ page }) => {

@@ -1,5 +1,7 @@
 // One form for a VM with its image, disk and network.
 
+import { useState } from "preact/hooks";
+
 import { useLive } from "../../api/live";
 import { forbidden, labelsOfNewVm, seesCluster } from "../../api/session";
 import { hosts, networks } from "../../api/sources";
@@ -7,7 +9,7 @@ import type { Task } from "../../api/task";
 import { BOOT_MODES } from "../../lib/boot";
 import { EMPTY_SOURCE, type ImageSource } from "../../lib/images";
 import { listed } from "../../lib/labels";
-import { suggestedNetworks } from "../../lib/networks";
+import { defaultNetwork, suggestedNetworks } from "../../lib/networks";
 import { EMPTY_VM, NAME_LENGTH_MAX, type NewVmForm } from "../../lib/new-vm";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -40,8 +42,10 @@ export function NewVmPage() {
     labels: labelsOfNewVm().join(),
   });
   const image = useForm<ImageSource>({ ...EMPTY_SOURCE, from: "library" });
-  const { values, field } = form;
+  const { field } = form;
   const existing = useLive(seesCluster() ? networks : null).value;
+  const [chosenNetwork, setNetwork] = useState<string | null>(null);
+  const values = { ...form.values, network: chosenNetwork ?? defaultNetwork(existing) };
   const carriers = useLive(isScoped ? null : hosts).value;
   const suggested = existing && carriers ? suggestedNetworks(carriers, existing) : [];
   const creating = useAction({ quiet: true });
@@ -74,7 +78,12 @@ export function NewVmPage() {
                 />
                 <TextField label="vCPUs" type="number" min={1} max={32} {...field("vcpus")} required />
                 <SizeField label="Memory" unit="MiB" minMib={16} {...field("memoryMib")} />
-                <NetworkField existing={existing} suggested={suggested} {...field("network")} />
+                <NetworkField
+                  existing={existing}
+                  suggested={suggested}
+                  value={values.network}
+                  onValue={setNetwork}
+                />
                 <TextArea
                   label="SSH keys"
                   hint="Public keys, one per line. Cloud images have no default password"

@@ -5,6 +5,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
 import type { Nic, Vm } from "../../api/types";
+import { defaultNetwork } from "../../lib/networks";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -81,9 +82,10 @@ export function NicsPanel({ vm }: { vm: Vm }) {
 }
 
 function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
-  const [network, setNetwork] = useState("");
+  const [chosen, setNetwork] = useState<string | null>(null);
   const [ip, setIp] = useState("");
   const known = useLive(networks).value ?? [];
+  const network = chosen ?? defaultNetwork(known);
   const submit = async () => {
     await change("POST", "/vms/{vm}/nics", { path: { vm: vm.name }, body: { network, ip: ip || null } });
     touch(`vm/${vm.name}`);
