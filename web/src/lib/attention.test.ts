@@ -75,8 +75,8 @@ test("a pool that hosts share is named once, a host that cannot use it by itself
   const hosts = ["a", "b", "c"].map((name) => host({ name, pool_status: [name === "c" ? broken : full] }));
   const matters = ofHosts(hosts, NOW);
   expect(matters.map(({ title }) => title)).toEqual([
-    "Pool fast is 95 % full",
     "Host c cannot use pool fast",
+    "Pool fast is 95 % full",
   ]);
 });
 
@@ -133,4 +133,52 @@ test("a held feature level needs attention only when it could rise", () => {
 test("VMs that wait for the end of a cluster shutdown are not listed", () => {
   const items = [vm("web", { reason: { code: "cluster_shutdown", message: "" } })];
   expect(ofVms("pending", { items, next_page: null })).toEqual([]);
+});
+
+test("limits that need no action are not listed", () => {
+  const hosts = [
+    host({ sandbox: "without Landlock's scope (it came with Linux 6.12)" }),
+    host({ sandbox: "without namespaces (the agent is not root), Landlock's scope (needs Linux 6.12)" }),
+    host({ exports: "switched off on this host (exports in its agent's configuration)" }),
+  ];
+  expect(ofHosts(hosts, NOW)).toEqual([]);
+});
+
+test.each([
+  ["without Landlock (off)", "lsm="],
+  ["without Landlock's scope (old), control groups (none)", "no control groups"],
+  ["no sandbox: system calls (refused)", "no sandbox: system calls (refused)"],
+])("the sandbox status %s needs action", (sandbox, detail) => {
+  const matters = ofHosts([host({ sandbox })], NOW);
+  expect(matters).toHaveLength(1);
+  expect(matters[0]?.detail).toContain(detail);
+  expect(matters[0]?.detail).not.toContain("scope");
+});
+
+test("hosts with the same cause share an entry", () => {
+  const hosts = [
+    ...Array.from({ length: 7 }, (_, index) => host({ name: `h${index}`, networking: "br0 is down" })),
+    host({ name: "other", networking: "br1 is down" }),
+    host({ name: "a", state: "down", vms: 1 }),
+    host({ name: "b", state: "down", vms: 2 }),
+  ];
+  expect(ofHosts(hosts, NOW)).toMatchObject([
+    {
+      title: "7 hosts have a problem with their networks",
+      detail: "h0, h1, h2, h3, h4 and 2 more: br0 is down",
+      href: "/hosts",
+    },
+    { title: "Host other has a problem with its networks", detail: "br1 is down", href: "/hosts/other" },
+    { title: "2 hosts are down", detail: "a, b" },
+  ]);
+});
+
+test("VMs with the same cause share an entry", () => {
+  const lost = (name: string, on: string) =>
+    vm(name, { state: "unknown", placement: { ...vm(name).placement, host: on } });
+  const items = [lost("a", "host1"), lost("b", "host2"), lost("c", "host1")];
+  expect(ofVms("unknown", { items, next_page: null })).toMatchObject([
+    { title: "2 VMs are unknown", detail: "a, c: Host host1 is lost" },
+    { title: "b is unknown", detail: "Host host2 is lost" },
+  ]);
 });

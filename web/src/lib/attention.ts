@@ -1,4 +1,4 @@
-// What needs a person now, the worst first.
+// What needs a person now, the worst first. Hosts or VMs with the same cause share an entry.
 
 import type { Cluster, Host, Page, Vm, VmState } from "../api/types";
 import { bytes, counted, percent, span } from "./format";
@@ -18,7 +18,7 @@ const CERTIFICATE_SOON_S = 60 * 86_400;
 /** As the alerts for Prometheus. */
 const POOL_FREE_MIN = 0.1;
 const POOL_FREE_CRITICAL = 0.03;
-/** VMs of a state that are named one by one. */
+/** Entries for the VMs of one state, and names in one entry. */
 const NAMED_MAX = 5;
 
 export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
@@ -85,78 +85,142 @@ export function ofHosts(hosts: readonly Host[], nowMs: number): Matter[] {
     const title = "The cluster has no hosts";
     return [{ tone: "warn", title, detail: "Add a host to run VMs", href: "/add/host" }];
   }
-  return [...hosts.flatMap((host) => ofHost(host, nowMs)), ...ofPools(hosts)];
+  const findings = hosts.flatMap((host) => ofHost(host, nowMs));
+  const groups = grouped(findings, ({ tone, ofSeveral, cause }) => JSON.stringify([tone, ofSeveral, cause]));
+  return [...groups.map(ofFindings), ...ofFullPools(hosts)];
 }
 
-function ofHost(host: Host, nowMs: number): Matter[] {
-  const href = at`/hosts/${host.name}`;
-  const matters: Matter[] = [];
-  const add = (tone: Matter["tone"], title: string, detail: string | null = null) =>
-    matters.push({ tone, title, detail, href });
+/** A problem of one host. */
+interface Finding extends Pick<Matter, "tone" | "title" | "detail"> {
+  host: string;
+  /** The title for several hosts, after their number. */
+  ofSeveral: string;
+  /** The detail that hosts must have in common to share an entry. */
+  cause: string | null;
+}
+
+function ofFindings([first, ...others]: Group<Finding>): Matter {
+  const { tone, title, detail, host, ofSeveral, cause } = first;
+  if (others.length === 0) return { tone, title, detail, href: at`/hosts/${host}` };
+  const names = [first, ...others].map((finding) => finding.host);
+  return { tone, title: `${names.length} hosts ${ofSeveral}`, detail: named(names, cause), href: "/hosts" };
+}
+
+function ofHost(host: Host, nowMs: number): Finding[] {
+  const { name } = host;
+  const findings: Finding[] = [];
+  const add = (
+    tone: Matter["tone"],
+    title: string,
+    ofSeveral: string,
+    detail: string | null,
+    cause = detail,
+  ) => findings.push({ host: name, tone, title, ofSeveral, detail, cause });
   if (host.state === "down") {
     const waiting = host.vms > 0 ? `. ${counted(host.vms, "VM")} still placed there` : "";
-    add("bad", `Host ${host.name} is down`, `Down for ${span(nowMs - host.changed_ms)}${waiting}`);
+    add(
+      "bad",
+      `Host ${name} is down`,
+      "are down",
+      `Down for ${span(nowMs - host.changed_ms)}${waiting}`,
+      null,
+    );
   }
   if (host.problem) {
     const isSlow = host.problem.code === "data_folder_slow";
+    const state = isSlow ? "slow" : "unusable";
     add(
       isSlow ? "warn" : "bad",
-      `The data folder of host ${host.name} is ${isSlow ? "slow" : "unusable"}`,
+      `The data folder of host ${name} is ${state}`,
+      `have ${state} data folders`,
       host.problem.message,
     );
   }
   if (host.outage) {
-    add(
-      "bad",
-      `Host ${host.name} has lost ${host.outage.code === "pool_lost" ? "a pool" : "a network"}`,
-      host.outage.message,
-    );
+    const what = host.outage.code === "pool_lost" ? "a pool" : "a network";
+    add("bad", `Host ${name} has lost ${what}`, `have lost ${what}`, host.outage.message);
   }
   if (host.quarantined_ms !== null) {
     add(
       "warn",
-      `Host ${host.name} is quarantined`,
-      "The host was lost three times within an hour and accepts no new VMs",
+      `Host ${name} is quarantined`,
+      "are quarantined",
+      "A host that was lost three times within an hour accepts no new VMs",
     );
   }
   if (host.bmc_check_problem) {
-    add("warn", `The BMC of host ${host.name} is unusable`, host.bmc_check_problem.message);
+    add("warn", `The BMC of host ${name} is unusable`, "have unusable BMCs", host.bmc_check_problem.message);
   }
-  if (host.bmc_problem) add("warn", `Host ${host.name} could not be powered off`, host.bmc_problem.message);
+  if (host.bmc_problem) {
+    add(
+      "warn",
+      `Host ${name} could not be powered off`,
+      "could not be powered off",
+      host.bmc_problem.message,
+    );
+  }
   if (host.drain?.phase === "failed") {
-    add("warn", `Host ${host.name} could not be drained`, host.drain.reason?.message ?? null);
+    add(
+      "warn",
+      `Host ${name} could not be drained`,
+      "could not be drained",
+      host.drain.reason?.message ?? null,
+    );
   }
-  for (const [what, finding] of [
+  for (const [what, problem] of [
     ["networks", host.networking],
-    ["NBD exports", host.exports],
-    ["sandbox", host.sandbox],
+    ["NBD exports", isSwitchedOff(host.exports) ? null : host.exports],
+    ["sandbox", sandboxProblem(host.sandbox)],
   ] as const) {
-    if (finding !== null && finding !== "ok")
-      add("warn", `Host ${host.name} has a problem with its ${what}`, finding);
+    if (problem !== null && problem !== "ok")
+      add(
+        "warn",
+        `Host ${name} has a problem with its ${what}`,
+        `have a problem with their ${what}`,
+        problem,
+      );
   }
-  const ends = certificate(`The certificate of host ${host.name}`, host.certificate_until_s, nowMs, href);
-  return ends ? [...matters, ends] : matters;
+  const ends = certificate(`The certificate of host ${name}`, host.certificate_until_s, nowMs, null);
+  if (ends) add(ends.tone, ends.title, "need new certificates", ends.detail);
+  for (const { name: pool, problem } of host.state === "up" ? host.pool_status : []) {
+    if (problem !== null)
+      add("warn", `Host ${name} cannot use pool ${pool}`, `cannot use pool ${pool}`, problem);
+  }
+  return findings;
+}
+
+/** Whether the status of a host's feature says that its administrator has disabled it. */
+export function isSwitchedOff(status: string | null): boolean {
+  return status?.startsWith("switched off ") ?? false;
+}
+
+/**
+ * The part of a sandbox's status that needs action. As in `ctl host check`, layers that only an agent of root or the
+ * newest kernels have need none.
+ */
+export function sandboxProblem(status: string | null): string | null {
+  if (status === null || status === "ok") return null;
+  if (!status.startsWith("without ")) return status;
+  if (status.includes("Landlock (")) {
+    return "VMMs run without Landlock. It needs Linux 5.13, and landlock in the kernel parameter lsm=";
+  }
+  if (status.includes("control groups (")) {
+    return "VMMs have no control groups, so their memory and threads are not limited. For the remedy, run ctl host check";
+  }
+  return null;
 }
 
 /** Hosts share pools, so each pool is named once. */
-function ofPools(hosts: readonly Host[]): Matter[] {
+function ofFullPools(hosts: readonly Host[]): Matter[] {
   const matters = new Map<string, Matter>();
   for (const { name: host, pool_status } of hosts.filter(({ state }) => state === "up")) {
     for (const { name, size_bytes, free_bytes, problem } of pool_status) {
-      const href = at`/hosts/${host}`;
-      if (problem !== null) {
-        matters.set(`${name} ${host}`, {
-          tone: "warn",
-          title: `Host ${host} cannot use pool ${name}`,
-          detail: problem,
-          href,
-        });
-      } else if (size_bytes > 0 && free_bytes < size_bytes * POOL_FREE_MIN) {
+      if (problem === null && size_bytes > 0 && free_bytes < size_bytes * POOL_FREE_MIN) {
         matters.set(name, {
           tone: free_bytes < size_bytes * POOL_FREE_CRITICAL ? "bad" : "warn",
           title: `Pool ${name} is ${percent(size_bytes - free_bytes, size_bytes)} % full`,
           detail: `${bytes(free_bytes)} are free. Guests that need more space will wait`,
-          href,
+          href: at`/hosts/${host}`,
         });
       }
     }
@@ -169,23 +233,56 @@ export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] 
   const wanted = items.filter(
     (vm) => vm.wanted_running && !vm.deleting && vm.reason?.code !== "cluster_shutdown",
   );
-  const matters: Matter[] = wanted.slice(0, NAMED_MAX).map((vm) => ({
-    tone: state === "pending" ? "warn" : "bad",
-    title: `${vm.name} is ${state}`,
-    detail: reasonOf(vm),
-    href: at`/vms/${vm.name}`,
-  }));
-  const others = wanted.length - matters.length;
+  const tone = state === "pending" ? "warn" : "bad";
+  const href = withQuery("/vms", { state });
+  const groups = grouped(wanted, (vm) => reasonOf(vm) ?? vm.name).slice(0, NAMED_MAX);
+  const matters = groups.map((vms): Matter => {
+    const [first] = vms;
+    const detail = reasonOf(first);
+    if (vms.length === 1)
+      return { tone, title: `${first.name} is ${state}`, detail, href: at`/vms/${first.name}` };
+    const title = `${next_page === null ? "" : "At least "}${vms.length} VMs are ${state}`;
+    return {
+      tone,
+      title,
+      detail: named(
+        vms.map(({ name }) => name),
+        detail,
+      ),
+      href,
+    };
+  });
+  const others = wanted.length - groups.flat().length;
   if (others > 0) {
     const number = next_page === null ? counted(others, "more VM") : `At least ${others} more VMs`;
     matters.push({
       tone: "bad",
       title: `${number} ${others === 1 && next_page === null ? "is" : "are"} ${state}`,
       detail: null,
-      href: withQuery("/vms", { state }),
+      href,
     });
   }
   return matters;
+}
+
+type Group<T> = [T, ...T[]];
+
+/** Items with the same key, in the order of their first appearance. */
+function grouped<T>(items: readonly T[], keyOf: (item: T) => string): Group<T>[] {
+  const groups = new Map<string, Group<T>>();
+  for (const item of items) {
+    const key = keyOf(item);
+    const group = groups.get(key);
+    if (group) group.push(item);
+    else groups.set(key, [item]);
+  }
+  return [...groups.values()];
+}
+
+/** The detail of a group: its first names, and their common cause. */
+function named(names: readonly string[], cause: string | null): string {
+  const more = names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : "";
+  return names.slice(0, NAMED_MAX).join(", ") + more + (cause === null ? "" : `: ${cause}`);
 }
 
 export function worstFirst(matters: Matter[]): Matter[] {

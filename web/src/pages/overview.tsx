@@ -75,7 +75,7 @@ function Attention({ clusterNow, hostsNow }: { clusterNow: Live<Cluster>; hostsN
         <Panel title="Needs attention" flush>
           <ul class="matters">
             {matters.map((matter) => (
-              <MatterLine key={matter.title} matter={matter} />
+              <MatterLine key={`${matter.title} ${matter.detail}`} matter={matter} />
             ))}
           </ul>
         </Panel>

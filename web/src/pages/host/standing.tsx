@@ -1,6 +1,7 @@
 // What is wrong with a host, or wanted of it.
 
 import type { Host } from "../../api/types";
+import { isSwitchedOff, sandboxProblem } from "../../lib/attention";
 import { at } from "../../lib/path";
 import { callerName } from "../../lib/words";
 import { Because, Notice } from "../../parts/notice";
@@ -9,10 +10,10 @@ import { Ago } from "../../parts/time";
 export function Standing({ host }: { host: Host }) {
   const { cordon, drain, quarantined_ms, bmc_problem, bmc_check_problem } = host;
   const findings = [
-    ["Networks", host.networking],
-    ["NAT", host.nat],
-    ["NBD exports", host.exports],
-    ["Sandbox", host.sandbox],
+    ["Networks", host.networking, "warn"],
+    ["NAT", host.nat, "warn"],
+    ["NBD exports", host.exports, isSwitchedOff(host.exports) ? "info" : "warn"],
+    ["Sandbox", host.sandbox, sandboxProblem(host.sandbox) === null ? "info" : "warn"],
   ] as const;
   return (
     <>
@@ -60,10 +61,10 @@ export function Standing({ host }: { host: Host }) {
         </Notice>
       )}
       {findings.map(
-        ([what, finding]) =>
+        ([what, finding, tone]) =>
           finding !== null &&
           finding !== "ok" && (
-            <Notice key={what} tone="warn">
+            <Notice key={what} tone={tone}>
               {what}: {finding}
             </Notice>
           ),
