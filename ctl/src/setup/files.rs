@@ -302,12 +302,20 @@ struct ControllerPaths {
     tls: TlsFiles,
 }
 
-/// The certificate that this machine's controller has renewed last, unverified.
-pub fn renewed_controller_certificate() -> Option<String> {
-    let config: ControllerPaths = read(CONTROLLER_FILE).ok()??;
-    let renewed = Path::new(DIR).join(config.data_dir).join(RENEWED_FOLDER);
+/// The certificates of this machine's controller, unverified: the configured one, and the one that it has renewed last.
+pub fn controller_certificates() -> Vec<String> {
+    let Ok(Some(config)) = read::<ControllerPaths>(CONTROLLER_FILE) else {
+        return Vec::new();
+    };
+    let dir = Path::new(DIR);
+    let renewed = dir.join(config.data_dir).join(RENEWED_FOLDER);
     let [_, certificate, _] = RENEWED_FILES;
-    read_untrusted(&renewed.join(CURRENT_LINK).join(certificate), RENEWED_BYTES_MAX)
+    let files = [
+        config.tls.resolve(dir).cert,
+        renewed.join(CURRENT_LINK).join(certificate),
+    ];
+    let text = |file: &PathBuf| read_untrusted(file, RENEWED_BYTES_MAX);
+    files.iter().filter_map(text).collect()
 }
 
 /// Whether a cluster was founded here.

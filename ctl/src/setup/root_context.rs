@@ -85,9 +85,10 @@ pub async fn refresh(context: &mut Context, out: Output) -> Result<()> {
 
 /// Whether this machine's controller has a certificate of a later CA, whose chain is longer.
 fn has_replaced_ca(own: &Credentials) -> bool {
-    let pem = files::renewed_controller_certificate().unwrap_or_default();
-    drover_pki::certificate_info(&pem, &own.identity().cluster)
-        .is_ok_and(|controller| controller.authorities.len() > own.certificate().authorities.len())
+    files::controller_certificates().iter().any(|pem| {
+        drover_pki::certificate_info(pem, &own.identity().cluster)
+            .is_ok_and(|controller| controller.authorities.len() > own.certificate().authorities.len())
+    })
 }
 
 async fn renew(controllers: &[String], cluster_id: &str, policy: RetryPolicy) -> Result<()> {
