@@ -3,11 +3,13 @@
 //! Packages install on the release that built them and on later ones. Of the libraries only RocksDB changes its name with
 //! each release, so the controller's package has a copy. An upgrade of the system then also leaves the format of the data alone.
 
+mod notices;
 mod tree;
 mod verify;
 
 use std::path::{Path, PathBuf};
 
+use self::notices::Dependencies;
 use self::tree::{Tree, copy, read};
 use crate::setup::{self, Need};
 use crate::tool::{ask, command, succeeds};
@@ -15,6 +17,10 @@ use crate::{Outcome, artifacts, web};
 
 const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N] [--verify]";
 const PROGRAMS: [&str; 4] = ["ctl", "drover-controller", "drover-agent", "drover-vmm"];
+/// The crates of each package's programs.
+const CTL_CRATES: &[&str] = &["drover-ctl", "drover-probe"];
+const CONTROLLER_CRATES: &[&str] = &["drover-controller"];
+const AGENT_CRATES: &[&str] = &["drover-node-agent", "drover-vmm"];
 /// The controller and its RocksDB; `deploy/debian/controller.sh` has the same.
 const PRIVATE_DIR: &str = "usr/lib/drover";
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -96,12 +102,14 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     // For dpkg, `~` sorts a pre-release before its release.
     let release = env!("CARGO_PKG_VERSION").replace('-', "~");
     let version = format!("{release}-{}", options.revision.unwrap_or(1));
+    let dependencies = Dependencies::of_workspace()?;
     let mut packages = Vec::new();
-    for tree in [
-        ctl(&out, &binaries, &probe)?,
-        controller(&out, &binaries)?,
-        agent(&out, &binaries)?,
+    for (tree, crates) in [
+        (ctl(&out, &binaries, &probe)?, CTL_CRATES),
+        (controller(&out, &binaries)?, CONTROLLER_CRATES),
+        (agent(&out, &binaries)?, AGENT_CRATES),
     ] {
+        tree.notice("crates", &dependencies.notices(crates)?)?;
         let package = tree.pack(&version)?;
         println!("{}", package.display());
         packages.push(package);
@@ -165,9 +173,12 @@ fn controller(out: &Path, binaries: &Path) -> Outcome<Tree> {
     )?;
     if let Some((name, library)) = rocksdb(&ask(&mut command("ldd", &[&program]))?)? {
         tree.binary(Path::new(library), &format!("{PRIVATE_DIR}/{name}"))?;
-        let notice = tree.place("usr/share/doc/drover-controller/copyright.rocksdb")?;
-        copy(Path::new("/usr/share/doc/librocksdb-dev/copyright"), &notice)?;
+        tree.notice(
+            "rocksdb",
+            &read(Path::new("/usr/share/doc/librocksdb-dev/copyright"))?,
+        )?;
     }
+    tree.notice("console", &notices::of_console()?)?;
     Ok(tree)
 }
 

@@ -59,6 +59,11 @@ impl Tree {
         fs::write(&file, text).map_err(failed(&file))
     }
 
+    /// Adds the licence notices of third-party code beside the package's own licence.
+    pub fn notice(&self, subject: &str, text: &str) -> Outcome<()> {
+        self.write(&format!("usr/share/doc/{}/copyright.{subject}", self.name), text)
+    }
+
     pub fn script(&self, to: &str, text: &str) -> Outcome<()> {
         self.write(to, text)?;
         make_executable(&self.root.join(to))
@@ -139,6 +144,6 @@ fn make_executable(file: &Path) -> Outcome<()> {
     fs::set_permissions(file, fs::Permissions::from_mode(0o755)).map_err(failed(file))
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
+pub fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
     move |error| format!("{}: {error}", path.display())
 }
