@@ -13,10 +13,13 @@ use std::path::Path;
 use self::markdown::{folder_of, join, links};
 use crate::Outcome;
 use crate::artifacts::target_dir;
-use crate::tool::{ROOT, command, show, succeeds};
+use crate::tool::{ROOT, ask, command, git, show, succeeds};
 
 const USAGE: &str = "usage: cargo xtask docs [--check]";
 const INDEX: &str = "docs/README.md";
+const ERRORS: &str = "docs/reference/errors.md";
+/// The folders whose code has error codes of its own, besides those of the cluster.
+const ERROR_SOURCES: [&str; 2] = ["ctl/src", "controller/src/rest"];
 const ALERT_RULES: &str = "deploy/prometheus/alerts.yml";
 const ALERT_RUNBOOKS: &str = "docs/runbooks/alerts.md";
 /// The default preprocessors would rename each `README.md`, but not the links to it.
@@ -44,7 +47,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     }
 }
 
-/// Checks the links, the index, the alerts' runbooks and the sources of the references. Needs no mdBook.
+/// Checks the links, the index, the alerts' runbooks, the error codes and the sources of the references. Needs no mdBook.
 pub fn check() -> Outcome<()> {
     checked_pages().map(drop)
 }
@@ -84,13 +87,14 @@ fn checked_pages() -> Outcome<Pages> {
     for path in links(&summary) {
         let generated = match path.as_str() {
             "docs/reference/commands.md" => reference::commands(&read(reference::HELP_TEXTS)?)?,
-            "docs/reference/errors.md" => reference::error_codes(&read(reference::CODES)?)?,
+            ERRORS => reference::error_codes(&read(reference::CODES)?)?,
             _ => String::new(),
         };
         let text = read(&path)? + &generated;
         pages.insert(path, text);
     }
     check_linked_pages_listed(&pages)?;
+    check_error_codes(pages.get(ERRORS).map_or("", String::as_str))?;
     pages.insert("SUMMARY.md".to_owned(), summary);
     Ok(pages)
 }
@@ -143,6 +147,21 @@ fn check_runbooks(rules: &str, runbooks: &str) -> Outcome<()> {
             .any(|line| line.strip_prefix("## ") == Some(name))
         {
             return Err(format!("{ALERT_RUNBOOKS} needs a section `## {name}`"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `page` describes the codes that `ctl` and REST define themselves.
+fn check_error_codes(page: &str) -> Outcome<()> {
+    let listed = ask(git(&["ls-files", "-z"]).args(ERROR_SOURCES))?;
+    // git also lists deleted files until their deletion is staged.
+    let is_source = |file: &&str| file.ends_with(".rs") && Path::new(ROOT).join(file).is_file();
+    for file in listed.split('\0').filter(is_source) {
+        if let Some(code) = reference::undescribed_code(&read(file)?, page) {
+            return Err(format!(
+                "{file} has the error code `{code}`; describe it in {ERRORS}"
+            ));
         }
     }
     Ok(())

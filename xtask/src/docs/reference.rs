@@ -67,6 +67,27 @@ fn code_and_status(line: &str) -> Option<(&str, &str)> {
     line.strip_suffix(';')?.split_once(" = \"")?.1.split_once("\", ")
 }
 
+/// The first error code in `source` that `page` lacks. A code is a string literal that follows an exit code or an HTTP status
+/// in a list of arguments.
+pub fn undescribed_code<'a>(source: &'a str, page: &str) -> Option<&'a str> {
+    let product = source.split("#[cfg(test)]").next().unwrap_or_default();
+    let code = |rest: &'a str| {
+        let rest = rest.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == '_');
+        let (literal, _) = rest
+            .strip_prefix(',')?
+            .trim_start()
+            .strip_prefix('"')?
+            .split_once("\",")?;
+        let is_code = literal.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+        is_code.then_some(literal)
+    };
+    ["Exit::", "StatusCode::"]
+        .into_iter()
+        .flat_map(|status| product.split(status).skip(1))
+        .filter_map(code)
+        .find(|code| !page.contains(&format!("`{code}`")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,6 +106,14 @@ mod tests {
         let source = "\ncodes! {\n/// One\n/// | two.\nA = \"a\", NotFound;\n\n// Group.\n/// Three.\nB = \"b\", Aborted;\n}\nrest";
         let rows = "| `a` | NotFound | One \\| two. |\n| `b` | Aborted | Three. |\n";
         assert!(error_codes(source).unwrap().ends_with(rows));
+    }
+
+    #[test]
+    fn codes_of_ctl_and_rest_must_be_described() {
+        let source = "new(Exit::Usage,\n \"usage\", why); http(StatusCode::NOT_FOUND, \"lost\", why); (Exit::Ok, \"no code\", 1)";
+        assert_eq!(undescribed_code(source, "`lost`"), Some("usage"));
+        assert_eq!(undescribed_code(source, "`usage`, lost"), Some("lost"));
+        assert_eq!(undescribed_code(source, "`usage`, `lost`"), None);
     }
 
     #[test]
