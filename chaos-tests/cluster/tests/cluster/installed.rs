@@ -103,7 +103,7 @@ fn install(lab: &Lab, page: &str) {
     lab.write(
         "c1",
         "/root/.config/drover/prod.json",
-        &block(page, "5. Yours", "cluster_id"),
+        &block(page, "5. Set up ctl", "cluster_id"),
     );
     lab.on("c1", "cp /mnt/shared/out/alice/* /root/.config/drover/");
     lab.export("c1", "DROVER_CONTEXT=/root/.config/drover/prod.json");
