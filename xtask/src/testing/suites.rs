@@ -345,6 +345,21 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "runbooks",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &[
+            "docs/runbooks/",
+            "docs/guides/certificates.md",
+            "docs/guides/operations.md",
+            "deploy/",
+            "ctl/src/setup/",
+            "pki/",
+            "controller/src/consensus/",
+        ],
+        content: Content::Tests(&[cluster!("runbooks::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
         name: "web",
         tier: Tier::Rotating,
         minutes: 4,

@@ -100,6 +100,22 @@ impl Lab {
         kill(self.init(machine), Signal::SIGKILL).expect("the machine runs");
     }
 
+    /// Gives the name and the address of a machine that is off to the unused machine `spare`, as if the first one was reinstalled.
+    pub fn reinstall(&self, machine: &str, address: &str, spare: &str) {
+        self.on(
+            spare,
+            &format!(
+                "hostname {machine}; ip -4 address flush dev eth0; ip address add {address}/24 dev eth0"
+            ),
+        );
+        let machines = self.folder.path().join("machines");
+        fs::rename(
+            machines.join(spare).join("init"),
+            machines.join(machine).join("init"),
+        )
+        .expect("a spare machine");
+    }
+
     /// Opens a machine's file, which stays readable when the machine is off.
     pub fn open(&self, machine: &str, path: &str) -> fs::File {
         fs::File::open(format!("/proc/{}/root{path}", self.init(machine))).expect("the file exists")
@@ -155,7 +171,7 @@ impl Lab {
         })
     }
 
-    fn journal(&self, machine: &str) -> String {
+    pub fn journal(&self, machine: &str) -> String {
         self.try_on(machine, "journalctl --no-pager --lines 60 -u 'drover-*'")
             .1
     }

@@ -42,7 +42,7 @@ fn commands(text: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Types the commands below a heading, with `token` for TOKEN; what they print.
-fn type_section(lab: &Lab, heading: &str, token: &str) -> String {
+pub fn type_section(lab: &Lab, heading: &str, token: &str) -> String {
     let page = page();
     let section = page.split("\n## ").find(|section| section.starts_with(heading));
     let section = section.unwrap_or_else(|| panic!("quickstart.md has no section {heading:?}"));
@@ -73,7 +73,7 @@ fn make_packages(lab: &Lab, xtask: &Path, out: &str, revision: &str) {
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
 }
 
-fn token_in(said: &str) -> String {
+pub fn token_in(said: &str) -> String {
     let token = said
         .split_whitespace()
         .find(|word| word.starts_with("drover-join_"));
@@ -81,12 +81,12 @@ fn token_in(said: &str) -> String {
 }
 
 #[track_caller]
-fn assert_has(said: &str, words: &str) {
+pub fn assert_has(said: &str, words: &str) {
     assert!(said.contains(words), "no {words:?} in: {said}");
 }
 
 #[track_caller]
-fn assert_refused(lab: &Lab, machine: &str, command: &str, why: &str) {
+pub fn assert_refused(lab: &Lab, machine: &str, command: &str, why: &str) {
     let (is_well, said) = lab.try_on(machine, command);
     println!("{machine}# {command}\n{said}");
     assert!(!is_well, "{command} was not refused");
@@ -116,7 +116,22 @@ fn await_reports(lab: &Lab) {
     lab.await_on("node2", CONSOLE, |said| reports(said) >= before + 2);
 }
 
+fn assert_packages_have_notices(lab: &Lab) {
+    for (file, words) in [
+        ("drover-ctl/copyright.crates", "Tokio Contributors"),
+        ("drover-agent/copyright.crates", "kvm-ioctls"),
+        ("drover-controller/copyright.crates", "openraft"),
+        ("drover-controller/copyright.console", "noVNC"),
+    ] {
+        // dpkg may be set up to install no documentation.
+        let (package, _) = file.split_once('/').expect("a folder");
+        let unpack = format!("dpkg-deb --fsys-tarfile {package}_*.deb | tar -xO ./usr/share/doc/{file}");
+        assert_has(&lab.on("node1", &unpack), words);
+    }
+}
+
 fn install(lab: &Lab) {
+    assert_packages_have_notices(lab);
     assert_has(&type_section(lab, "Install", ""), "is not configured yet");
     assert_refused(
         lab,
@@ -143,6 +158,18 @@ fn install(lab: &Lab) {
         depends.contains("libstdc++") && !depends.contains("rocksdb"),
         "{depends}"
     );
+}
+
+/// Boots machines, and installs the packages on the page's three. `None` if the test is skipped.
+pub fn installed_or_skip(machines: &[(&str, &str)]) -> Option<Lab> {
+    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Nft]) {
+        return None;
+    }
+    let lab = Lab::or_skip(machines)?;
+    let xtask = target_dir().expect("a target folder").join("debug/xtask");
+    make_packages(&lab, &xtask, ".", "1");
+    install(&lab);
+    Some(lab)
 }
 
 /// Returns the token, which is used up.
@@ -523,19 +550,9 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
 
 #[test]
 fn powering_the_machines_off_in_turn_shuts_the_last_ones_guests_down() {
-    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Nft]) {
-        return;
-    }
-    let Some(lab) = Lab::or_skip(&MACHINES[..3]) else {
+    let Some(lab) = installed_or_skip(&MACHINES[..3]) else {
         return;
     };
-    make_packages(
-        &lab,
-        &target_dir().expect("a target folder").join("debug/xtask"),
-        ".",
-        "1",
-    );
-    install(&lab);
     form_cluster(&lab);
     lab.await_on("node3", "ctl cluster status", |said| {
         said.matches("follower").count() == 2
