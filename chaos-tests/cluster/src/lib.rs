@@ -59,8 +59,12 @@ pub fn poll_interval() -> Duration {
 }
 
 /// Calls `poll` until it succeeds. After [`wait_timeout`] it panics with `what` and the last error.
-pub fn await_some<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
-    let timeout = wait_timeout();
+pub fn await_some<T>(what: &str, poll: impl FnMut() -> Result<T, String>) -> T {
+    await_within(wait_timeout(), what, poll)
+}
+
+/// [`await_some`] for a state that the cluster delays on purpose.
+pub fn await_within<T>(timeout: Duration, what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + timeout;
     loop {
         match poll() {

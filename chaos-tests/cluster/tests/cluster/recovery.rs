@@ -58,7 +58,9 @@ fn after_the_loss_of_all_controllers_guests_run_on_under_a_new_cluster_with_the_
         let restored = cluster.client.restore_cluster(&backup);
         restored.map_err(|fault| fault.to_string())
     });
-    drover_chaos_cluster::await_some("the end of the recovery", || {
+    // A recovery outlasts the longest lease that can be set.
+    let timeout = drover_chaos_cluster::wait_timeout() * 2;
+    drover_chaos_cluster::await_within(timeout, "the end of the recovery", || {
         let shown = cluster.client.cluster().map_err(|fault| fault.to_string())?;
         shown
             .recovery
