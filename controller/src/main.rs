@@ -15,7 +15,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Controller of a Drover cluster: replicates the cluster's state and serves the API and the web console
 #[derive(Parser)]
-#[command(version)]
+#[command(version = drover_proto::program_version!())]
 struct Arguments {
     /// Configuration file (JSON); see docs/reference/configuration.md
     #[arg(long, value_name = "FILE")]

@@ -30,7 +30,7 @@ pub const COMMAND_GROUPS: &[Group] = &[
 #[derive(Debug, Parser)]
 #[command(
     name = "ctl",
-    version,
+    version = drover_proto::program_version!(),
     about = "Manage a Drover cluster: VMs and their live migration, storage, networks and hosts",
     help_template = grouped::<Command>(COMMAND_GROUPS),
     after_help = AFTER_HELP,

@@ -17,7 +17,7 @@ const BLOCKING_THREADS_MAX: usize = 16_384;
 
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
 #[derive(Parser)]
-#[command(name = "drover-agent", version)]
+#[command(name = "drover-agent", version = drover_proto::program_version!())]
 struct Args {
     /// Configuration file (JSON)
     #[arg(long, value_name = "FILE")]

@@ -20,6 +20,7 @@ pub mod revocation;
 pub mod rpc;
 mod secrets;
 pub mod slots;
+pub mod version;
 
 /// The generated messages, clients and servers of package `drover.v1`.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

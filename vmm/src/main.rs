@@ -70,14 +70,19 @@ fn lock(folder: &Path) -> anyhow::Result<Flock<File>> {
         .with_context(|| format!("{} cannot be opened", path.display()))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
         .map_err(|(_, error)| error)
-        .with_context(|| format!("{} is held by another: this VMM was given up", path.display()))
+        .with_context(|| {
+            format!(
+                "{} is locked by another process: the agent has abandoned this VMM",
+                path.display()
+            )
+        })
 }
 
 /// A panic anywhere ends the process, and thus the guest: data under a lock may be inconsistent, and nothing would
 /// handle the agent's calls. The agent notices the end by the lock of the folder.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        error!("a bug in this VMM, which ends with its guest: {panic}");
+        error!("the VMM and its guest stop because of a bug in the VMM: {panic}");
         std::process::abort();
     }));
 }
@@ -104,10 +109,10 @@ fn run(path: &Path) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(drover_telemetry::write_forever)
-        .context("no thread for the log")?;
+        .context("cannot start the logging thread")?;
     let machine = Machine::start_with(config, opened)?;
     server.serve(&machine)?;
-    info!("over");
+    info!("the VMM exits");
     Ok(())
 }
 
@@ -115,11 +120,11 @@ fn run(path: &Path) -> anyhow::Result<()> {
 fn enter_sandbox(sandbox_config: &SandboxConfig, config: &Config, folder: &Path) -> anyhow::Result<()> {
     let listener = control::bind(&config.socket.with_file_name(fd_passing::SOCKET))?;
     sandbox::enter(sandbox_config, folder, config.nics.len())?;
-    let passed_fds = sandbox::passed_fds().context("a sandbox receives descriptors")?;
+    let passed_fds = sandbox::passed_fds().context("cannot listen for passed descriptors")?;
     std::thread::Builder::new()
         .name("offers".to_owned())
         .spawn(move || passed_fds.serve(&listener))
-        .context("no thread for passed descriptors")?;
+        .context("cannot start the thread that receives descriptors")?;
     Ok(())
 }
 
@@ -153,6 +158,7 @@ fn probe_nbd(uri: &str) -> Result<String, ApiError> {
 }
 
 fn main() -> ExitCode {
+    drover_vmm::version::init(drover_proto::program_version!());
     let args = Args::parse();
     if args.device_model {
         println!("{DEVICE_MODEL}");

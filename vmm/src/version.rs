@@ -24,9 +24,14 @@ const BUILD_BYTES_MAX: usize = 32;
 
 /// This process's program.
 pub fn own() -> &'static VmmBuild {
+    init(env!("CARGO_PKG_VERSION"))
+}
+
+/// Sets the version of [`own`]. The program calls it first, because the library does not know the commit.
+pub fn init(version: &str) -> &'static VmmBuild {
     static OWN: OnceLock<VmmBuild> = OnceLock::new();
     OWN.get_or_init(|| VmmBuild {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version.to_owned(),
         build: own_build_id().unwrap_or_default(),
     })
 }

@@ -23,7 +23,7 @@ const VMM_LOGS_MAX: usize = 100;
 pub fn collect(context: Option<&Path>) -> Vec<Part> {
     let mut parts = vec![(
         "machine/ctl-version".to_owned(),
-        Ok(format!("{}\n", env!("CARGO_PKG_VERSION"))),
+        Ok(format!("{}\n", drover_proto::program_version!())),
     )];
     for path in [
         "/etc/os-release",

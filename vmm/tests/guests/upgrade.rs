@@ -138,7 +138,7 @@ fn a_writing_guest_goes_on_in_the_next_vmm_with_the_same_memory_and_no_page_is_s
             has_seconds(before + 2),
         ));
         let build = target.info().build.unwrap();
-        assert_eq!(build.version, env!("CARGO_PKG_VERSION"));
+        assert_eq!(build.version.split('+').next(), Some(env!("CARGO_PKG_VERSION")));
         assert!(!target.config().handover_socket().exists());
     }
 }
