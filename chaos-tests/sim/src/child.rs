@@ -59,6 +59,9 @@ impl Child {
             });
         }
         alarm::set(RUN_TIMEOUT_S);
+        // Paths appear in events, so they must be the same in every run of a seed.
+        std::fs::create_dir(&folder)?;
+        std::env::set_current_dir(&folder)?;
         timeline::begin(writer.into(), output.timeline);
         if let Some(level) = output.logs {
             tracing::subscriber::set_global_default(Logs(level)).map_err(io::Error::other)?;
@@ -66,7 +69,7 @@ impl Child {
         // A new thread, because hash maps take their keys from a thread-local that this one has already set.
         kernel::random::seed(seed);
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-        let thread = thread.spawn(move || run::run(seed, identities, folder));
+        let thread = thread.spawn(move || run::run(seed, identities, "/proc/self/cwd".into()));
         std::process::exit(i32::from(thread.map_or(true, |thread| thread.join().is_err())))
     }
 
