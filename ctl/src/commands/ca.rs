@@ -64,7 +64,7 @@ pub enum CaCommand {
         /// Revoke only this certificate of a user or monitor
         #[arg(long, conflicts_with = "subject")]
         file: Option<PathBuf>,
-        /// Revoke even if the cluster does not know the name, as with every monitor
+        /// Revoke even if the cluster does not know the user or controller
         #[arg(long, conflicts_with = "file")]
         force: bool,
     },
@@ -217,12 +217,7 @@ async fn check_known(client: &Client, subject: &str) -> Result<()> {
                 "compare the name with `ctl cluster status`",
             )
         }
-        Some(("monitor", _)) => (
-            false,
-            Code::UserNotFound,
-            "it keeps no list of monitors, so check the spelling or use --file",
-        ),
-        // The controllers check all other subjects.
+        // Monitors are not recorded. The controllers check all other subjects.
         _ => return Ok(()),
     };
     if is_known {
@@ -268,6 +263,8 @@ async fn revoke(session: &Session, request: v1::RevokeCertificatesRequest) -> Re
         sentence += "\nA member keeps its current certificate. If that key was lost, issue a new certificate and repeat this command";
     } else if let Some(user) = view.subject.strip_prefix("user/") {
         sentence += &format!("\nTokens and passwords stay valid; `ctl user set {user} --disable` ends those");
+    } else if view.subject.starts_with("monitor/") {
+        sentence += "\nThe cluster keeps no list of monitors: check the spelling, or revoke a certificate with --file";
     }
     session.out.done(&view, &sentence)
 }

@@ -289,7 +289,6 @@ fn revoking_an_unknown_name_needs_force() {
     for (subject, code) in [
         ("user/amdin", "user_not_found"),
         ("controller/c7", "controller_not_found"),
-        ("monitor/retired", "user_not_found"),
     ] {
         let before = fake.calls("revoke_certificates");
         let refused = fake.run(&format!("ca revoke {subject}"));
@@ -301,8 +300,10 @@ fn revoking_an_unknown_name_needs_force() {
         assert_eq!(fake.run(&format!("ca revoke {subject} --force")).code, Some(0));
     }
     // Known from the audit log, the members and an earlier revocation.
-    for subject in ["user/admin", "controller/c1", "monitor/retired", "ca"] {
+    for subject in ["user/admin", "controller/c1", "controller/c7", "ca"] {
         let ended = fake.run(&format!("ca revoke {subject}"));
         assert_eq!(ended.code, Some(0), "{ended:?}");
     }
+    let monitor = fake.run("ca revoke monitor/retired");
+    assert!(monitor.stdout.contains("check the spelling"), "{monitor:?}");
 }
