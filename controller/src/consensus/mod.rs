@@ -74,7 +74,7 @@ use self::election::Election;
 use self::fatal_error::FatalError;
 use self::log::Log;
 use self::members::Members;
-use self::network::{Network, SNAPSHOT_PIECE_BYTES};
+use self::network::{Network, SNAPSHOT_PIECE_BYTES, snapshot_piece_timeout_ms};
 use self::newcomer::Newcomer;
 use self::peer::{leader_of, peers_of};
 use self::peer_calls::PeerCalls;
@@ -89,8 +89,6 @@ use self::watchdog::Watchdog;
 
 /// Entries in one message to a follower.
 const ENTRIES_PER_MESSAGE: u64 = 256;
-/// Timeout of one chunk of a snapshot: the last one is written to disk before the response.
-const SNAPSHOT_PIECE_TIMEOUT_MS: u64 = 10_000;
 /// How long a shutdown waits until openraft's tasks have closed the store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a hand-over of the leadership.
@@ -796,7 +794,7 @@ fn raft_config(member: &Member) -> Result<openraft::Config, openraft::ConfigErro
         enable_elect: false,
         election_timeout_min: lease_ms(tuning) - 1,
         election_timeout_max: lease_ms(tuning),
-        install_snapshot_timeout: SNAPSHOT_PIECE_TIMEOUT_MS,
+        install_snapshot_timeout: snapshot_piece_timeout_ms(),
         max_payload_entries: ENTRIES_PER_MESSAGE,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every),
         snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,

@@ -38,6 +38,14 @@ use super::wire::{self, MESSAGE_BYTES_MAX, WireError};
 pub(crate) const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
 /// Interval before openraft calls an unreachable peer again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for a peer to write a snapshot to its disk, which it does before it answers the last chunk.
+const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(10);
+
+/// Timeout of one chunk of a snapshot. It allows for a slow link, because openraft then sends the whole snapshot again.
+pub(crate) fn snapshot_piece_timeout_ms() -> u64 {
+    let transfer = transfer_time(usize::try_from(SNAPSHOT_PIECE_BYTES).unwrap_or(usize::MAX));
+    u64::try_from((SNAPSHOT_WRITE_TIME + transfer).as_millis()).unwrap_or(u64::MAX)
+}
 
 /// Creates the clients for openraft.
 pub(crate) struct Network {
@@ -182,11 +190,17 @@ impl PeerClient {
         };
         let answer = self.heartbeat(message, self.answer_timeout).await.ok()?;
         self.note_reports(&answer);
-        let confirms = matches!(
-            wire::append_response_from_proto(&answer),
-            Ok(AppendEntriesResponse::Success)
-        );
-        confirms.then_some(stall.is_some() && !answer.cannot_take_over)
+        match wire::append_response_from_proto(&answer) {
+            Ok(AppendEntriesResponse::Success) => Some(stall.is_some() && !answer.cannot_take_over),
+            // With a hung disk openraft would not learn of the successor.
+            Ok(AppendEntriesResponse::HigherVote(higher))
+                if higher.committed && higher.leader_id.node_id != vote.leader_id.node_id =>
+            {
+                self.shared.vote.note(higher);
+                None
+            }
+            _ => None,
+        }
     }
 
     /// Sends `rpc`, or waits for the open append that it repeats. Also returns the last entry that was sent.
