@@ -8,8 +8,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
-    AddControllerRequest, AuditRecord, Cluster, ListAuditRequest, MoveControllerRequest,
-    RemoveControllerRequest, StepDownRequest,
+    AddControllerRequest, AuditRecord, Cluster, Command, ForgetController, ListAuditRequest,
+    MoveControllerRequest, RemoveControllerRequest, StepDownRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::list_audit;
@@ -91,7 +91,11 @@ async fn keeps_answering(call: &Call, name: &str) -> bool {
 /// Removes a controller, and revokes its certificates.
 pub(crate) async fn remove(call: Call, asked: RemoveControllerRequest) -> Result<Cluster, ApiError> {
     call.linearize().await?;
-    let by = call.command(&asked.request_id, None)?;
+    // An entry of this kind precedes the removal of a voter, so `apply` checks the caller again.
+    let by = Command {
+        authorization: call.authorization(&Kind::ForgetController(ForgetController::default())),
+        ..call.command(&asked.request_id, None)?
+    };
     if let Err(fault) = call.api.consensus.remove_member(&asked.name, &by).await {
         // The name is unknown now, or belongs to a new controller.
         let is_gone = matches!(fault.code, Code::ControllerNotFound | Code::RequestIdReused);

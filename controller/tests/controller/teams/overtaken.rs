@@ -167,7 +167,7 @@ async fn a_new_vm_gets_no_volume_or_label_that_has_just_become_another_teams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_demoted_administrator_changes_no_tokens_of_others_and_no_hosts() {
+async fn a_demoted_administrator_changes_no_tokens_of_others_and_no_machines() {
     let mut teams = Teams::start().await;
     teams.admin::<rpc::ChangeUser>(give_ada(Role::Admin)).await;
     let (channel, shown) = (&teams.ada, Some(teams.token.as_str()));
@@ -180,13 +180,21 @@ async fn a_demoted_administrator_changes_no_tokens_of_others_and_no_hosts() {
     call::<rpc::CordonHost>(channel, shown, message!(CordonHostRequest { name: "host3" }))
         .await
         .unwrap();
+    let add = message!(AddControllerRequest {
+        name: "c9",
+        addr: "127.0.0.1:9"
+    });
+    call::<rpc::AddController>(channel, shown, add).await.unwrap();
+    call::<rpc::RemoveController>(channel, shown, message!(RemoveControllerRequest { name: "c9" }))
+        .await
+        .unwrap();
     let demoted = |one: &Accepted| one.after([Kind::ChangeUser(give_ada(Role::VmUser))]);
     let refusals: Vec<_> = accepted(&mut teams, "user/ada")
         .await
         .iter()
         .map(demoted)
         .collect();
-    assert_eq!(refusals, [Some(Code::Denied); 3]);
+    assert_eq!(refusals, [Some(Code::Denied); 5]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
