@@ -135,8 +135,8 @@ pub const HOST_PROBLEMS: u32 = 3;
 /// Autostart, and starts in the order of priority after a power cut.
 pub const AUTOSTART: u32 = 3;
 
-/// The lease can be changed.
-pub const LEASE_CHANGES: u32 = 3;
+/// A restore that raises the feature level of its backup drops the backup's hold of that level.
+pub const ENDED_HOLDS: u32 = 3;
 
 /// Only VMs that their storage does not fence wait for a BMC, and a power cut that no VM needs is cancelled.
 pub const SELECTIVE_FENCING: u32 = 3;

@@ -16,12 +16,12 @@ use drover_proto::v1::{
     CommandResponse, DrainPhase, EndRecoveryRequest, HostState, Lineage, Recovery, RestoreClusterRequest,
     RestoredBackup, SnapshotPhase, VmState,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, feature_hold};
 
 use super::snapshots::undo_restored_spec;
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
-use crate::levels::SAFE_RESTORES;
+use crate::levels::{ENDED_HOLDS, SAFE_RESTORES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 
@@ -240,6 +240,10 @@ impl Tx<'_> {
             backup.restored_backup = Some(backup.as_restored_at(self.now_ms));
         }
         self.adjust_times_of(&mut backup);
+        // The hold would promise a rollback that the new log does not allow, and would block the next upgrade.
+        if self.state.feature_level >= ENDED_HOLDS && backup.feature_level < self.state.feature_level {
+            backup.users.remove(feature_hold::USER);
+        }
         // The controllers and their requests belong to the new cluster.
         backup.feature_level = self.state.feature_level;
         backup.requests = std::mem::take(&mut self.state.requests);

@@ -15,7 +15,6 @@ use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequ
 use super::grace_period::applied;
 use super::{Applied, Tx};
 use crate::fields::invalid;
-use crate::levels::LEASE_CHANGES;
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
 use crate::state::State;
 
@@ -29,11 +28,9 @@ impl State {
         timeout_ms(self.settings).max(earlier_ms)
     }
 
-    /// The longest host timeout that can have been set after this state was saved in a backup, ms.
+    /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
+    /// is no bound: the lost cluster may have raised it since.
     pub fn host_timeout_ms_max(&self) -> u64 {
-        if self.feature_level < LEASE_CHANGES {
-            return self.host_timeout_ms();
-        }
         timeout_ms(with_lease(self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
     }
 

@@ -362,3 +362,22 @@ fn below_level_2_writer_generations_rise_by_a_fixed_gap() {
     let generation = |state: &State| state.volume("data").unwrap().writer_generation;
     assert_eq!(generation(&c.state), generation(&old.state) + RESTORE_GAP);
 }
+
+#[test]
+fn a_restore_keeps_the_hold_of_the_feature_level_only_at_the_level_of_the_backup() {
+    for (level, is_held) in [(2, true), (FEATURE_LEVEL, false)] {
+        let mut lost = formed_at_level("prod", 1_000, 2);
+        lost.ok(Kind::CreateUser(drover_proto::feature_hold::hold(String::new())));
+        let mut c = formed_at_level("prod", 2_000, level);
+        for piece in pieces(&lost.state) {
+            c.ok(piece);
+        }
+        assert_eq!(c.state.user(drover_proto::feature_hold::USER).is_some(), is_held);
+    }
+}
+
+#[test]
+fn a_recovery_at_an_older_feature_level_outlasts_the_longest_lease() {
+    let state = formed_at_level("prod", 1_000, 2).state;
+    assert!(state.host_timeout_ms_max() > drover_state::limits::LEASE_MS_MAX);
+}
