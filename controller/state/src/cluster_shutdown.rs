@@ -16,7 +16,7 @@ use crate::state::{State, occupies, spec_of};
 use crate::vm_checks::priority_rank;
 
 /// Guests that one log entry shuts down, so that it does not delay the following entries.
-const VMS_AT_ONCE_MAX: usize = 1_024;
+pub(crate) const VMS_AT_ONCE_MAX: usize = 1_024;
 
 /// A step of a cluster shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use drover_proto::v1::{DrainPhase, Host, StopLeasedVms, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
+use crate::cluster_shutdown::VMS_AT_ONCE_MAX;
 use crate::hosts::drain_phase;
 use crate::levels::DEPARTURES;
 use crate::state::{State, host_of, occupies, spec_of};
@@ -34,6 +35,8 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmState, message).field("host"));
         }
         let running = self.state.leased_vms().filter(|vm| vm.desired_running);
+        // The host repeats its request while guests are left.
+        let running = running.take(VMS_AT_ONCE_MAX);
         let names: Vec<String> = running.map(|vm| spec_of(vm).name.clone()).collect();
         if !names.is_empty() {
             let message = format!(

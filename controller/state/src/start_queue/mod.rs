@@ -139,7 +139,21 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
     let (mut later, mut plan) = (state.clone(), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
     let (mut is_untouched, mut reservations) = (true, 0);
+    // Only a start makes a host busy, so the answer lasts until the next one.
+    let mut has_free_host = None;
+    let find_free_host = |later: &State| {
+        let mut hosts = later.hosts.keys();
+        hosts.any(|host| is_free(later, host, situation.is_responsive))
+    };
+    let last_unordered = queue
+        .iter()
+        .rposition(|claim| claim.is_due && !claim.vm.ordered_start);
     for (at, &Claim { vm, is_due }) in queue.iter().enumerate() {
+        // No later VM can start, so this one needs no reservation. The first few get one, to show a lack of capacity.
+        if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
+            plan.waiting.push((vm, held(vm)));
+            continue;
+        }
         reservations += usize::from(!is_due);
         if !is_due && reservations > RESERVATIONS_MAX {
             match vm.state() {
@@ -150,14 +164,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
         let (host, can_start) = match choose(&later, vm, situation.is_responsive) {
             Ok(Choice::Now(host)) => (host, is_due),
             // The plan is made again when a starting VM runs, or a heartbeat has arrived.
-            Ok(_)
-                if !later
-                    .hosts
-                    .keys()
-                    .any(|host| is_free(&later, host, situation.is_responsive)) =>
-            {
-                break;
-            }
+            Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&later)) => break,
             Ok(Choice::Later(host)) => (host, false),
             Ok(Choice::OnlySilentHosts) => continue,
             Err(mut fault) => {
@@ -187,17 +194,21 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
         );
         is_untouched = false;
         order.note(vm, starts);
-        if is_held {
-            let message = format!(
-                "{} waits until the VMs of a higher priority have started, and for the start delay",
-                spec_of(vm).name
-            );
-            plan.waiting.push((vm, ApiError::new(Code::StartOrder, message)));
-        }
+        has_free_host.take_if(|_| starts);
+        plan.waiting.extend(is_held.then(|| (vm, held(vm))));
         plan.starts.extend(starts.then_some((vm, host)));
         if plan.starts.len() == situation.starts_max {
             break;
         }
     }
     plan
+}
+
+/// The reason of a VM that [`StartOrder`] holds.
+fn held(vm: &Vm) -> ApiError {
+    let message = format!(
+        "{} waits until the VMs of a higher priority have started, and for the start delay",
+        spec_of(vm).name
+    );
+    ApiError::new(Code::StartOrder, message)
 }

@@ -2,7 +2,7 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{ReportVmRequest, RestartPolicy, StopLeasedVms, VmState};
+use drover_proto::v1::{ReportVmRequest, RestartPolicy, StopLeasedVms, VmPriority, VmState};
 
 use crate::common::*;
 use crate::drains::{drain_host, ended, uncordon};
@@ -81,4 +81,19 @@ fn a_withdrawn_shutdown_announces_no_forced_restart() {
     let vm = c.vm("vm1");
     assert_eq!((vm.restarting, vm.shutdown, vm.force_after_ms), (true, 0, 0));
     assert!(!vm.reason.as_ref().unwrap().message.contains("forced after"));
+}
+
+#[test]
+fn one_entry_shuts_down_a_bounded_number_of_guests() {
+    let mut c = Cluster::with_hosts(&[65_536; 31]);
+    for number in 0..1_030 {
+        let host = format!("host{}", 2 + number % 30);
+        c.run_new(&format!("vm{number}"), &host, 64, VmPriority::Normal);
+    }
+    c.ok(drain_host("host1"));
+    c.ok(ended("host1"));
+    for left in [6, 0] {
+        c.ok(Kind::StopLeasedVms(StopLeasedVms { host: "host1".into() }));
+        assert_eq!(c.state.vms().filter(|vm| vm.desired_running).count(), left);
+    }
 }
