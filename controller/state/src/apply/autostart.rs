@@ -3,7 +3,7 @@
 
 use drover_proto::v1::{Reason, VmState};
 
-use super::Tx;
+use super::{Tx, is_permanent, may_restart};
 use crate::levels::AUTOSTART;
 use crate::vm_checks::{has_autostart, is_highly_available};
 
@@ -22,6 +22,24 @@ impl Tx<'_> {
         }
         if let Some(vm) = self.state.vms.get_mut(name) {
             vm.ordered_start = vm.state() == VmState::Pending || vm.next_start_ms != 0;
+        }
+    }
+
+    /// Whether [`Self::on_run_gone`] has failed the VM, and its restart is still to come.
+    pub(super) fn returns_after_reboot(&self, name: &str) -> bool {
+        self.state.vm(name).is_some_and(|vm| {
+            vm.state() == VmState::Failed
+                && vm.ordered_start
+                && may_restart(self.state, vm)
+                && !vm.reason.as_ref().is_some_and(is_permanent)
+        })
+    }
+
+    /// The policy of such a VM was changed. With autostart it still returns, even if high availability has ended.
+    pub(super) fn keep_autostart(&mut self, name: &str) {
+        let vm = self.vm_mut(name);
+        if has_autostart(vm) && !is_highly_available(vm) {
+            self.set_vm_state(name, VmState::Pending, None);
         }
     }
 }

@@ -69,7 +69,7 @@ impl Tx<'_> {
 
     /// Sets the values that [`check_availability`] has accepted, unless they are unspecified.
     pub(super) fn store_availability(&mut self, name: &str, restart: RestartPolicy, priority: i32) {
-        let now_ms = self.now_ms;
+        let (now_ms, was_returning) = (self.now_ms, self.returns_after_reboot(name));
         let vm = self.vm_mut(name);
         let spec = vm.spec.get_or_insert_default();
         let before = (spec.restart, spec.priority);
@@ -90,6 +90,9 @@ impl Tx<'_> {
             let message = format!("{caller} changed the availability of {name}");
             self.vm_event("vm.availability", name, message);
             self.note_local_disks(name);
+        }
+        if was_returning {
+            self.keep_autostart(name);
         }
         if restart != RestartPolicy::Unspecified {
             self.leave_alone(name, restart == RestartPolicy::Never);

@@ -1,5 +1,8 @@
 //! Who gets room first, in which order VMs return after a power cut, and autostart.
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
 use drover_proto::Code;
 use drover_proto::v1::VmPriority::{High, Low, Normal};
 use drover_proto::v1::command::Kind;
@@ -7,6 +10,7 @@ use drover_proto::v1::{
     BeginGracePeriod, EndGracePeriod, PlacementRule, PlacementRuleKind, UpdateSettingsRequest, VmState,
 };
 use drover_state::limits::BOOT_WAIT_MS;
+use drover_state::start_queue::{self, Situation};
 
 use crate::common::*;
 
@@ -168,6 +172,20 @@ fn autostart_brings_back_only_vms_that_ran_until_the_reboot() {
 }
 
 #[test]
+fn autostart_still_applies_if_high_availability_ends_before_the_restart() {
+    let mut c = Cluster::with_hosts(&[1_024]);
+    for name in ["auto", "crashed", "manual"] {
+        c.run_new(name, "host1", 64, Normal);
+    }
+    c.ok(report_failure("host1", "crashed", 1, Code::VmmDied));
+    c.reboot_host("host1");
+    for name in ["auto", "crashed", "manual"] {
+        c.never_restart(name, name != "manual");
+    }
+    assert_eq!(c.serve_queue(&[]), ["auto@host1"]);
+}
+
+#[test]
 fn a_vm_with_autostart_retries_while_its_disk_is_locked() {
     let mut c = with_start_delay();
     c.reboot_host("host3");
@@ -186,4 +204,59 @@ fn a_users_start_skips_the_start_delay() {
         c.serve_queue(&[]),
         ["high@host3", "low@host1", "normal:start_order"]
     );
+}
+
+/// The starts and the waiting VMs of a plan, and how often it has examined a host.
+fn cost_of_plan(c: &Cluster) -> (usize, usize, usize) {
+    let looks = Cell::new(0);
+    let situation = Situation {
+        now_ms: c.now_ms,
+        is_responsive: &|host| {
+            looks.set(looks.get() + 1);
+            c.state.host_is_up(host)
+        },
+        problems: &BTreeMap::new(),
+        starts_max: 256,
+    };
+    let plan = start_queue::plan(&c.state, &situation);
+    (plan.starts.len(), plan.waiting.len(), looks.get())
+}
+
+fn run_many(c: &mut Cluster, count: usize, host: &str, priority: drover_proto::v1::VmPriority) {
+    for number in 0..count {
+        let name = format!("{host}-{number}");
+        c.run_new(&name, host, 64, priority);
+        c.never_restart(&name, true);
+    }
+}
+
+#[test]
+fn vms_that_wait_for_their_busy_host_do_not_each_search_for_a_free_one() {
+    let mut c = Cluster::with_hosts(&[65_536; 3]);
+    run_many(&mut c, 40, "host1", Normal);
+    cut_power(&mut c, &["host1", "host3"]);
+    end_grace_period(&mut c);
+    let (starts, _, looks) = cost_of_plan(&c);
+    assert_eq!(starts, 8);
+    // Each VM examines its own host twice, or once if that is busy.
+    assert!(looks < 40 * 2, "{looks} looks");
+}
+
+#[test]
+fn a_plan_chooses_hosts_for_a_bounded_number_of_held_vms() {
+    let hosts: Vec<_> = (1..=40).map(|number| format!("host{number}")).collect();
+    let mut c = Cluster::with_hosts(&[65_536; 40]);
+    c.ok(Kind::UpdateSettings(UpdateSettingsRequest {
+        start_delay_ms: Some(30_000),
+        ..Default::default()
+    }));
+    c.run_new("first", "host1", 64, High);
+    c.never_restart("first", true);
+    hosts.iter().for_each(|host| run_many(&mut c, 40, host, Low));
+    c.ok(Kind::BeginGracePeriod(BeginGracePeriod { lost: 40, hosts: 40 }));
+    hosts.iter().for_each(|host| c.reboot_host(host));
+    end_grace_period(&mut c);
+    let (starts, waiting, looks) = cost_of_plan(&c);
+    assert_eq!((starts, waiting), (1, 1_600));
+    assert!(looks < 1_100 * 2, "{looks} looks");
 }
