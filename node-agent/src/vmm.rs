@@ -65,6 +65,8 @@ const WATCH_MARGIN: Duration = Duration::from_secs(5);
 const SOCKET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The first such pause, which then grows: a VMM opens its socket within a few milliseconds, and a migration waits for it.
 const SOCKET_FIRST_RETRY_INTERVAL: Duration = Duration::from_micros(500);
+/// Time without a heartbeat's answer after which a VMM is probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a report that no controller accepted.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of one attempt to commit. The guest is paused meanwhile, so the next controller is tried soon.
@@ -286,6 +288,20 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
         tokio::select! {
             changed = grants.changed() => if changed.is_err() { std::future::pending::<()>().await },
             _ = epoch_confirmed.changed() => {}
+            () = sleep(PROBE_INTERVAL) => probe(context, vmm).await,
+        }
+    }
+}
+
+/// While the host has no lease, sends a grant that every VMM refuses, so that the watchdog still sees a hang.
+async fn probe(context: &Context, vmm: &VmmHandle) {
+    let lease_end_ns = context.grants.borrow().deadline_ns;
+    if lease_end_ns <= boottime_ns() && *vmm.epoch_confirmed.borrow() {
+        let mut grants = context.grants.subscribe();
+        tokio::select! {
+            // No run has the epoch 0.
+            _ = send_grant(vmm, GrantRequest::default(), lease_end_ns) => {}
+            _ = grants.changed() => {}
         }
     }
 }
@@ -293,6 +309,11 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
 async fn grant(vmm: &VmmHandle, request: GrantRequest) -> Result<VmmInfo, ApiError> {
     vmm.grant_noted.get_or_init(|| note_first_grant(vmm)).await;
     let lease_end_ns = request.deadline_boottime_ns;
+    send_grant(vmm, request, lease_end_ns).await
+}
+
+/// Records for the watchdog whether the VMM answers.
+async fn send_grant(vmm: &VmmHandle, request: GrantRequest, lease_end_ns: u64) -> Result<VmmInfo, ApiError> {
     vmm.liveness.send_if_modified(|liveness| {
         let is_first = !matches!(liveness, Liveness::Awaited { .. });
         if is_first {

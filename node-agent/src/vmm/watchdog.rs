@@ -1,7 +1,10 @@
 //! Finds a hung VMM, reports it, and kills it if its VM is highly available.
 //!
 //! A VMM hangs if it does not answer a grant. Every heartbeat brings one, and the VMM needs its main lock for it. Silence is
-//! counted in steps of a second, and only while the host has a lease, so a paused or starved agent adds nothing to it.
+//! counted in steps of a second, so a paused or starved agent adds nothing to it.
+//!
+//! A host without a lease sends invalid grants instead. Its VMs may be failing over, and a hung VMM would keep their disks
+//! locked.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -146,11 +149,12 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     let began_ns = boottime_ns();
     sleep(STEP).await;
     let now_ns = boottime_ns();
-    let is_granted = {
+    let (has_lease, is_granted) = {
         let grants = context.grants.borrow();
-        grants.deadline_ns > now_ns && grants.granted.contains_key(&(vmm.id.vm.clone(), vmm.id.epoch))
+        let run = (vmm.id.vm.clone(), vmm.id.epoch);
+        (grants.deadline_ns > now_ns, grants.granted.contains_key(&run))
     };
-    if !is_granted || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
+    if (has_lease && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
         return Step::Disturbed;
     }
     let pools = context.storage.pool_statuses();
@@ -163,7 +167,9 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
         vm.volumes.iter().any(|volume| is_out(&volume.pool))
     });
     match lacks_pool || context.processes.is_runnable(vmm).await {
-        true => Step::Excused,
+        true if has_lease => Step::Excused,
+        // The whole network may be down, and the guest can continue when it is back.
+        true => Step::Disturbed,
         false => Step::Silent,
     }
 }

@@ -240,6 +240,9 @@ impl Vmm for Fake {
     async fn grant(&self, request: Request<GrantRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         let info = self.info.borrow().clone();
+        if request == GrantRequest::default() {
+            return Err(ApiError::new(Code::StaleEpoch, "a probe").into());
+        }
         if info.epoch != request.epoch {
             eprintln!("ERROR fake: a grant for epoch {}", request.epoch);
             self.end(3);

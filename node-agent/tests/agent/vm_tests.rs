@@ -304,6 +304,33 @@ pub async fn a_vmm_that_hangs_is_killed_when_it_is_to_end() {
     until_ended(&info).await;
 }
 
+pub async fn without_a_lease_only_a_vmm_that_hangs_is_killed() {
+    let (hung, healthy) = (World::new().await, World::new().await);
+    let mut runs = Vec::new();
+    for world in [&healthy, &hung] {
+        let agent = world.agent().await;
+        world.fleet.say(|script| {
+            started(script);
+            let spec = script.desired.vms[0].spec.as_mut().unwrap();
+            spec.set_restart(drover_proto::v1::RestartPolicy::OnFailure);
+        });
+        let info = world.until_state("e1-start", VmmState::Running).await;
+        world.fleet.say(|script| script.mute = true);
+        runs.push((Pid::from_raw(i32::try_from(info.pid).unwrap()), agent));
+    }
+    kill(runs[1].0, Signal::SIGSTOP).unwrap();
+    let killed = async {
+        while kill(runs[1].0, None).is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    let limit = std::time::Duration::from_secs(180);
+    tokio::time::timeout(limit, killed)
+        .await
+        .expect("the hung VMM is killed");
+    kill(runs[0].0, None).expect("the VMM that answers is left alone");
+}
+
 pub async fn a_vmm_that_ignores_its_end_is_killed_also_by_the_next_agent() {
     let world = World::new().await;
     let agent = world.agent().await;
