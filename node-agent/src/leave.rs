@@ -42,7 +42,7 @@ const WITHIN_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
     let (name, within) = (&config.name, within.min(WITHIN_MAX));
     let until = Instant::now() + within;
-    let deadline = within.saturating_sub(SHUTDOWN_TIME).max(within / 2);
+    let deadline = drain_deadline(within);
     let answered = watch::Sender::new(Instant::now());
     let by_cluster = async {
         let controllers = connect(config)
@@ -54,7 +54,33 @@ pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
         Some(drained) = by_cluster => drained,
         outcome = stop_guests_if_needed(config, deadline, until, &answered) => return outcome,
     };
-    quorum::hold_controller(&controllers, name, within, until).await;
+    quorum::hold_controller(&controllers, name, within, until, quorum::is_powering_off).await;
+    outcome(name, drain)
+}
+
+/// The part of [`leave`] that needs only the controllers, for a machine that is being switched off. It waits for a leader
+/// without a time limit. The simulator calls it, because its VMMs have no sockets.
+///
+/// # Errors
+/// The VMs that remain.
+pub async fn leave_through(controllers: &Controllers, name: &str, within: Duration) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let drain = drain(
+        controllers,
+        name,
+        drain_deadline(within),
+        &watch::Sender::new(began),
+    )
+    .await;
+    quorum::hold_controller(controllers, name, within, began + within, || true).await;
+    outcome(name, drain)
+}
+
+fn drain_deadline(within: Duration) -> Duration {
+    within.saturating_sub(SHUTDOWN_TIME).max(within / 2)
+}
+
+fn outcome(name: &str, drain: Drain) -> anyhow::Result<()> {
     if drain.phase() != DrainPhase::Empty {
         let why = drain
             .reason

@@ -55,4 +55,4 @@ mod volume_export;
 
 pub use agent::{Agent, AgentError};
 pub use config::Config;
-pub use leave::leave;
+pub use leave::{leave, leave_through};

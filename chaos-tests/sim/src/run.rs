@@ -49,8 +49,10 @@ async fn direct() {
     if levels.with_faults < FEATURE_LEVEL {
         levels::raise(levels.with_faults).await;
         // Some runs end before the upgrade.
-        kernel::after(random::millis(0, STORM_MS.1 * 2), || {
-            levels::support(FEATURE_LEVEL)
+        let upgrade = random::millis(0, STORM_MS.1 * 2);
+        let is_held = random::chance(40) && users::hold_level(upgrade).await;
+        kernel::after(if is_held { Duration::ZERO } else { upgrade }, || {
+            levels::support(FEATURE_LEVEL);
         });
     }
     let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);

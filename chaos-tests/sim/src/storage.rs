@@ -74,6 +74,11 @@ pub fn set_locking(on: bool) {
     storage().locking = on;
 }
 
+/// See [`set_locking`].
+pub fn is_locking() -> bool {
+    storage().locking
+}
+
 /// Sets whether the storage takes seconds to answer.
 pub fn set_slow(on: bool) {
     storage().slow = on;

@@ -19,7 +19,13 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const JOBS_VARIABLE: &str = "DROVER_SYSTEMD_JOBS";
 
 /// Returns when the controller on this machine may stop, and by `until`. `within`: the time for the whole shutdown.
-pub(super) async fn hold_controller(controllers: &Controllers, host: &str, within: Duration, until: Instant) {
+pub(super) async fn hold_controller(
+    controllers: &Controllers,
+    host: &str,
+    within: Duration,
+    until: Instant,
+    is_powering_off: fn() -> bool,
+) {
     let brief_wait = BRIEF_WAIT.min(within / 10);
     let mut request = ReleaseControllerRequest {
         host: host.to_owned(),
@@ -73,7 +79,7 @@ async fn ask(controllers: &Controllers, request: &ReleaseControllerRequest) -> R
 }
 
 /// Whether systemd is switching the machine off or halting it; false if that is unknown.
-fn is_powering_off() -> bool {
+pub(super) fn is_powering_off() -> bool {
     let file = std::env::var_os(JOBS_VARIABLE).unwrap_or_default();
     let jobs = std::fs::read_to_string(file).unwrap_or_default();
     jobs.split_whitespace()

@@ -13,7 +13,7 @@ use drover_proto::v1::{Event, Vm, VmState};
 use drover_state::State;
 
 use super::health::{Quorum, sync_time};
-use super::room::spec_of;
+use super::room::{is_highly_available, spec_of};
 use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
 use crate::kernel::net::{Quality, quality};
@@ -292,6 +292,7 @@ impl Memory {
                     .map(|spec| &spec.boot_id);
                 let stays_off = |vm: &Vm| {
                     spec_of(vm).autostart
+                        && !is_highly_available(vm)
                         && vm.desired_running
                         && vm.state() == VmState::Failed
                         && vm.next_start_ms == 0

@@ -1,9 +1,11 @@
 //! Rules for a cluster with permanent faults: it must bring its VMs back in time, without a repair.
 //!
 //! A deadline applies while a quorum exists and a healthy host has room. Its clock stops during the waits that the manual
-//! describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay.
+//! describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
+//! VMM that holds a lock must be fenced too, which its agent does by killing it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::Code;
@@ -14,12 +16,13 @@ use tokio::time::sleep;
 
 use super::SAMPLE_INTERVAL;
 use super::causes::PATIENCE;
-use super::health::Quorum;
+use super::health::{Quorum, agent_runs};
 use super::room::{fit, healthy_hosts, is_highly_available, is_in_group, rank, spec_of};
 use crate::cluster::cluster;
 use crate::host::Defect;
 use crate::kernel::{self, lock};
-
+use crate::server::Server;
+use crate::storage;
 use crate::timeline::{self, violation};
 use crate::vmm::{self, Observed};
 
@@ -167,15 +170,39 @@ impl Scene<'_> {
             .state
             .vms()
             .filter(|other| *other == vm || is_companion(other));
+        let is_locked = trouble == Trouble::DeadHost && self.locks_disks(vm, host_of(vm));
+        let patience = if is_locked { HANG_TIME } else { trouble.rule().1 };
         Some(Duty {
             trouble,
             host: host_of(vm).to_owned(),
             epoch: epoch_of(vm),
             group: group.map(|member| spec_of(member).name.clone()).collect(),
             began: kernel::now(),
-            limit: trouble.rule().1 + Duration::from_millis(self.state.host_timeout_ms()) + FAILOVER_TIME,
+            limit: patience + Duration::from_millis(self.state.host_timeout_ms()) + FAILOVER_TIME,
             elapsed: Duration::ZERO,
         })
+    }
+
+    /// Whether a hung VMM on `host` keeps the VM's next run from its disks.
+    fn locks_disks(&self, vm: &Vm, host: &str) -> bool {
+        let hangs = |vmm: &Observed| {
+            vmm.vm == spec_of(vm).name
+                && vmm.machine.name() == host
+                && vmm.hangs.iter().any(|hang| hang.contains(&kernel::now()))
+        };
+        storage::is_locking()
+            && spec_of(vm).disks.iter().any(|disk| !disk.read_only)
+            && self.vmms.iter().any(hangs)
+    }
+
+    /// Whether only a BMC or a person could release the locks of the VM's old run.
+    fn stays_locked(&self, vm: &Vm, duty: &Duty) -> bool {
+        let cannot_kill =
+            |server: &Arc<Server>| !agent_runs(server) || lock(&server.host).defects().has(Defect::LostPool);
+        duty.trouble == Trouble::DeadHost
+            && has_reason(vm, Code::DiskLocked)
+            && self.locks_disks(vm, &duty.host)
+            && cluster().server(&duty.host).is_some_and(cannot_kill)
     }
 
     fn applies(&self, vm: &Vm, duty: &Duty) -> bool {
@@ -194,6 +221,7 @@ impl Scene<'_> {
         };
         is_covered
             && state.shutdown().is_none()
+            && !self.stays_locked(vm, duty)
             && !vm.reason.as_ref().is_some_and(is_permanent)
             && healthy_hosts(state, self.quorum)
                 .iter()

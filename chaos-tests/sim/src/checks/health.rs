@@ -35,7 +35,8 @@ fn reaches_all(machine: MachineId, others: &[MachineId]) -> bool {
         .all(|other| quality(machine, *other) >= Quality::Good)
 }
 
-fn agent_runs(server: &Server) -> bool {
+/// Whether the host has an agent that is not paused.
+pub fn agent_runs(server: &Server) -> bool {
     lock(&server.host).agent().is_some_and(|agent| !agent.is_paused())
 }
 

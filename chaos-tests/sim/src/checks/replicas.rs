@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use drover_proto::feature_hold;
 use drover_proto::v1::{ListAuditRequest, Vm, VmPower, VmState};
 use drover_state::access::list_audit;
+use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, broken_references, epoch_of, host_of, occupies, power};
 
 use super::{Memory, Wanted};
@@ -46,6 +48,13 @@ impl Memory {
                 self.follow(state);
                 self.outages.follow(state);
                 self.log.priorities.follow(state, &self.outages);
+                // A hold begins only below the newest level.
+                if state.user(feature_hold::USER).is_some() && state.feature_level() == FEATURE_LEVEL {
+                    violation(
+                        "hold-keeps-level",
+                        "the feature level has risen although it is held".to_owned(),
+                    );
+                }
                 if let Some(broken) = broken_references(state).pop() {
                     violation("references-hold", broken);
                 }

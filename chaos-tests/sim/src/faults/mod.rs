@@ -40,6 +40,7 @@ const KINDS: &[Kind] = &[
     ("clock step", 2, 0, |fault| Box::pin(controllers::clock_step(fault))),
     ("power cut", 3, 25, |fault| Box::pin(power::cut(fault))),
     ("blackout", 1, 60, |fault| Box::pin(power::blackout(fault))),
+    ("shutdown", 1, 0, |fault| Box::pin(power::shutdown(fault))),
     ("agent crash", 3, 15, |fault| Box::pin(hosts::agent_crash(fault))),
     ("host pause", 2, 10, |fault| Box::pin(hosts::pause(fault))),
     ("copied host", 3, 0, |fault| Box::pin(hosts::copy(fault))),

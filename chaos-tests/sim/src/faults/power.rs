@@ -1,16 +1,20 @@
 //! Losses of power.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Fault, some_server};
 use crate::cluster::cluster;
 use crate::controller::{Controller, Down};
-use crate::kernel::random;
+use crate::kernel::{lock, random};
 use crate::server::{Off, Server};
 use crate::timeline::note;
 use crate::vmm;
+
+/// How long systemd waits for a machine to leave.
+const LEAVE_TIME: Duration = Duration::from_secs(20);
 
 /// Cuts the power of a controller, and so of the host that shares its machine.
 pub(super) fn of_controller(controller: &Arc<Controller>) -> (Option<Off>, Down) {
@@ -38,6 +42,26 @@ pub(super) async fn cut(fault: Fault) {
         victims.extend(cluster().servers.iter().filter(|_| random::chance(70)).cloned());
     }
     of_hosts(fault, &victims).await;
+}
+
+/// An administrator switches machines off, one after the other. Each drains itself first. If the first two hosts also run
+/// controllers, the second one ends the quorum.
+pub(super) async fn shutdown(fault: Fault) {
+    let victims = match random::chance(50) {
+        true => vec![some_server()],
+        false => cluster().servers[..2].to_vec(),
+    };
+    let mut off = Vec::new();
+    for server in &victims {
+        note!("fault: {} shuts down", server.name);
+        let leaving = lock(&server.host).leave(LEAVE_TIME);
+        if let Some(leaving) = leaving {
+            // A machine that is suspended or loses its power does not finish.
+            let _ = timeout(LEAVE_TIME, leaving).await;
+        }
+        off.push(server.power_off());
+    }
+    fault.last("the machines that shut down are off").await;
 }
 
 /// A host dies while it runs a guest with a lease.

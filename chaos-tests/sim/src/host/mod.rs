@@ -18,16 +18,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_node_agent::agent::DataFolder;
+use drover_node_agent::controllers::Controllers;
 use drover_node_agent::host::store::StoreError;
 use drover_node_agent::machine::{Hardware, Machine};
 use drover_node_agent::network::Networks;
 use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
 use drover_node_agent::sandbox::SandboxMode;
-use drover_node_agent::{Agent, AgentError, Config};
+use drover_node_agent::{Agent, AgentError, Config, leave_through};
 use drover_pki::Credentials;
 use drover_proto::v1::HostCapacity;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 pub use self::defects::{BRIDGE, Defect, Defects};
 use self::disk::Disk;
@@ -38,7 +40,7 @@ use self::processes::Vmms;
 use self::storage::Folders;
 use crate::identities::CLUSTER_ID;
 use crate::kernel::{MachineId, ProcessId, net, random};
-use crate::timeline::violation;
+use crate::timeline::{note, violation};
 
 /// The port of the Agent service.
 const PORT: u16 = 7002;
@@ -170,6 +172,19 @@ impl Host {
             violation("agent-runs", format!("{name}: {why}"))
         });
         boot.agent = Some(process);
+    }
+
+    /// Starts what systemd runs before it switches the machine off, unless it is off. The task ends by `within`.
+    pub fn leave(&self, within: Duration) -> Option<JoinHandle<()>> {
+        self.boot.as_ref()?;
+        let (config, credentials) = (self.config.clone(), self.credentials.clone());
+        Some(self.machine.start("leave").spawn(async move {
+            let controllers =
+                Controllers::new(&config.controllers, &credentials).expect("the addresses are valid");
+            let outcome = timeout(within, leave_through(&controllers, &config.name, within)).await;
+            let is_empty = outcome.is_ok_and(|outcome| outcome.is_ok());
+            note!("{} has left; it is empty: {is_empty}", config.name);
+        }))
     }
 
     /// A host that is off, on another machine, with a copy of this one's disk in `folder`.

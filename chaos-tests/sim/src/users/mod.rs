@@ -3,6 +3,7 @@
 mod choices;
 mod client;
 mod commands;
+mod hold;
 mod procedures;
 mod shutdown;
 mod teams;
@@ -16,6 +17,7 @@ use tokio::time::sleep;
 
 use self::choices::Choices;
 use self::commands::{COMMANDS, Command};
+pub use self::hold::hold_level;
 pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;

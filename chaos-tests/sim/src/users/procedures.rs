@@ -16,7 +16,7 @@ use crate::cluster::{cluster, until};
 use crate::controller::{Controller, Down, PORT};
 use crate::identities::CONTROLLERS;
 use crate::kernel::net::{Effect, impair};
-use crate::kernel::{self, random};
+use crate::kernel::{self, lock, random};
 use crate::timeline::{self, note, violation};
 
 /// The methods that only procedures call.
@@ -243,6 +243,13 @@ async fn restore(backup: &[u8]) {
             violation("operation-ends", "the new controllers form no cluster".to_owned());
         }
         note!("admin: empties the new controllers again");
+        // The lost controllers may have switched off a machine that a new one needs.
+        for machine in cluster().controller_machines() {
+            let off = cluster()
+                .server_on(machine)
+                .and_then(|server| lock(&server.switched_off).take());
+            drop(off);
+        }
         checks::note_loss_of_controllers();
         start_new_controllers()
             .into_iter()

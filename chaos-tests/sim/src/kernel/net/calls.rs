@@ -11,6 +11,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response, Uri};
 use tonic::service::Routes;
+use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 
 use super::{Fate, fate, retransmit_interval};
@@ -88,6 +89,10 @@ impl Transport for Remote {
     fn call(&self, mut request: Request<Body>) -> PendingAnswer {
         request.extensions_mut().clear();
         request.extensions_mut().insert(self.caller.clone());
+        request.extensions_mut().insert(TcpConnectInfo {
+            local_addr: self.addr,
+            remote_addr: Some((kernel::current_machine().ip(), 0).into()),
+        });
         call(Target::Address(self.addr), request)
     }
 }
