@@ -183,19 +183,19 @@ impl Scene<'_> {
         })
     }
 
-    /// Whether a hung VMM on `host` keeps the VM's next run from its disks.
+    /// Whether a hung or suspended VMM on `host` keeps the VM's next run from its disks.
     fn locks_disks(&self, vm: &Vm, host: &str) -> bool {
         let hangs = |vmm: &Observed| {
             vmm.vm == spec_of(vm).name
                 && vmm.machine.name() == host
-                && vmm.hangs.iter().any(|hang| hang.contains(&kernel::now()))
+                && (vmm.machine.is_paused() || vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())))
         };
         storage::is_locking()
             && spec_of(vm).disks.iter().any(|disk| !disk.read_only)
             && self.vmms.iter().any(hangs)
     }
 
-    /// Whether only a BMC or a person could release the locks of the VM's old run.
+    /// Whether only a BMC, a person or the storage's own timeout could release the locks of the VM's old run.
     fn stays_locked(&self, vm: &Vm, duty: &Duty) -> bool {
         let cannot_kill =
             |server: &Arc<Server>| !agent_runs(server) || lock(&server.host).defects().has(Defect::LostPool);

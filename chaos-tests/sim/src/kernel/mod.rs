@@ -271,6 +271,11 @@ impl MachineId {
         kernel().machines[self.0].is_on
     }
 
+    /// Whether it is suspended.
+    pub fn is_paused(self) -> bool {
+        kernel().machines[self.0].is_paused
+    }
+
     /// Starts a process without tasks. Boots the machine if it is off.
     pub fn start(self, name: &str) -> ProcessId {
         // A runtime reads the clock when it is built.

@@ -65,6 +65,7 @@ pub async fn administer(end: Duration) {
 async fn insist(method: &str, make: impl Fn(String) -> Request, is_done: impl Fn() -> Option<bool>) -> Bytes {
     let (end, mut id) = (kernel::now() + STEP_TIMEOUT, new_request_id());
     loop {
+        cluster().switch_on_forgotten_hosts();
         let outcome = client::call(method, &make(id.clone()), 1).await;
         if is_done().unwrap_or(outcome.is_ok()) {
             return outcome.unwrap_or_default();
@@ -84,6 +85,8 @@ async fn insist(method: &str, make: impl Fn(String) -> Request, is_done: impl Fn
 
 /// The members as `ctl cluster status` shows them, if the leader has a majority.
 async fn members() -> Option<Vec<v1::Member>> {
+    // Such a host may share its machine with a controller.
+    cluster().switch_on_forgotten_hosts();
     let answer = client::call("GetCluster", &Request::new(v1::GetClusterRequest::default()), 1).await;
     Some(v1::Cluster::decode(answer.ok()?).ok()?.members)
 }
