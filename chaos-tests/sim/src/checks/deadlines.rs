@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::SAMPLE_INTERVAL;
 use super::causes::PATIENCE;
 use super::health::{Quorum, agent_runs};
-use super::room::{fit, healthy_hosts, is_highly_available, is_in_group, rank, spec_of};
+use super::room::{fit, healthy_hosts, is_being_fenced, is_highly_available, is_in_group, rank, spec_of};
 use crate::cluster::cluster;
 use crate::host::Defect;
 use crate::kernel::{self, lock};
@@ -146,8 +146,11 @@ impl Scene<'_> {
                 && defect.affects(state, vm)
                 && affected.map(|other| other.name).eq([server.name])
         };
-
-        if vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())) {
+        // The agent cannot tell this hang from a wait for the pool, so the rule for a lost pool applies.
+        let may_wait_for_pool = is_highly_available(vm)
+            && lock(&server.host).defects().has(Defect::LostPool)
+            && Defect::LostPool.affects(state, vm);
+        if vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())) && !may_wait_for_pool {
             Some(Trouble::HungVmm)
         } else if is_alone_with(Defect::LostPool) {
             Some(Trouble::LostPool)
@@ -233,24 +236,20 @@ impl Scene<'_> {
         let needs_fencing = spec_of(vm).disks.iter().any(|disk| !disk.read_only)
             || self.state.feature_level() < SELECTIVE_FENCING;
         self.state.grace_period().is_some()
-            || (needs_fencing && self.is_being_fenced(vm))
+            || (needs_fencing && is_being_fenced(self.state, vm))
             || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
     }
 
     /// Whether lost VMs of a higher priority, which must wait, may need the VM's room.
     fn must_yield(&self, vm: &Vm) -> bool {
-        let is_ahead =
-            |other: &&Vm| rank(other) > rank(vm) && other.desired_running && self.is_being_fenced(other);
+        let is_ahead = |other: &&Vm| {
+            rank(other) > rank(vm) && other.desired_running && is_being_fenced(self.state, other)
+        };
         let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
         rivals.len() > 1
             && !healthy_hosts(self.state, self.quorum)
                 .iter()
                 .any(|server| fit(self.state, &rivals, server, &[]))
-    }
-
-    fn is_being_fenced(&self, vm: &Vm) -> bool {
-        let bmc = self.state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-        bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
     }
 
     fn is_met(&self, vm: &Vm, trouble: Trouble) -> bool {

@@ -20,6 +20,12 @@ pub fn is_highly_available(vm: &Vm) -> bool {
         && !vm.without_lease
 }
 
+/// Whether a BMC is to switch the VM's host off.
+pub fn is_being_fenced(state: &State, vm: &Vm) -> bool {
+    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+    bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
+}
+
 /// The hosts that work, and that may get VMs.
 pub fn healthy_hosts(state: &State, quorum: &Quorum) -> Vec<&'static Server> {
     let is_healthy = |server: &&Server| {
