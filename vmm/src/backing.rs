@@ -95,7 +95,7 @@ pub fn advise<B: Bitmap>(region: &GuestRegionMmap<B>, huge_pages: bool) {
     unsafe { libc::madvise(region.as_ptr().cast(), length, advice) };
 }
 
-/// Whether the kernel gives `file` huge pages. A tmpfs then reports their size as its block size.
+/// Whether the kernel gives `file` huge pages even without [`advise`]. A tmpfs then reports their size as its block size.
 pub fn has_huge_pages(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.blksize() > PAGE)
 }
