@@ -18,6 +18,8 @@ use crate::caps::Caps;
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
 
+pub(crate) mod shared_tracker;
+
 /// Tracks the pages that were written.
 pub trait DirtyTracker: Send {
     /// The name shown in receipts.

@@ -3,7 +3,7 @@
 //! ```text
 //!            sample                         end, error
 //!   FREE ───────────▶ SAMPLING ─────────────────────────▶ FREE
-//!     │ a migration      │ a migration (the log is off before it continues)
+//!     │ a migration      │ a migration (the log is off before it starts its own)
 //!     └──────────────────┴──────────▶ CLAIMED ──its engine ended──▶ FREE
 //! ```
 //!
@@ -11,7 +11,7 @@
 //! take pages that the target then never gets. Every step of the sampling (starting, reading and stopping the log)
 //! happens under one lock and only in the state SAMPLING; a migration claims the log under the same lock, and after
 //! that nothing else touches it. So a migration waits for one step at most, never for the whole sampling, which ends
-//! immediately.
+//! immediately. A step can take seconds, so no holder of the machine's lock claims the log.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use drover_migration::forecast::Window;
 use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::backing::PAGE;
 use crate::vm::Vm;
@@ -28,7 +28,8 @@ use crate::vm::Vm;
 pub(crate) trait DirtyLog {
     fn start(&self) -> Result<(), ApiError>;
     fn fetch(&self, into: &mut PageSet) -> Result<(), ApiError>;
-    fn stop(&self) -> Result<(), ApiError>;
+    /// May return before the log is off; the next `start` then waits for that.
+    fn stop(&self);
     fn pages(&self) -> u64;
 }
 
@@ -41,8 +42,8 @@ impl DirtyLog for Vm {
         self.fetch_dirty(into)
     }
 
-    fn stop(&self) -> Result<(), ApiError> {
-        self.stop_dirty_log()
+    fn stop(&self) {
+        self.stop_dirty_log_in_background();
     }
 
     fn pages(&self) -> u64 {
@@ -72,7 +73,7 @@ impl DirtyLogOwner {
             .expect("no holder of the dirty log owner's lock panics")
     }
 
-    /// A migration claims the log: on return a running sampling has stopped and switched it off.
+    /// A migration claims the log: on return a running sampling has ended, and does not touch the log again.
     pub(crate) fn claim_for_migration(&self, vm: &Vm) {
         self.claim_log(vm);
     }
@@ -81,7 +82,7 @@ impl DirtyLogOwner {
         let mut state = self.state();
         if *state == State::Sampling {
             info!("a migration begins: the dry run stops sampling");
-            stop(log);
+            log.stop();
         }
         *state = State::Claimed;
         self.changed.notify_all();
@@ -123,7 +124,7 @@ impl DirtyLogOwner {
             }
             let length = began.elapsed();
             if let Err(fault) = log.fetch(&mut written) {
-                stop(log);
+                log.stop();
                 *state = State::Free;
                 return Err(fault);
             }
@@ -135,16 +136,10 @@ impl DirtyLogOwner {
         let mut state = self.state();
         // If it was claimed since the last sample, the migration owns the log, and all samples were read before.
         if *state == State::Sampling {
-            stop(log);
+            log.stop();
             *state = State::Free;
         }
         Ok(windows)
-    }
-}
-
-fn stop(log: &dyn DirtyLog) {
-    if let Err(fault) = log.stop() {
-        warn!(%fault, "the dirty log cannot be stopped; the guest runs a little slower");
     }
 }
 
@@ -203,9 +198,8 @@ mod tests {
             Ok(())
         }
 
-        fn stop(&self) -> Result<(), ApiError> {
+        fn stop(&self) {
             self.say("stop");
-            Ok(())
         }
 
         fn pages(&self) -> u64 {

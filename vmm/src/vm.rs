@@ -40,6 +40,7 @@ use crate::devices::device_manager::{DeviceManager, DeviceSpecs};
 use crate::devices::gate::IoGate;
 use crate::devices::serial::{IRQ, SerialPort};
 use crate::devices::virtio::blk::disk::Disk;
+use crate::dirty::shared_tracker::SharedTracker;
 use crate::dirty::{Bitmap, DirtyTracker};
 use crate::guest_end::GuestEnd;
 use crate::irqchip;
@@ -122,7 +123,7 @@ pub struct Vm {
     gate: Arc<Gate>,
     ended: EventFd,
     device_model: AtomicU32,
-    tracker: Mutex<Box<dyn DirtyTracker>>,
+    tracker: Arc<SharedTracker>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// While the memory is read-only: the MSRs to set on each vCPU once it may be written.
     adopted_msrs: Mutex<Option<Vec<Vec<kvm_msr_entry>>>>,
@@ -225,7 +226,7 @@ impl Vm {
             host_cpu: HostCpu::query(kvm)?,
             profile: shape.profile,
             cells,
-            tracker: Mutex::new(Box::new(Bitmap::new(&caps))),
+            tracker: SharedTracker::new(fd.clone(), memory.clone(), Box::new(Bitmap::new(&caps))),
             gate,
             threads: Mutex::default(),
             adopted_msrs: Mutex::default(),
@@ -583,9 +584,12 @@ impl Vm {
     }
 
     fn tracker(&self) -> MutexGuard<'_, Box<dyn DirtyTracker>> {
-        self.tracker
-            .lock()
-            .expect("no holder of the tracker's lock panics")
+        self.tracker.lock()
+    }
+
+    /// Tracks dirty pages with `tracker` from now on. The dirty log must be off.
+    pub fn set_dirty_tracker(&self, tracker: Box<dyn DirtyTracker>) {
+        *self.tracker() = tracker;
     }
 
     /// How dirty pages are tracked, for receipts.
@@ -603,9 +607,14 @@ impl Vm {
         self.tracker().start(&self.fd, &self.memory)
     }
 
-    /// Ends the dirty log.
+    /// Ends the dirty log. For a large guest this takes seconds.
     pub fn stop_dirty_log(&self) -> Result<(), ApiError> {
         self.tracker().stop(&self.fd, &self.memory)
+    }
+
+    /// Ends the dirty log without waiting. The next use of the log waits until it is off.
+    pub(crate) fn stop_dirty_log_in_background(&self) {
+        self.tracker.stop_in_background();
     }
 
     /// Adds to `into` the pages written since the last call, by the guest and by the VMM.

@@ -163,7 +163,7 @@ pub fn run(
         ),
         Err(fault) => machine.migration_failed(&incoming.migration, fault),
     }
-    machine.engine_ended();
+    machine.incoming_engine_ended();
 }
 
 fn receive(

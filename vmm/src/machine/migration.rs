@@ -114,7 +114,6 @@ impl Machine {
                 ));
             }
             let control = self.control(&request.migration);
-            self.dirty_log.claim_for_migration(self.built());
             core.engine_busy = true;
             core.migration = Some(Migration {
                 flushes: outgoing::must_flush(&request),
@@ -125,7 +124,6 @@ impl Machine {
             if let Err(error) = thread.spawn(move || outgoing::run(&machine, &request, &control)) {
                 core.engine_busy = false;
                 core.migration = None;
-                self.dirty_log.release();
                 return Err(ApiError::new(
                     Code::Internal,
                     format!("cannot start the migration's thread: {error}"),
@@ -270,8 +268,13 @@ impl Machine {
         self.apply_run_permission(&mut core);
     }
 
-    /// The engine's thread is ending.
-    pub(crate) fn engine_ended(&self) {
+    /// The thread of an incoming engine is ending. It never had the dirty log, which a dry run may be using.
+    pub(crate) fn incoming_engine_ended(&self) {
+        self.core().engine_busy = false;
+    }
+
+    /// The thread of an outgoing engine is ending.
+    pub(crate) fn outgoing_engine_ended(&self) {
         let mut core = self.core();
         core.engine_busy = false;
         self.stop_dirty_log_if_live(&core);
@@ -280,14 +283,11 @@ impl Machine {
     }
 
     /// Stops the dirty log after an attempt, unless the VM is paused: then the log is stopped when the VM is resumed.
-    /// Under the core's lock, so that the log cannot be claimed before. If a cancelled engine reads the log once
-    /// more, it gets an error.
+    /// The stop is requested under the core's lock, so that the log cannot be claimed before, and is done without
+    /// that lock. If a cancelled engine reads the log once more, it gets an error.
     pub(super) fn stop_dirty_log_if_live(&self, core: &Core) {
-        if !core.permission.is_live() {
-            return;
-        }
-        if let Err(fault) = self.built().stop_dirty_log() {
-            warn!(%fault, "the dirty log cannot be stopped; the guest runs a little slower");
+        if core.permission.is_live() {
+            self.built().stop_dirty_log_in_background();
         }
     }
 

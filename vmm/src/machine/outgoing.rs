@@ -21,7 +21,7 @@ use drover_migration::{Control, vm};
 use drover_pki::{Credentials, host_dns};
 use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Machine, moving_disks};
 use crate::devices::gate::LimitHolder;
@@ -58,9 +58,7 @@ impl SourceVm for Source<'_> {
     }
 
     fn stop_dirty_log(&self) {
-        if let Err(fault) = self.machine.built().stop_dirty_log() {
-            warn!(%fault, "the dirty log cannot be stopped; the guest runs a little slower");
-        }
+        self.machine.built().stop_dirty_log_in_background();
     }
 
     fn fetch_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
@@ -180,6 +178,7 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
         addr = request.target_addr,
         "sending the VM"
     );
+    machine.dirty_log_owner().claim_for_migration(machine.built());
     if let Some(path) = request.target_addr.strip_prefix(LOCAL_PREFIX) {
         let hand_over = |_| pass_memory_to(Path::new(path), machine.built().memory().file().as_fd());
         return ended(machine, id, send(machine, request, hand_over, control));
@@ -268,5 +267,5 @@ fn ended(machine: &Machine, id: &str, outcome: Outcome) {
             machine.resume_on_lost_reply();
         }
     }
-    machine.engine_ended();
+    machine.outgoing_engine_ended();
 }
