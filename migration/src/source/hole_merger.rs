@@ -17,6 +17,10 @@ use crate::vm::SourceVm;
 /// Most pending pages (1 GiB): as long as a run is pending, it is not counted, and a failed stream is not noticed.
 const PENDING_PAGES_MAX: u64 = 1 << 18;
 
+/// Most pages of one query (1 GiB). Before Linux 6.5 the VMM confirms a hole by reading it, at a few GiB a second, and
+/// the engine reports no progress meanwhile.
+const QUERY_PAGES_MAX: u64 = 1 << 18;
+
 const NONE: Run = Run { first: 0, count: 0 };
 
 /// The hole that is being merged, and the last one that the VM reported.
@@ -48,7 +52,7 @@ impl HoleMerger {
         if !is_within(run, self.known) {
             let rest = Run {
                 first: run.first,
-                count: pages.saturating_sub(run.first),
+                count: pages.saturating_sub(run.first).min(QUERY_PAGES_MAX),
             };
             let ahead = regions.split(rest).next().unwrap_or(NONE);
             self.known = Run {
@@ -166,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_bounded() {
+    fn pending_runs_and_queries_are_bounded() {
         let vm = SparseVm {
             written: vec![false; 3 << 18],
             queries: Mutex::default(),
@@ -182,6 +186,8 @@ mod tests {
             merged.extend(before);
         }
         assert_eq!((merged.len(), merged[0].count), (1, PENDING_PAGES_MAX));
-        assert_eq!(vm.queries.lock().unwrap().len(), 1);
+        let queries = vm.queries.lock().unwrap();
+        let counts: Vec<u64> = queries.iter().map(|query| query.count).collect();
+        assert_eq!(counts, [QUERY_PAGES_MAX; 2]);
     }
 }
