@@ -22,7 +22,8 @@
 //! (docs/devel/migration/main.rst, "downtime-limit"). Here the rest of the blackout counts too, since `T` is a
 //! promise: the pause, the state's size and the time to save and restore it by the VMM's model, the measured round
 //! trip, and the commit time that the cluster measured recently. The eighth covers a network that is slower during
-//! the blackout than it was in the rounds.
+//! the blackout than it was in the rounds. The pause includes the shortest fetch of the dirty log so far: the longer
+//! ones also protected many pages again, which the last one does not.
 //!
 //! The extra rounds are our own addition: a guest that writes slowly could stop at `T` and would then have a blackout
 //! of `T`; a few short rounds later it is down to milliseconds. The abort rule compares rounds, never samples in
@@ -133,7 +134,7 @@ impl Flush {
 /// The parts of a blackout other than page data, as estimated before the switchover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Costs {
-    /// Stopping the vCPUs.
+    /// Stopping the vCPUs, and fetching the dirty log once that was measured.
     pub pause: Duration,
     /// Its disks.
     pub flush: Flush,
@@ -170,6 +171,15 @@ impl Costs {
             pause: or(options.pause_us, self.pause),
             state: or(options.state_us, self.state).max(self.state),
             commit: or(options.commit_us, self.commit),
+            ..self
+        }
+    }
+
+    /// Adds the time to fetch the dirty log, which is done once more in the blackout and grows with the guest's memory.
+    #[must_use]
+    pub fn with_fetch_time(self, fetch: Duration) -> Self {
+        Self {
+            pause: self.pause.saturating_add(fetch),
             ..self
         }
     }

@@ -71,6 +71,23 @@ impl RegionEnds {
     }
 }
 
+/// Words of a bitmap that are tested for zero together. In the blackout nearly all words of a large guest are zero, and
+/// such a test runs at the speed of memory.
+const BLOCK_WORDS: usize = 64;
+
+fn is_empty(words: &[u64]) -> bool {
+    words.iter().fold(0, |all, word| all | word) == 0
+}
+
+/// The words that are not zero, each with its index.
+fn occupied(words: &[u64]) -> impl Iterator<Item = (usize, u64)> {
+    let blocks = words.chunks(BLOCK_WORDS).enumerate();
+    blocks
+        .filter(|(_, block)| !is_empty(block))
+        .flat_map(|(number, block)| (number * BLOCK_WORDS..).zip(block.iter().copied()))
+        .filter(|(_, word)| *word != 0)
+}
+
 /// A set of pages as a bitmap over dense page numbers, 64 pages a word, lowest page in the lowest bit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PageSet {
@@ -100,7 +117,9 @@ impl PageSet {
 
     /// Number of pages in the set.
     pub fn count(&self) -> u64 {
-        self.words.iter().map(|word| u64::from(word.count_ones())).sum()
+        occupied(&self.words)
+            .map(|(_, word)| u64::from(word.count_ones()))
+            .sum()
     }
 
     /// Adds the pages of `run`, which must be within the size of the set.
@@ -108,7 +127,17 @@ impl PageSet {
         self.in_words(run, |word, bits| *word |= bits);
     }
 
-    fn in_words(&mut self, run: Run, change: impl Fn(&mut u64, u64)) {
+    /// As [`Self::insert`]. Returns the number of pages that were not in the set.
+    pub(crate) fn insert_counting(&mut self, run: Run) -> u64 {
+        let mut added = 0;
+        self.in_words(run, |word, bits| {
+            added += u64::from((bits & !*word).count_ones());
+            *word |= bits;
+        });
+        added
+    }
+
+    fn in_words(&mut self, run: Run, mut change: impl FnMut(&mut u64, u64)) {
         let mut page = run.first;
         while page < run.end() {
             let count = (64 - page % 64).min(run.end() - page);
@@ -174,6 +203,11 @@ impl PageSet {
                 break;
             }
             *from += 1;
+            while from.is_multiple_of(BLOCK_WORDS)
+                && self.words.get(*from..*from + BLOCK_WORDS).is_some_and(is_empty)
+            {
+                *from += BLOCK_WORDS;
+            }
         }
         runs
     }
@@ -185,9 +219,7 @@ impl PageSet {
             other.words.len(),
             "page sets of one guest have one size"
         );
-        for (word, more) in self.words.iter_mut().zip(&other.words) {
-            *word |= more;
-        }
+        occupied(&other.words).for_each(|(index, word)| self.words[index] |= word);
     }
 
     /// Adds the pages of `words`, a bitmap of `pages` pages of which the lowest is page `first`. The set must have space
@@ -196,7 +228,7 @@ impl PageSet {
         let shift = first % 64;
         let start = usize::try_from(first / 64).expect("page sets fit the address space");
         let whole = usize::try_from(pages.div_ceil(64)).expect("page sets fit the address space");
-        for (index, &word) in words.iter().enumerate().take(whole) {
+        for (index, word) in occupied(&words[..whole.min(words.len())]) {
             let left = pages - index as u64 * 64;
             let word = if left < 64 { word & ((1 << left) - 1) } else { word };
             if word == 0 {
@@ -225,6 +257,26 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn skipping_empty_blocks_loses_no_page(
+            pages in proptest::collection::btree_set(0_u64..20_000, 0..6),
+            first in 0_u64..200,
+            max in 1_u64..4,
+        ) {
+            let mut sparse = PageSet::empty(20_000);
+            pages.iter().for_each(|&first| sparse.insert(Run { first, count: 1 }));
+            prop_assert_eq!(sparse.count(), pages.len() as u64);
+            let mut moved = PageSet::empty(first + 20_000);
+            moved.merge_at(first, &sparse.words, 20_000);
+            prop_assert!(members(&moved.words).into_iter().eq(pages.iter().map(|page| page + first)));
+            let mut merged = PageSet::empty(20_000);
+            merged.merge(&sparse);
+            let mut from = 0;
+            let runs = (0..pages.len()).flat_map(|_| merged.take_runs(&mut from, max));
+            let taken: Vec<u64> = runs.flat_map(|run| run.first..run.end()).collect();
+            prop_assert_eq!(taken, Vec::from_iter(pages));
+        }
+
         #[test]
         fn merging_moves_every_page_by_the_offset_and_keeps_what_was_there(
             before in proptest::collection::vec(any::<u64>(), 8),

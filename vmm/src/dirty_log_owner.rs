@@ -59,6 +59,15 @@ enum State {
     Claimed,
 }
 
+/// The result of a sampling.
+#[derive(Debug)]
+pub(crate) struct Samples {
+    /// The distinct pages written until each of the requested times.
+    pub(crate) windows: Vec<Window>,
+    /// The shortest time that a fetch of the log took.
+    pub(crate) fetch_time: Duration,
+}
+
 /// The owner of the dirty log.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyLogOwner {
@@ -96,8 +105,8 @@ impl DirtyLogOwner {
         }
     }
 
-    /// Returns the distinct pages written until each of `times`, counted from now. Blocks until the last of them.
-    pub(crate) fn sample(&self, log: &dyn DirtyLog, times: &[Duration]) -> Result<Vec<Window>, ApiError> {
+    /// Fetches the log at each of `times`, counted from now. Blocks until the last of them.
+    pub(crate) fn sample(&self, log: &dyn DirtyLog, times: &[Duration]) -> Result<Samples, ApiError> {
         {
             let mut state = self.state();
             match *state {
@@ -113,6 +122,7 @@ impl DirtyLogOwner {
         let began = Instant::now();
         let mut written = PageSet::empty(log.pages());
         let mut windows = Vec::with_capacity(times.len());
+        let mut fetch_times = Vec::with_capacity(times.len());
         for time in times {
             let left = time.saturating_sub(began.elapsed());
             let waited = self
@@ -128,6 +138,7 @@ impl DirtyLogOwner {
                 *state = State::Free;
                 return Err(fault);
             }
+            fetch_times.push(began.elapsed().saturating_sub(length));
             windows.push(Window {
                 length,
                 bytes: written.count() * PAGE,
@@ -139,7 +150,10 @@ impl DirtyLogOwner {
             log.stop();
             *state = State::Free;
         }
-        Ok(windows)
+        Ok(Samples {
+            windows,
+            fetch_time: fetch_times.into_iter().min().unwrap_or_default(),
+        })
     }
 }
 
@@ -218,7 +232,7 @@ mod tests {
     fn pages_of_all_windows_are_counted_once_and_the_log_is_stopped() {
         let (log, seen) = Fake::new(false);
         let watch = DirtyLogOwner::default();
-        let windows = watch.sample(&log, &SHORT).unwrap();
+        let windows = watch.sample(&log, &SHORT).unwrap().windows;
         let bytes: Vec<_> = windows.iter().map(|window| window.bytes / PAGE).collect();
         assert_eq!(bytes, [1, 2, 3]);
         assert!(

@@ -55,7 +55,7 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     let vm = machine.check_sampling_allowed()?;
     let mut costs = vm.switchover_costs();
     let flusher = (costs.flush == Flush::Unknown).then(|| Flusher::begin(vm.io_gate(), LimitHolder::DryRun));
-    let windows = machine.dirty_log_owner().sample(vm, &SAMPLE_TIMES)?;
+    let samples = machine.dirty_log_owner().sample(vm, &SAMPLE_TIMES)?;
     if let Some(flusher) = flusher {
         // As in a migration: without the limit for unflushed writes, the flushes of a busy disk take many times as long.
         let flush = (0..FLUSH_ATTEMPTS_MAX).find_map(|_| flusher.flush_until_short());
@@ -69,7 +69,7 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
         memory: memory.bytes(),
         populated,
         // Everything that it wrote is populated by now; it is assumed not to allocate further memory.
-        working_set: WorkingSet::new(&windows, populated),
+        working_set: WorkingSet::new(&samples.windows, populated),
         threads: Threads {
             processors: source::processors(),
             vcpus: machine.config().vcpus,
@@ -79,7 +79,9 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
             0 => BANDWIDTH_DEFAULT,
             known => known,
         },
-        costs: costs.with_measured_times(&options),
+        costs: costs
+            .with_measured_times(&options)
+            .with_fetch_time(samples.fetch_time),
     };
     let intent = Intent::from_options(&options);
     let mut forecast = forecast::forecast(&input, &intent);

@@ -110,6 +110,8 @@ pub struct SourceProtocol {
     meter: Meter,
     asked_at: Duration,
     round_trip: Option<Duration>,
+    /// The shortest time that a fetch of the dirty log took.
+    fetch_time: Option<Duration>,
     dirty_rate: u64,
     trend: Trend,
     /// The current throttle, and the highest so far, percent.
@@ -165,6 +167,7 @@ impl SourceProtocol {
             meter: Meter::default(),
             asked_at: Duration::ZERO,
             round_trip: None,
+            fetch_time: None,
             dirty_rate: 0,
             trend: Trend::default(),
             throttle: 0,
@@ -290,7 +293,10 @@ impl SourceProtocol {
             dirty_rate: self.dirty_rate,
             bandwidth: self.meter.estimate(self.config.intent.bandwidth),
             round_trip: self.round_trip.unwrap_or_default(),
-            costs: self.config.costs,
+            costs: self
+                .config
+                .costs
+                .with_fetch_time(self.fetch_time.unwrap_or_default()),
             extra_rounds: self.extra_rounds,
             flushes: self.flushes,
             throttle: self.throttle,
@@ -515,6 +521,7 @@ impl SourceProtocol {
             self.round_sent.effective_bytes(),
             now.saturating_sub(self.round_began),
         );
+        self.asked_at = now;
         self.transition(
             State::FetchingDirty,
             [Action::PausePoint("source.round_end"), Action::FetchDirty],
@@ -522,6 +529,8 @@ impl SourceProtocol {
     }
 
     fn plan_next_round(&mut self, now: Duration, dirty: PageSet) -> Vec<Action> {
+        let took = now.saturating_sub(self.asked_at);
+        self.fetch_time = Some(self.fetch_time.map_or(took, |least| least.min(took)));
         let period = now.saturating_sub(self.log_fetched_at);
         let carried = self.sample(now).carried;
         let written = self.queue.next_round(dirty);

@@ -13,6 +13,7 @@
 //! `last_pages` and `state` overlap by the latency of the acknowledgement, so the sum may be too large by that
 //! latency and is never too small.
 
+mod coverage;
 mod events;
 mod post_copy;
 mod protocol;

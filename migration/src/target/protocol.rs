@@ -35,6 +35,7 @@ use crate::handshake::{self, Expected, Negotiated, feature};
 use crate::meter;
 use crate::pages::{PAGE_SIZE, PageSet};
 use crate::post_copy::{self, FaultAction, MissingPages};
+use crate::target::coverage::Coverage;
 use crate::target::events::{Action, Event, ReadyVm, StreamAuth};
 
 /// Interval of progress reports inside a round.
@@ -69,8 +70,7 @@ pub struct TargetProtocol {
     negotiated: Negotiated,
     /// Page streams that have ended their part of the round, a bit each.
     streams_ended: u32,
-    /// Pages that came at least once; dropped when the round has ended that must leave none out.
-    covered: Option<PageSet>,
+    covered: Coverage,
     round: u32,
     round_pages: u64,
     round_zero_pages: u64,
@@ -105,7 +105,7 @@ impl TargetProtocol {
             state: State::Waiting,
             negotiated: Negotiated::default(),
             streams_ended: 0,
-            covered: Some(PageSet::empty(total_pages)),
+            covered: Coverage::new(total_pages),
             round: 1,
             round_pages: 0,
             round_zero_pages: 0,
@@ -198,7 +198,7 @@ impl TargetProtocol {
                 self.began_at = now;
                 if self.negotiated.local {
                     // All of it is there: no page is missing, and none may come.
-                    self.covered = None;
+                    self.covered = Coverage::new(0);
                     self.state = State::Adopting;
                     return Ok(vec![Action::AdoptMemory]);
                 }
@@ -495,9 +495,7 @@ impl TargetProtocol {
                 deltas.round
             )));
         }
-        if let Some(covered) = &self.covered
-            && !deltas.iter().all(|(page, ..)| covered.contains(page))
-        {
+        if !deltas.iter().all(|(page, ..)| self.covered.contains(page)) {
             return Err(bad_frame("received a delta for a page that was never sent"));
         }
         self.encoding.delta_pages += deltas.runs.pages();
@@ -563,9 +561,7 @@ impl TargetProtocol {
                 self.total_pages
             )));
         }
-        if let Some(covered) = &mut self.covered {
-            runs.iter().for_each(|run| covered.insert(run));
-        }
+        runs.iter().for_each(|run| self.covered.insert(run));
         Ok(())
     }
 
@@ -602,21 +598,16 @@ impl TargetProtocol {
                 ),
             ));
         }
-        if let (Some(covered), Some(missing)) = (&mut self.covered, &self.missing) {
-            covered.merge(missing);
-        }
+        let absent = match &self.missing {
+            Some(missing) if post_copy => self.covered.absent_except(missing),
+            _ => self.covered.absent(),
+        };
         let allows_late_pages = self.has_feature(feature::LATE_PAGES) && !end.last;
-        if !allows_late_pages
-            && let Some(missing) = self
-                .covered
-                .take()
-                .map(|covered| self.total_pages - covered.count())
-            && missing > 0
-        {
+        if !allows_late_pages && absent > 0 {
             return Err(ApiError::new(
                 Code::DigestMismatch,
                 format!(
-                    "{missing} of {} pages had not arrived when round {} ended",
+                    "{absent} of {} pages had not arrived when round {} ended",
                     self.total_pages, end.round
                 ),
             ));

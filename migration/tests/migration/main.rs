@@ -17,4 +17,5 @@ mod joined;
 mod lies;
 mod post_copy;
 mod sockets;
+mod stop_rule;
 mod streams;

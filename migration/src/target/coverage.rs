@@ -1,0 +1,85 @@
+//! The pages that have arrived at least once. They are counted as they arrive, so the check at the end of the last
+//! round, in the blackout, does not depend on the size of the guest.
+
+use crate::pages::{PageSet, Run};
+
+/// The pages of a guest that the target has received.
+#[derive(Debug)]
+pub(super) struct Coverage {
+    /// Freed once every page has arrived.
+    arrived: PageSet,
+    absent: u64,
+}
+
+impl Coverage {
+    /// None of `pages` pages has arrived.
+    pub fn new(pages: u64) -> Self {
+        Self {
+            arrived: PageSet::empty(pages),
+            absent: pages,
+        }
+    }
+
+    /// Number of pages that have never arrived.
+    pub fn absent(&self) -> u64 {
+        self.absent
+    }
+
+    /// Whether this page of the guest has arrived.
+    pub fn contains(&self, page: u64) -> bool {
+        self.absent == 0 || self.arrived.contains(page)
+    }
+
+    /// These pages of the guest have arrived, perhaps not for the first time.
+    pub fn insert(&mut self, run: Run) {
+        if self.absent == 0 {
+            return;
+        }
+        self.absent -= self.arrived.insert_counting(run);
+        if self.absent == 0 {
+            self.arrived = PageSet::default();
+        }
+    }
+
+    /// Number of pages that have never arrived and are not in `later`, a set of the guest's size.
+    pub fn absent_except(&self, later: &PageSet) -> u64 {
+        let words = later.words.iter().zip(&self.arrived.words);
+        let promised: u64 = words
+            .map(|(later, arrived)| u64::from((later & !arrived).count_ones()))
+            .sum();
+        self.absent - promised
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_that_arrives_twice_does_not_count_for_an_absent_one() {
+        let mut coverage = Coverage::new(200);
+        coverage.insert(Run { first: 0, count: 130 });
+        coverage.insert(Run {
+            first: 60,
+            count: 139,
+        });
+        assert_eq!(coverage.absent(), 1);
+        assert!(coverage.contains(198) && !coverage.contains(199));
+        coverage.insert(Run { first: 199, count: 1 });
+        coverage.insert(Run { first: 0, count: 200 });
+        assert_eq!(coverage.absent(), 0);
+        assert!(coverage.contains(199) && coverage.arrived.words.is_empty());
+        assert_eq!(coverage.absent_except(&PageSet::full(200)), 0);
+    }
+
+    #[test]
+    fn only_absent_pages_of_a_post_copy_reduce_the_count() {
+        let (mut coverage, mut later) = (Coverage::new(200), PageSet::empty(200));
+        coverage.insert(Run { first: 0, count: 100 });
+        later.insert(Run {
+            first: 50,
+            count: 147,
+        });
+        assert_eq!(coverage.absent_except(&later), 3);
+    }
+}
