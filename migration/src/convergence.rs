@@ -158,6 +158,9 @@ impl Costs {
 
     /// Uses the times that the cluster measured recently (`pause_us`, `state_us`, `commit_us`) plus a quarter; 0
     /// means not measured. The state time includes other VMs, so it never goes below this VM's own estimate.
+    ///
+    /// Measured times raise the sum of the three to at most half of the allowed blackout. Otherwise a slow migration
+    /// could leave later ones no time for pages, and none would complete to measure better times.
     #[must_use]
     pub fn with_measured_times(self, options: &MigrationOptions) -> Self {
         let or = |measured_us: u32, model: Duration| {
@@ -167,10 +170,31 @@ impl Costs {
                 _ => measured + measured / 4,
             }
         };
+        let measured = [
+            or(options.pause_us, self.pause),
+            or(options.state_us, self.state).max(self.state),
+            or(options.commit_us, self.commit),
+        ];
+        let least = [
+            measured[0].min(self.pause),
+            self.state,
+            measured[2].min(self.commit),
+        ];
+        let half = Intent::from_options(options).max_downtime / 2;
+        let [pause, state, commit] = reduced_to(half, measured, least);
         Self {
-            pause: or(options.pause_us, self.pause),
-            state: or(options.state_us, self.state).max(self.state),
-            commit: or(options.commit_us, self.commit),
+            pause,
+            state,
+            commit,
+            ..self
+        }
+    }
+
+    /// Takes the round trip out of a measured state time, since [`expected_blackout`] adds it. `own`: this VM's own
+    /// estimate, which contains no round trip.
+    pub(crate) fn without_round_trip(self, round_trip: Duration, own: Duration) -> Self {
+        Self {
+            state: self.state.saturating_sub(round_trip).max(own),
             ..self
         }
     }
@@ -189,6 +213,23 @@ impl Costs {
         let stopped = self.pause.saturating_add(self.flush.known_time());
         stopped.saturating_add(self.state).saturating_add(self.commit)
     }
+}
+
+/// Reduces `times` to a sum of at most `limit`, but none below its value in `least`. Each loses the same share of what
+/// it has above that.
+fn reduced_to(limit: Duration, times: [Duration; 3], least: [Duration; 3]) -> [Duration; 3] {
+    let sum = |times: [Duration; 3]| times.iter().map(Duration::as_nanos).sum::<u128>();
+    let (excess, room) = (
+        sum(times) - sum(least),
+        limit.as_nanos().saturating_sub(sum(least)),
+    );
+    if excess <= room {
+        return times;
+    }
+    std::array::from_fn(|part| {
+        let kept = times[part].saturating_sub(least[part]).as_nanos() * room / excess;
+        least[part] + Duration::from_nanos(u64::try_from(kept).expect("less than a measured time"))
+    })
 }
 
 impl Default for Costs {

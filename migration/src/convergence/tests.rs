@@ -242,6 +242,7 @@ fn measured_times_replace_the_defaults() {
             pause_us,
             state_us,
             commit_us,
+            max_downtime_ms: 1_000,
             ..MigrationOptions::default()
         })
     };
@@ -261,6 +262,38 @@ fn measured_times_replace_the_defaults() {
     };
     assert!(!fits(&slow, &intent(100)), "a cluster that commits slowly");
     assert!(fits(&slow, &intent(120)));
+}
+
+#[test]
+fn measured_times_take_at_most_half_of_the_limit() {
+    let after_slow_migrations = |max_downtime_ms| {
+        Costs::default().with_measured_times(&MigrationOptions {
+            max_downtime_ms,
+            pause_us: 20_000,
+            state_us: 20_000,
+            commit_us: 40_000,
+            ..MigrationOptions::default()
+        })
+    };
+    let costs = after_slow_migrations(0);
+    assert!(
+        (49_999..=50_000).contains(&costs.min_blackout().as_micros()),
+        "{costs:?}"
+    );
+    let busy = Sample {
+        costs,
+        ..sample(32 * MIB, 0)
+    };
+    assert!(fits(&busy, &intent(100)));
+    assert_eq!(
+        after_slow_migrations(200).min_blackout(),
+        Duration::from_millis(100)
+    );
+    assert_eq!(
+        after_slow_migrations(20),
+        Costs::default(),
+        "the VM's own estimate is not reduced"
+    );
 }
 
 #[test]

@@ -107,7 +107,8 @@ pub fn run<S: Stream>(
         Ok(pages) => pages,
         Err(fault) => return Outcome::FailedRunning(fault),
     };
-    let config = params.config(&layout, total_pages, vm.costs());
+    let costs = vm.costs();
+    let config = params.config(&layout, total_pages, costs);
     pause_point("source.before_connect");
     let stream = match dial(ConnectionKind::Control) {
         Ok(stream) => stream,
@@ -153,7 +154,7 @@ pub fn run<S: Stream>(
             logging: false,
             throttled: false,
         };
-        let outcome = driver.drive(SourceProtocol::new(config));
+        let outcome = driver.drive(SourceProtocol::new(config).with_own_state_time(costs.state));
         if driver.logging && matches!(outcome, Outcome::FailedRunning(_)) {
             vm.stop_dirty_log();
         }

@@ -92,6 +92,8 @@ enum State {
 #[derive(Debug)]
 pub struct SourceProtocol {
     config: Config,
+    /// See [`SourceProtocol::with_own_state_time`].
+    own_state_time: Duration,
     state: State,
     /// Number of page streams.
     streams: u32,
@@ -155,6 +157,7 @@ impl SourceProtocol {
             allows_late_pages: false,
             peeked_at: Duration::ZERO,
             peek_interval: PEEK_INTERVAL_MIN,
+            own_state_time: config.costs.state,
             config,
             state: State::New,
             streams: 0,
@@ -184,6 +187,14 @@ impl SourceProtocol {
             missing: PageSet::default(),
             in_round: false,
         }
+    }
+
+    /// Sets the VM's own estimate of the state time. A longer one in the configuration was measured by earlier
+    /// migrations and contains a round trip, which then is not counted twice.
+    #[must_use]
+    pub fn with_own_state_time(mut self, time: Duration) -> Self {
+        self.own_state_time = time;
+        self
     }
 
     /// Asks for post-copy: done at the next batch, if it is allowed and the target supports it.
@@ -283,6 +294,8 @@ impl SourceProtocol {
 
     /// The figures that the rules are applied to, as of `now`.
     pub fn sample(&self, now: Duration) -> Sample {
+        let [round_trip, fetch_time] = [self.round_trip, self.fetch_time].map(Option::unwrap_or_default);
+        let costs = self.config.costs.with_fetch_time(fetch_time);
         Sample {
             round: self.round,
             elapsed: now.saturating_sub(self.connected_at),
@@ -292,11 +305,8 @@ impl SourceProtocol {
             remaining: self.queue.remaining().saturating_mul(PAGE_SIZE as u64),
             dirty_rate: self.dirty_rate,
             bandwidth: self.meter.estimate(self.config.intent.bandwidth),
-            round_trip: self.round_trip.unwrap_or_default(),
-            costs: self
-                .config
-                .costs
-                .with_fetch_time(self.fetch_time.unwrap_or_default()),
+            round_trip,
+            costs: costs.without_round_trip(round_trip, self.own_state_time),
             extra_rounds: self.extra_rounds,
             flushes: self.flushes,
             throttle: self.throttle,

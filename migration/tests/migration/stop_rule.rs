@@ -28,7 +28,7 @@ fn protocol(options: MigrationOptions) -> SourceProtocol {
         state_bytes: 0,
         ..Costs::default()
     };
-    SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs))
+    SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs)).with_own_state_time(costs.state)
 }
 
 /// Returns the round after which the guest is paused, or the code of the abort. `fetch_ms`: the time of each fetch of
@@ -76,4 +76,19 @@ fn the_time_to_fetch_the_dirty_log_counts_towards_the_blackout() {
 fn one_slow_fetch_costs_only_another_round() {
     let protocol = protocol(MigrationOptions::default());
     assert_eq!(paused_after(protocol, 1, &[500, 5]), Ok(2));
+}
+
+#[test]
+fn the_round_trip_within_a_measured_state_time_counts_once() {
+    let options = MigrationOptions {
+        state_us: 30_000,
+        ..MigrationOptions::default()
+    };
+    // Pause 2 ms, state 7.5 ms without its round trip, commit 10 ms, and two round trips.
+    assert_eq!(paused_after(protocol(options), 30, &[0]), Ok(1));
+    // The VM's own 5 ms for the state remain.
+    assert_eq!(
+        paused_after(protocol(options), 42, &[0]),
+        Err(Code::NoConvergence)
+    );
 }
