@@ -21,6 +21,9 @@
 //! memory has a hole there, the page is zero and is placed as zero. A page in the set comes from the source or not at
 //! all: when the connection is lost, every access to it fails and never reads zeroes ([`PostCopyVm::fail_missing`]).
 //!
+//! A missing page that arrives as zero may stay a hole ([`PostCopyVm::accept_zeros`]). It leaves the set all the same,
+//! and is placed when it is accessed, so the empty memory of a guest takes none at the target.
+//!
 //! Only the control channel is essential. If a page stream breaks, the target requests the rest over the control
 //! channel, which is slower.
 
@@ -57,6 +60,11 @@ pub trait PostCopyVm: Sync {
     fn place_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError>;
     /// As `place_pages`, with zeroes.
     fn place_zeros(&self, first: u64, count: u64) -> Result<(), ApiError>;
+    /// These missing pages, all of one region, are zero. A VM whose discarded pages read as zero after `unregister`
+    /// need not place them, which would take memory: `place_zeros` is called for each one that is accessed before.
+    fn accept_zeros(&self, first: u64, count: u64) -> Result<(), ApiError> {
+        self.place_zeros(first, count)
+    }
     /// Everything is verified and restored, and Ready was sent: from now on the VM may get a grant.
     fn ready_to_run(&self, received: Received) -> Result<(), ApiError>;
     /// Nothing is missing any more.
@@ -288,7 +296,15 @@ impl MissingPages {
         }
     }
 
-    /// These pages are in memory now, for the first time or again.
+    /// The pages among `runs` that a thread waits for.
+    pub(crate) fn awaited(&self, runs: Runs<'_>) -> Vec<u64> {
+        let waiting = runs
+            .iter()
+            .flat_map(|run| self.waiting.range(run.first..run.end()));
+        waiting.map(|(page, _)| *page).collect()
+    }
+
+    /// These pages are in memory now, for the first time or again, or are zero and not awaited.
     pub fn placed(&mut self, now: Duration, runs: Runs<'_>) {
         for page in runs.iter().flat_map(|run| run.first..run.end()) {
             if !self.missing.contains(page) {

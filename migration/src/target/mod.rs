@@ -276,14 +276,8 @@ where
                         .map_or_else(Event::VmFailed, |()| Event::MissingRegistered),
                 );
             }
-            Action::Place { runs, data } => {
-                let placed = self.streams.place(runs, Some(data));
-                return Some(placed.map_or_else(Event::VmFailed, |()| Event::Placed(runs)));
-            }
-            Action::PlaceZeros { runs } => {
-                let placed = self.streams.place(runs, None);
-                return Some(placed.map_or_else(Event::VmFailed, |()| Event::Placed(runs)));
-            }
+            Action::Place { runs, data } => self.streams.place_pages(runs, data),
+            Action::PlaceZeros { runs } => self.streams.place_zeros(runs),
             Action::MarkReady(done) => {
                 let ready = self.streams.ready_to_run(done);
                 return Some(ready.map_or_else(Event::VmFailed, |()| Event::MarkedReady));

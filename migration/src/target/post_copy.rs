@@ -9,12 +9,13 @@
 //! The thread of the control channel takes no lock but the protocol's, and never waits for another thread, because
 //! any other thread may be waiting for a page that only it can place.
 
-use std::sync::PoisonError;
+use std::sync::{MutexGuard, PoisonError};
 use std::thread::Builder;
 
 use drover_proto::{ApiError, Code};
 
 use super::events::{Action, Event, ReadyVm, StreamAuth};
+use super::protocol::TargetProtocol;
 use super::streams::PageReceivers;
 use super::{Driver, FaultAction, PageSet};
 use crate::codec::{Frame, Message, PageRequest, Runs};
@@ -135,21 +136,44 @@ impl PageReceivers<'_> {
         self.post_copy()?.ready_to_run(done.into_received(self.origin))
     }
 
-    /// Gives missing pages their content, or zeroes.
-    pub(super) fn place(&self, runs: Runs<'_>, data: Option<&[u8]>) -> Result<(), ApiError> {
+    /// Gives missing pages their content.
+    pub(super) fn place_pages(&self, runs: Runs<'_>, data: &[u8]) -> Result<(), ApiError> {
+        let (vm, mut rest) = (self.post_copy()?, data);
+        for run in runs.iter().flat_map(|run| self.regions.split(run)) {
+            let bytes = usize::try_from(run.count).expect("a frame's data fits memory") * PAGE_SIZE;
+            let (part, after) = rest.split_at(bytes);
+            rest = after;
+            vm.place_pages(run.first, part)?;
+        }
+        self.report_placed(self.protocol(), runs);
+        Ok(())
+    }
+
+    /// Missing pages are zero. Those that a thread waits for are placed now, the others when they are accessed.
+    pub(super) fn place_zeros(&self, runs: Runs<'_>) -> Result<(), ApiError> {
         let vm = self.post_copy()?;
-        let mut rest = data;
-        runs.iter()
-            .flat_map(|run| self.regions.split(run))
-            .try_for_each(|run| match rest {
-                Some(data) => {
-                    let bytes = usize::try_from(run.count).expect("a frame's data fits memory") * PAGE_SIZE;
-                    let (part, after) = data.split_at(bytes);
-                    rest = Some(after);
-                    vm.place_pages(run.first, part)
-                }
-                None => vm.place_zeros(run.first, run.count),
-            })
+        for run in runs.iter().flat_map(|run| self.regions.split(run)) {
+            vm.accept_zeros(run.first, run.count)?;
+        }
+        // Locked until the pages have left the missing set: a fault in between would wait for them for ever.
+        let protocol = self.protocol();
+        let awaited = protocol.missing_pages().map(|missing| missing.awaited(runs));
+        for page in awaited.unwrap_or_default() {
+            vm.place_zeros(page, 1)?;
+        }
+        self.report_placed(protocol, runs);
+        Ok(())
+    }
+
+    fn report_placed(&self, mut protocol: MutexGuard<'_, TargetProtocol>, runs: Runs<'_>) {
+        let actions = protocol.handle(self.origin.elapsed(), Event::Placed(runs));
+        drop(protocol);
+        for action in actions {
+            if let Action::Report(progress) = action {
+                self.control.report(progress);
+            }
+        }
+        self.changed.notify_all();
     }
 
     /// Gives the VM its state.

@@ -39,7 +39,7 @@ pub(super) struct PageReceivers<'a> {
     /// A stream has ended its part of the round, or failed. In a post-copy: a page fault happened, or a page was
     /// placed.
     pub(super) changed: Condvar,
-    control: &'a Control,
+    pub(super) control: &'a Control,
     pub(super) origin: Instant,
     timeout: Duration,
     progress: AtomicU64,
@@ -254,8 +254,8 @@ impl<'a> PageReceivers<'a> {
                     Action::Decompress(compressed) => self.decompress(&compressed, &mut buffers)?,
                     Action::ApplyDeltas(deltas) => self.apply_deltas(&deltas)?,
                     Action::Zero { runs } => self.zero(runs)?,
-                    Action::Place { runs, data } => self.place_and_report(runs, Some(data))?,
-                    Action::PlaceZeros { runs } => self.place_and_report(runs, None)?,
+                    Action::Place { runs, data } => self.place_pages(runs, data)?,
+                    Action::PlaceZeros { runs } => self.place_zeros(runs)?,
                     Action::Report(progress) => self.control.report(progress),
                     _ => {}
                 }
@@ -270,18 +270,6 @@ impl<'a> PageReceivers<'a> {
                 return Err(error);
             }
         }
-    }
-
-    /// Places pages and reports them to the protocol.
-    fn place_and_report(&self, runs: Runs<'_>, data: Option<&[u8]>) -> Result<(), ApiError> {
-        self.place(runs, data)?;
-        for action in self.handle(Event::Placed(runs)) {
-            if let Action::Report(progress) = action {
-                self.control.report(progress);
-            }
-        }
-        self.changed.notify_all();
-        Ok(())
     }
 
     pub(super) fn fail(&self, fault: ApiError) {

@@ -122,6 +122,11 @@ impl PostCopyVm for Target<'_> {
         self.memory().place(self.uffd()?, first, None, count)
     }
 
+    /// Missing pages are holes, which read as zero. Placing zeroes in shared memory would allocate them.
+    fn accept_zeros(&self, _first: u64, _count: u64) -> Result<(), ApiError> {
+        Ok(())
+    }
+
     fn ready_to_run(&self, received: Received) -> Result<(), ApiError> {
         self.machine.received_by_post_copy(self.disks.add_to(received))
     }

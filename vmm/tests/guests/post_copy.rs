@@ -1,11 +1,12 @@
 //! Post-copy between two machines on real KVM: a guest that writes faster than the link carries runs at the target before its pages are
 //! there, and finds each as it had left it, or the VM ends.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use drover_capabilities::{Capability, require};
 use drover_proto::Code;
-use drover_proto::v1::{MigrationOptions, OutcomeRequest, VmmState};
+use drover_proto::v1::{Compression, MigrationOptions, OutcomeRequest, VmmState};
 use drover_vmm::machine::Machine;
 
 use crate::common::{
@@ -80,6 +81,51 @@ fn a_guest_that_writes_faster_than_the_link_runs_while_its_pages_come_and_finds_
     assert!(*source.exit().borrow());
     let text = await_console(target.console(), "lines after the move", has_seconds(before + 4));
     assert_intact(&text);
+}
+
+#[test]
+fn empty_memory_that_arrives_by_post_copy_takes_none_at_the_target() {
+    if !can() {
+        return;
+    }
+    let world = World::new();
+    let large = |config: &mut serde_json::Value| config["memory_mib"] = 512.into();
+    let source = world.machine("host1", 1, large);
+    grant(&source);
+    await_console(source.console(), "first line", has_seconds(1));
+    let target = world.machine("host2", 2, |config| {
+        large(config);
+        incoming(config, "host1");
+    });
+    // The guest's 16 MiB take seconds, so the switch comes before the first round has reached the empty memory.
+    let options = MigrationOptions {
+        allow_postcopy: true,
+        max_downtime_ms: 10_000,
+        bandwidth_mib_s: 4,
+        compression: Compression::Off.into(),
+        ..MigrationOptions::default()
+    };
+    send_with(&source, "m1", listen_addr(&target), "host2", Some(options)).unwrap();
+    source.switch_to_post_copy("m1").unwrap();
+    await_state(&target, VmmState::Ready);
+    let before = seconds(&text(target.console()), "t").len();
+    grant(&target);
+    committed(&source);
+    // A page that is missing and zero: the access waits until the source has said so.
+    let (memory, mut page) = (target.vm().unwrap().memory(), [1; 4096]);
+    memory.read_pages(memory.pages() * 3 / 4, &mut page).unwrap();
+    assert_eq!(page, [0; 4096]);
+    let receipt = |info: &drover_proto::v1::VmmInfo| info.migration.clone()?.receipt;
+    let info = await_info(&target, "receipt", |info| receipt(info).is_some());
+    let post_copy = receipt(&info).unwrap().post_copy.unwrap();
+    assert!(post_copy.pages > memory.pages() / 2, "{post_copy:?}");
+    let allocated = memory.file().metadata().unwrap().blocks() * 512;
+    assert!(allocated < memory.bytes() / 4, "{} MiB", allocated >> 20);
+    assert_intact(&await_console(
+        target.console(),
+        "lines after the move",
+        has_seconds(before + 2),
+    ));
 }
 
 #[test]
