@@ -32,17 +32,45 @@ impl Received {
         .into_iter()
         .fold(0, u64::saturating_add);
         receipt.blackout_us = Some(blackout);
+        let mut total_us = micros(self.before_blackout).saturating_add(blackout.total);
         if let Some(post_copy) = &mut receipt.post_copy {
             // So far from Ready on.
             post_copy.duration_us = post_copy
                 .duration_us
                 .saturating_sub(blackout.commit.saturating_add(blackout.resume));
+            total_us = total_us.saturating_add(post_copy.duration_us);
         }
-        receipt.total_ms = micros(self.before_blackout).saturating_add(blackout.total) / 1000;
+        receipt.total_ms = total_us / 1000;
         receipt
     }
 }
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::PostCopyReceipt;
+
+    use super::*;
+
+    #[test]
+    fn the_total_of_a_post_copy_lasts_until_the_last_page() {
+        let (ready_at, ms) = (Instant::now(), Duration::from_millis);
+        let received = Received {
+            receipt: Receipt {
+                post_copy: Some(PostCopyReceipt {
+                    duration_us: 3_000_000,
+                    ..PostCopyReceipt::default()
+                }),
+                ..Receipt::default()
+            },
+            ready_at,
+            before_blackout: ms(500),
+        };
+        let receipt = received.finish(ready_at + ms(8), ready_at + ms(10));
+        assert_eq!(receipt.post_copy.unwrap().duration_us, 2_990_000);
+        assert_eq!(receipt.total_ms, 3_500);
+    }
 }
