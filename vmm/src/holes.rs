@@ -19,6 +19,17 @@ const READ_BYTES: usize = 32 << 10;
 
 /// Number of pages from page `first` of `file` on, at most `count`, that are a hole.
 pub fn length_at(file: &File, first: u64, count: u64) -> u64 {
+    confirmed_length(file, first, count, |said| zero_ahead(file, first, said))
+}
+
+/// Whether pages that were just punched are all a hole. They read as zero even if the kernel kept them, so they are not
+/// read: that would confirm nothing, and take seconds for a large range.
+pub(crate) fn is_hole_after_punch(file: &File, first: u64, count: u64) -> bool {
+    confirmed_length(file, first, count, |said| said) >= count
+}
+
+/// The length of the hole that `SEEK_DATA` finds. `without_cachestat` gets that length, and confirms a part of it.
+fn confirmed_length(file: &File, first: u64, count: u64, without_cachestat: impl FnOnce(u64) -> u64) -> u64 {
     let Some(at) = first.checked_mul(PAGE).and_then(|at| i64::try_from(at).ok()) else {
         return 0;
     };
@@ -34,7 +45,7 @@ pub fn length_at(file: &File, first: u64, count: u64) -> u64 {
         Some(0) => said,
         // Some pages exist. They count as data for now, and the caller reads them.
         Some(_) => 0,
-        None => said.min(zero_ahead(file, first, said)),
+        None => said.min(without_cachestat(said)),
     }
 }
 
@@ -107,6 +118,9 @@ mod cached {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use drover_migration::vm::{PAGE_SIZE, PageSet};
+    use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, apply_filter};
+
     use super::*;
     use crate::backing::HUGE_PAGE;
     use crate::memory::{Memory, punch_hole};
@@ -140,6 +154,23 @@ mod tests {
             }
             println!("{looks} looks, {} collapses", collapsed.join().unwrap());
         });
+    }
+
+    #[test]
+    fn without_cachestat_discarded_pages_are_not_read() {
+        let memory = Memory::new(1 << 20, false).unwrap();
+        memory.write_pages(40, &[7; PAGE_SIZE]).unwrap();
+        let refused = [CACHESTAT, libc::SYS_pread64].map(|call| (call, Vec::new()));
+        let errno = SeccompAction::Errno(libc::ENOSYS.unsigned_abs());
+        let filter = SeccompFilter::new(refused.into(), SeccompAction::Allow, errno, TargetArch::x86_64);
+        let program = BpfProgram::try_from(filter.unwrap()).unwrap();
+        // The filter ends with its thread.
+        let discard = move || {
+            apply_filter(&program).unwrap();
+            assert!(!is_hole_after_punch(memory.file(), 0, memory.pages()));
+            memory.discard(&PageSet::full(memory.pages()))
+        };
+        std::thread::spawn(discard).join().unwrap().unwrap();
     }
 
     #[test]

@@ -11,6 +11,7 @@ use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap};
 
 use super::Memory;
 use crate::backing::{self, PAGE};
+use crate::holes;
 use crate::uffd::Uffd;
 
 /// Number of attempts to discard pages, and the interval between them: a huge page cannot be split while the kernel
@@ -43,7 +44,7 @@ impl Memory {
         for (index, offset, len) in self.ranges(run.first, run.count)? {
             self.punch(self.region(index), offset, len)?;
         }
-        Ok(self.hole_length(run.first, run.count) >= run.count)
+        Ok(holes::is_hole_after_punch(self.file(), run.first, run.count))
     }
 
     /// Makes these pages missing: each is a hole afterwards, at which an access waits until [`Self::place`] fills it.
