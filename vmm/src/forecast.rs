@@ -73,7 +73,7 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
         threads: Threads {
             processors: source::processors(),
             vcpus: machine.config().vcpus,
-            streams: source::streams(&options).max(1),
+            streams: source::streams_for(&options, memory.pages()).max(1),
         },
         bandwidth: match request.bandwidth_bytes_per_s {
             0 => BANDWIDTH_DEFAULT,

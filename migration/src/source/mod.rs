@@ -11,10 +11,10 @@ mod page_queue;
 mod page_sender;
 mod protocol;
 mod sender_pool;
+mod stream_count;
 mod stream_stats;
 
 use std::collections::VecDeque;
-use std::num::NonZero;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use drover_proto::{ApiError, Code};
 
 pub use events::{Action, Config, Event, Outcome, Sent};
 pub use protocol::SourceProtocol;
+pub use stream_count::{processors, streams, streams_for};
 
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
@@ -35,15 +36,11 @@ use stream_stats::AllStreamStats;
 use crate::codec::{Frame, Hello, Join, Message, bad_frame};
 use crate::control::Control;
 use crate::convergence::{Costs, Intent};
-use crate::handshake::{self, STREAMS_MAX, VERSIONS, feature};
+use crate::handshake::{self, VERSIONS, feature};
 use crate::pages::{PAGE_SIZE, PageSet, RegionEnds, Run};
 use crate::post_copy::{self, UnsentPages};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
-
-/// Most page streams if the user does not choose: one keeps a processor busy on either side, and a few saturate the
-/// network.
-const STREAMS_AUTO_MAX: u32 = 4;
 
 /// How long the source is still once the target is ready: reporting, and closing streams, is not urgent then.
 const YIELD_TIME: Duration = Duration::from_millis(20);
@@ -203,7 +200,11 @@ impl Params {
                 device_model: self.device_model,
                 cpu_profile: self.cpu_profile.clone(),
                 cpu_vendor: self.cpu_vendor.clone(),
-                streams: if self.local { 0 } else { streams(&self.options) },
+                streams: if self.local {
+                    0
+                } else {
+                    streams_for(&self.options, total_pages)
+                },
                 plaintext: self.options.plaintext,
                 features: if self.local { 0 } else { self.features() },
                 local: self.local,
@@ -215,27 +216,6 @@ impl Params {
             skip_final_pass: seeded_bug("no-final-dirty-pass"),
             drop_deferred: false,
         }
-    }
-}
-
-/// Number of processors that this process may use.
-pub fn processors() -> u32 {
-    let count = thread::available_parallelism().map_or(1, NonZero::get);
-    u32::try_from(count).unwrap_or(u32::MAX)
-}
-
-/// Number of page streams to ask for: as chosen by the user, else by the number of processors. With 0 the control
-/// channel carries the pages, which equals a single encrypted stream.
-pub fn streams(options: &MigrationOptions) -> u32 {
-    let wanted = match options.streams {
-        0 => processors().min(STREAMS_AUTO_MAX),
-        streams => streams.min(STREAMS_MAX),
-    };
-    // Post-copy keeps the control channel free for requested pages.
-    if wanted == 1 && !options.plaintext && !options.allow_postcopy {
-        0
-    } else {
-        wanted
     }
 }
 

@@ -143,9 +143,10 @@ pub(super) fn must_flush(request: &StartOutgoingRequest) -> bool {
 fn params(machine: &Machine, request: &StartOutgoingRequest) -> Params {
     let config = machine.config();
     let mut options = request.options.unwrap_or_default();
-    if !request.disk_slots.is_empty() {
+    let streams = source::streams_for(&options, machine.built().memory().pages());
+    if !request.disk_slots.is_empty() && streams == STREAMS_MAX {
         // The disks take one of the sockets that the agent passes.
-        options.streams = options.streams.min(STREAMS_MAX - 1);
+        options.streams = STREAMS_MAX - 1;
     }
     Params {
         migration: request.migration.clone(),

@@ -1,0 +1,71 @@
+//! The number of page streams that a source asks for.
+//!
+//! A stream keeps a processor busy on either side. A few saturate most networks, so more are used only where both the
+//! host and the guest are large: each one costs a TLS handshake, and memory that the cache for deltas then lacks.
+
+use std::num::NonZero;
+use std::thread;
+
+use drover_proto::v1::MigrationOptions;
+
+use crate::handshake::STREAMS_MAX;
+
+/// Automatic streams of any host that has this many processors.
+const STREAMS_USUAL: u32 = 4;
+/// Processors for each stream beyond that, so that most are left to the guests.
+const PROCESSORS_PER_STREAM: u32 = 4;
+/// Guest memory for each stream beyond that, in pages (4 GiB).
+const PAGES_PER_STREAM: u64 = 1 << 20;
+
+/// Number of processors that this process may use.
+pub fn processors() -> u32 {
+    let count = thread::available_parallelism().map_or(1, NonZero::get);
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// [`streams_for`] the largest guest.
+pub fn streams(options: &MigrationOptions) -> u32 {
+    streams_for(options, u64::MAX)
+}
+
+/// Number of page streams to ask for: as chosen by the user, else by the number of processors and the guest's number
+/// of `pages`. With 0 the control channel carries the pages, which equals a single encrypted stream.
+pub fn streams_for(options: &MigrationOptions, pages: u64) -> u32 {
+    let wanted = match options.streams {
+        0 => automatic(processors(), pages),
+        streams => streams.min(STREAMS_MAX),
+    };
+    // Post-copy keeps the control channel free for requested pages.
+    if wanted == 1 && !options.plaintext && !options.allow_postcopy {
+        0
+    } else {
+        wanted
+    }
+}
+
+fn automatic(processors: u32, pages: u64) -> u32 {
+    let by_guest = u32::try_from(pages / PAGES_PER_STREAM).unwrap_or(u32::MAX);
+    let useful = by_guest.min(processors / PROCESSORS_PER_STREAM);
+    useful.clamp(STREAMS_USUAL, STREAMS_MAX).min(processors)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 18;
+
+    #[test]
+    fn a_large_guest_gets_up_to_sixteen_streams_by_the_hosts_processors() {
+        let streams = [1, 2, 8, 16, 32, 64, 256].map(|processors| automatic(processors, 1024 * GIB));
+        assert_eq!(streams, [1, 2, 4, 4, 8, 16, 16]);
+    }
+
+    #[test]
+    fn a_small_guest_keeps_four_streams_on_a_large_host() {
+        assert_eq!(
+            [1, 16, 32, 64].map(|gib| automatic(256, gib * GIB)),
+            [4, 4, 8, 16]
+        );
+    }
+}
