@@ -2,6 +2,7 @@
 //!
 //! Each check reads the host anew, so that it shows whether a remedy has worked.
 
+mod fencing;
 mod kernel;
 mod mounts;
 mod probes;
@@ -188,7 +189,9 @@ impl LinuxInspector {
             let _permit = permit;
             pools::check(&folder)?;
             let folder = folder.canonicalize().map_err(|error| pools::explained(&error))?;
-            Ok::<_, String>(mounts::check(&name, &folder, &read))
+            let mut checks = mounts::check(&name, &folder, &read);
+            checks.extend(fencing::check(&name, &folder));
+            Ok::<_, String>(checks)
         });
         match timeout(POOL_TIMEOUT, checked).await {
             Ok(Ok(Ok(checks))) => checks,

@@ -1,0 +1,89 @@
+//! The agent's part of `ctl cluster validate`: tries to lock the probe's volume while a VMM, on any host, writes to it.
+//!
+//! Only the volume with the reserved name is tried, and a lock is released at once. The agent does not know whether the
+//! probe runs, so a free lock is only a warning here. `ctl` knows, and judges it.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use drover_proto::v1::HostCheck;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use crate::host::pools::explained;
+
+/// The probe's volume and the name of the check, as in `ctl/src/commands/cluster/validate`.
+const VOLUME: &str = "drover-validate";
+const CHECK: &str = "fencing";
+
+/// The check of the pool in `folder`; `None` unless it contains the probe's volume. Blocks on storage.
+pub fn check(pool: &str, folder: &Path) -> Option<HostCheck> {
+    Some(match is_locked(&folder.join(VOLUME)).transpose()? {
+        Ok(true) => HostCheck::ok(CHECK, format!("{pool}: volume {VOLUME} is locked by its writer")),
+        Ok(false) => HostCheck::warning(
+            CHECK,
+            format!("{pool}: this host can lock volume {VOLUME}"),
+            "if its VM is running, mount the pool so that all hosts share its locks",
+        ),
+        Err(error) => HostCheck::failed(
+            CHECK,
+            format!(
+                "{pool}: cannot try the lock of volume {VOLUME}: {}",
+                explained(&error)
+            ),
+            "",
+        ),
+    })
+}
+
+/// Whether a writer has locked a data file in the volume's folder; `None` if there is no such file. Files of earlier
+/// contents may still wait for their removal.
+fn is_locked(volume: &Path) -> io::Result<Option<bool>> {
+    let Some(entries) = unless_missing(fs::read_dir(volume))? else {
+        return Ok(None);
+    };
+    let mut found = None;
+    for entry in entries {
+        let path = entry?.path();
+        let is_data = path.extension().is_some_and(|extension| extension == "raw");
+        if is_data && let Some(file) = unless_missing(File::open(&path))? {
+            // Storage that refuses a reader also refuses a writer, and this needs no write access.
+            match flock(&file, FlockOperation::NonBlockingLockShared) {
+                Err(Errno::WOULDBLOCK) => return Ok(Some(true)),
+                locked => locked.and_then(|()| flock(&file, FlockOperation::Unlock))?,
+            }
+            found = Some(false);
+        }
+    }
+    Ok(found)
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::CheckResult;
+
+    use super::*;
+
+    #[test]
+    fn only_the_lock_of_a_writer_passes() {
+        let pool = tempfile::tempdir().unwrap();
+        let result = || check("p", pool.path()).map(|check| check.result());
+        assert_eq!(result(), None);
+        let volume = pool.path().join(VOLUME);
+        fs::create_dir(&volume).unwrap();
+        File::create(volume.join("writer")).unwrap();
+        assert_eq!(result(), None, "the volume was deleted");
+        let files = ["data-1.raw", "data-2.raw"].map(|name| File::create(volume.join(name)).unwrap());
+        assert_eq!(result(), Some(CheckResult::Warning));
+        flock(&files[1], FlockOperation::NonBlockingLockExclusive).unwrap();
+        assert_eq!(result(), Some(CheckResult::Ok));
+    }
+}
