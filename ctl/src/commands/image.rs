@@ -166,7 +166,7 @@ async fn import(session: &Session, args: &ImportArgs) -> Result<()> {
         let text = format!("{down} is down; run the same command again when it is up");
         session.out.note(&text);
     }
-    let reported = wait_until_reported(session, &view, &blake3).await?;
+    let reported = wait_until_reported(session, &view, &blake3, Deadline::after(REPORTED_TIMEOUT)).await?;
     let finished = finish(session, &view, "imported to");
     if let Some(image) = reported.iter().find(|image| !image.problem.is_empty()) {
         session.out.note(&unusable_warning(image));
@@ -486,13 +486,13 @@ fn name_of(args: &ImportArgs) -> Result<String> {
 }
 
 /// Waits until the hosts that have the image have told the controllers, so that the next command can use it. Returns what
-/// they say about it.
-async fn wait_until_reported(
+/// they say about it, at `limit` at the latest.
+pub async fn wait_until_reported(
     session: &Session,
     view: &ImageChangeView,
     blake3: &str,
+    limit: Deadline,
 ) -> Result<Vec<v1::Image>> {
-    let limit = Deadline::after(REPORTED_TIMEOUT);
     let is_it = |image: &&v1::Image| image.name == view.name && (blake3.is_empty() || image.blake3 == blake3);
     let is_expected = |spec: &&v1::HostSpec| {
         let mut hosts = view.hosts.iter().filter(|on_host| on_host.reason.is_none());

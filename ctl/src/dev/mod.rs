@@ -437,14 +437,17 @@ async fn stop_vms(folder: &Folder, timeout: Option<Duration>, out: Output) -> Re
     wait.until(ask, status).await.map(drop)
 }
 
-/// The probe guest: `target/guest/probe` in a build, `bin/probe` after `cargo install`. Both are relative to the parent of
-/// `ctl`'s folder, because `target/debug/probe` is not a kernel.
-fn probe_image() -> Option<NamedImage> {
+/// The probe guest: `target/guest/probe` in a build, `share/drover/probe` in a package, `bin/probe` after `cargo install`.
+/// All are relative to the parent of `ctl`'s folder, because `target/debug/probe` is not a kernel.
+pub fn probe_file() -> Option<PathBuf> {
     let root = own_folder()?.parent()?.to_owned();
-    let places = ["guest/probe", "bin/probe"].map(|place| root.join(place));
-    let path = places.into_iter().find(|path| path.is_file())?;
+    let places = ["guest/probe", "share/drover/probe", "bin/probe"].map(|place| root.join(place));
+    places.into_iter().find(|path| path.is_file())
+}
+
+fn probe_image() -> Option<NamedImage> {
     Some(NamedImage {
         name: "probe".to_owned(),
-        path,
+        path: probe_file()?,
     })
 }

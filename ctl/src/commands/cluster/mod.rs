@@ -3,6 +3,7 @@
 mod backup;
 mod set;
 mod shutdown;
+mod validate;
 
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -31,6 +32,8 @@ pub enum ClusterCommand {
     JoinToken(JoinTokenArgs),
     /// Show the controllers, and whether all VMs could restart if a host was lost
     Status,
+    /// Test the hosts, migrations, pools, fencing and snapshots with a temporary VM
+    Validate(validate::ValidateArgs),
     /// Change the placement policy, the lease or the start delay, or hold the feature level
     Set(set::SetArgs),
     /// Shut all guests down so that the machines can be powered off; the same VMs start after the next boot
@@ -63,6 +66,7 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
         ClusterCommand::Init(args) => setup::init(&args, global.out()).await,
         ClusterCommand::JoinToken(args) => create_join_token(&open().await?, args).await,
         ClusterCommand::Status => status(&open().await?).await,
+        ClusterCommand::Validate(args) => validate::run(open().await?, &args).await,
         ClusterCommand::Set(args) => set::run(&open().await?, &args).await,
         ClusterCommand::Shutdown(args) => shutdown::shutdown(&open().await?, &args).await,
         ClusterCommand::Start => shutdown::start(&open().await?).await,

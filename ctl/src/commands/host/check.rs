@@ -4,30 +4,25 @@ use drover_proto::{rpc, v1};
 use drover_views::{CheckResult, HostChecksView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::client::{CHECK_TIMEOUT, RetryPolicy};
+use crate::client::{CHECK_TIMEOUT, Client, RetryPolicy};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 
 /// Hosts that are checked at the same time.
-const CONCURRENT_MAX: usize = 16;
+pub const CONCURRENT_MAX: usize = 16;
 
 /// Checks one host or all; with `all`, also lists the checks that have passed.
 pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()> {
     let client = &session.client;
-    let names = match host {
+    let names: Vec<String> = match host {
         Some(host) => vec![host.to_owned()],
         None => {
             let hosts = client.hosts(RetryPolicy::default()).await?.into_iter();
             hosts.filter_map(|host| Some(host.spec?.name)).collect()
         }
     };
-    let checks = stream::iter(names).map(|name| {
-        let request = v1::CheckHostRequest { name };
-        client.ask_with::<rpc::CheckHost>(request, RetryPolicy::default(), CHECK_TIMEOUT)
-    });
-    let hosts: Vec<_> = (checks.buffered(CONCURRENT_MAX).map_ok(HostChecksView::from))
-        .try_collect()
-        .await?;
+    let checks = stream::iter(&names).map(|name| inspect(client, name));
+    let hosts: Vec<HostChecksView> = checks.buffered(CONCURRENT_MAX).try_collect().await?;
     let texts: Vec<String> = hosts.iter().map(|host| text(host, all)).collect();
     match texts.is_empty() {
         true => session.out.done(&hosts, "the cluster has no hosts")?,
@@ -40,6 +35,15 @@ pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()>
     }
     let message = format!("checks have failed on {}", failed.join(", "));
     Err(CliError::new(Exit::Failed, "check_failed", message))
+}
+
+/// Runs the checks of one host.
+pub async fn inspect(client: &Client, host: &str) -> Result<HostChecksView> {
+    let request = v1::CheckHostRequest {
+        name: host.to_owned(),
+    };
+    let answer = client.ask_with::<rpc::CheckHost>(request, RetryPolicy::default(), CHECK_TIMEOUT);
+    Ok(answer.await?.into())
 }
 
 /// The number of checks with this result.

@@ -95,7 +95,7 @@ async fn asked_to_end() {
 }
 
 /// Console bytes from `offset` on, waiting up to `wait_ms` for one.
-async fn read(session: &Session, vm: &str, offset: u64, wait_ms: u32) -> Result<v1::ReadConsoleResponse> {
+pub async fn read(session: &Session, vm: &str, offset: u64, wait_ms: u32) -> Result<v1::ReadConsoleResponse> {
     let request = v1::ReadConsoleRequest {
         vm: vm.to_owned(),
         offset,

@@ -6,11 +6,11 @@
 mod boot;
 mod cloud;
 mod connect;
-mod console;
+pub mod console;
 mod devices;
 mod import;
 mod screen;
-mod snapshot;
+pub mod snapshot;
 mod spec;
 mod terminal;
 pub mod upgrade;
@@ -302,7 +302,8 @@ async fn restart(session: &Session, args: RestartArgs) -> Result<()> {
     wait_and_report(session, &act, vm, goal).await
 }
 
-fn epoch_of(vm: &v1::Vm) -> u64 {
+/// The VM's run epoch.
+pub fn epoch_of(vm: &v1::Vm) -> u64 {
     vm.placement.as_ref().map_or(0, |placement| placement.epoch)
 }
 
@@ -326,7 +327,7 @@ async fn show(session: &Session, name: &str) -> Result<()> {
 
 /// What a wait waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Goal {
+pub enum Goal {
     /// The guest runs.
     Running,
     /// The guest runs, and has booted since this epoch.
@@ -413,7 +414,12 @@ async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::V
 }
 
 /// Waits until the VM is where it ought to be; `None` when it is gone.
-async fn await_goal(session: &Session, name: &str, timeout: Duration, goal: Goal) -> Result<Option<VmView>> {
+pub async fn await_goal(
+    session: &Session,
+    name: &str,
+    timeout: Duration,
+    goal: Goal,
+) -> Result<Option<VmView>> {
     let what = format!("{name} to be {}", goal.word());
     let wait = Wait::new(session.out, what, Deadline::after(timeout));
     let ask = async || match goal {
@@ -435,7 +441,7 @@ async fn await_goal(session: &Session, name: &str, timeout: Duration, goal: Goal
 }
 
 /// Where the VM is instead, and why.
-fn state_and_reason(vm: &v1::Vm) -> String {
+pub fn state_and_reason(vm: &v1::Vm) -> String {
     let reason = vm.reason.as_ref().filter(|reason| !reason.message.is_empty());
     let is_ready = vm
         .devices

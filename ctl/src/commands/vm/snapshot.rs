@@ -135,7 +135,7 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
 }
 
 /// Begins a snapshot. With an empty `name` the cluster numbers it.
-async fn create(session: &Session, vm: &str, name: String) -> Result<SnapshotView> {
+pub async fn create(session: &Session, vm: &str, name: String) -> Result<SnapshotView> {
     let request = v1::CreateSnapshotRequest {
         request_id: String::new(),
         vm: vm.to_owned(),
@@ -153,7 +153,8 @@ async fn get(session: &Session, vm: &str, name: &str) -> Result<SnapshotView> {
     Ok(session.client.ask::<rpc::GetSnapshot>(request).await?.into())
 }
 
-async fn delete(session: &Session, vm: &str, name: &str) -> Result<SnapshotView> {
+/// Deletes a snapshot, or cancels one in progress.
+pub async fn delete(session: &Session, vm: &str, name: &str) -> Result<SnapshotView> {
     let request = v1::DeleteSnapshotRequest {
         request_id: String::new(),
         vm: vm.to_owned(),
@@ -163,7 +164,7 @@ async fn delete(session: &Session, vm: &str, name: &str) -> Result<SnapshotView>
 }
 
 /// Starts a VM from a snapshot: a new VM named `clone`, or `vm` itself if that is empty.
-async fn restore(
+pub async fn restore(
     session: &Session,
     vm: &str,
     snapshot: &str,
@@ -239,7 +240,7 @@ async fn check_clone_name(session: &Session, vm: &str, name: &str) -> Result<()>
 }
 
 /// Watches a snapshot that is being taken until it is ready. `sequel` says what happens after a timeout.
-async fn taken(
+pub async fn taken(
     session: &Session,
     begun: &SnapshotView,
     deadline: Deadline,
@@ -287,7 +288,7 @@ fn not_there(view: &SnapshotView) -> CliError {
 }
 
 /// Waits until the files of a deleted snapshot are removed.
-async fn gone(session: &Session, deleted: &SnapshotView, deadline: Deadline) -> Result<()> {
+pub async fn gone(session: &Session, deleted: &SnapshotView, deadline: Deadline) -> Result<()> {
     let SnapshotView {
         id, name, vm, pool, ..
     } = deleted;
@@ -305,7 +306,12 @@ async fn gone(session: &Session, deleted: &SnapshotView, deadline: Deadline) -> 
 }
 
 /// Waits until a restored VM runs. Unless it `awaits_host`, it fails as soon as the cluster finds no suitable host.
-async fn restored(session: &Session, name: &str, deadline: Deadline, awaits_host: bool) -> Result<VmView> {
+pub async fn restored(
+    session: &Session,
+    name: &str,
+    deadline: Deadline,
+    awaits_host: bool,
+) -> Result<VmView> {
     let sequel = format!("the operation continues, `ctl vm stop {name}` cancels it");
     let status = |vm: &v1::Vm| {
         if let Some(outcome) = outcome(name, vm) {

@@ -1,0 +1,120 @@
+//! Allows one run at a time, and tells a run in progress from one that was killed.
+//!
+//! The lock is a stopped VM, because only one run can create a VM of that name. It belongs to the run whose image it
+//! boots. A run that finds it sets a label on it, and a living owner removes the label:
+//!
+//! ```text
+//! set the claim ─┬─ it is removed or replaced ──► refuse: another run is in progress
+//!                └─ it stays for CLAIM_TIMEOUT ─► the owner is gone: delete its lock
+//! ```
+//!
+//! An owner that was only suspended finds its lock gone, and ends without removing the next run's objects.
+
+use std::time::Duration;
+
+use drover_proto::{Code, rpc, v1};
+
+use super::objects::{self, Disk, LOCK_VM};
+use super::{Run, cleanup};
+use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
+use crate::wait::{Deadline, POLL_INTERVAL};
+
+/// Key of the label.
+const CLAIM: &str = "claimed-by";
+/// How often the owner looks for a claim.
+const ANSWER_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the owner may take to remove a claim. It allows for two controllers that do not answer.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns when no other run has the lock.
+pub async fn await_free(run: &Run, out: Output) -> Result<()> {
+    let Some(lock) = find(run).await? else {
+        return Ok(());
+    };
+    if !objects::is_temporary(Some(&lock)) {
+        let message = format!("the validation needs the name of VM {LOCK_VM}; delete that VM first");
+        return Err(CliError::new(Exit::Refused, Code::VmExists.as_str(), message));
+    }
+    out.note("found an earlier validation; checking whether it still runs");
+    let claim = format!("{CLAIM}={}", run.image);
+    change_labels(run, vec![claim.clone()], Vec::new()).await?;
+    let deadline = Deadline::after(CLAIM_TIMEOUT);
+    while !deadline.has_passed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !find(run).await?.is_some_and(|lock| lock.labels.contains(&claim)) {
+            return Err(in_progress());
+        }
+    }
+    cleanup::remove_vm(run, LOCK_VM).await
+}
+
+pub async fn acquire(run: &Run) -> Result<()> {
+    let request = v1::CreateVmRequest {
+        spec: Some(objects::vm(run, LOCK_VM, Disk::Without)),
+        ..v1::CreateVmRequest::default()
+    };
+    match run.session.client.ask::<rpc::CreateVm>(request).await {
+        Err(failure) if failure.code == Code::VmExists.as_str() => Err(in_progress()),
+        created => created.map(drop),
+    }
+}
+
+pub async fn is_held(run: &Run) -> Result<bool> {
+    Ok(find(run).await?.is_some_and(|lock| lock.kernel == run.image))
+}
+
+/// Runs `work` and answers claims meanwhile. Fails if the lock is lost.
+pub async fn holding<T>(run: &Run, work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        ended = work => ended,
+        () = answer_claims(run) => Err(busy("the validation has lost its lock to another run")),
+    }
+}
+
+/// Commits an entry that changes nothing: it stops the lock's VM, which is stopped. Only for the lock's owner.
+pub async fn commit_nothing(run: &Run) -> Result<()> {
+    let request = v1::StopVmRequest {
+        request_id: String::new(),
+        name: LOCK_VM.to_owned(),
+    };
+    run.session.client.ask::<rpc::StopVm>(request).await.map(drop)
+}
+
+/// Returns when the lock is lost. A call that fails is repeated in the next round.
+async fn answer_claims(run: &Run) {
+    loop {
+        match find(run).await {
+            Ok(Some(lock)) if lock.kernel == run.image => {
+                if lock.labels.iter().any(|label| label.starts_with(CLAIM)) {
+                    let _ = change_labels(run, Vec::new(), vec![CLAIM.to_owned()]).await;
+                }
+            }
+            Ok(_) => return,
+            Err(_) => {}
+        }
+        tokio::time::sleep(ANSWER_INTERVAL).await;
+    }
+}
+
+async fn find(run: &Run) -> Result<Option<v1::VmSpec>> {
+    Ok(run.session.client.find_vm(LOCK_VM).await?.and_then(|vm| vm.spec))
+}
+
+async fn change_labels(run: &Run, set_labels: Vec<String>, remove_labels: Vec<String>) -> Result<()> {
+    let request = v1::ChangeVmRequest {
+        vm: LOCK_VM.to_owned(),
+        set_labels,
+        remove_labels,
+        ..v1::ChangeVmRequest::default()
+    };
+    run.session.client.ask::<rpc::ChangeVm>(request).await.map(drop)
+}
+
+fn in_progress() -> CliError {
+    busy("another validation is in progress; try again when it has ended")
+}
+
+fn busy(message: &str) -> CliError {
+    CliError::new(Exit::Refused, "validation_active", message)
+}

@@ -1,0 +1,236 @@
+//! `ctl cluster validate`: tests the cluster's own machines with a temporary VM of the probe guest.
+//!
+//! ```text
+//! import the probe ─► lock ─► hosts ─► controllers ─► migrations ─► each pool ─┐
+//!                      │                                write, fencing,        ├─► cleanup ─► summary
+//!                      │                                snapshot, disk move    │
+//!                      └── Ctrl-C, or an error that prevents further checks ───┘
+//! ```
+//!
+//! A failed check does not end the run. All objects have reserved names, so [`cleanup`] needs no record of them, and
+//! also finds those of a run that was killed.
+
+mod cleanup;
+mod console;
+mod controllers;
+mod fencing;
+mod hosts;
+mod lock;
+mod migrations;
+mod objects;
+mod pools;
+mod probe;
+mod report;
+mod snapshots;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use drover_proto::{ApiError, Code, rpc, v1};
+use drover_views::ImageChangeView;
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt, Take};
+
+use self::report::{Check, Finding, Report, Subject};
+use crate::client::RetryPolicy;
+use crate::commands::{Session, image};
+use crate::dev::probe_file;
+use crate::failure::{CliError, Exit, Result};
+use crate::interrupt::Interrupts;
+use crate::output::Output;
+use crate::units::{parse_duration, parse_mib};
+use crate::wait::Deadline;
+
+/// Memory sizes of the probe VM, in MiB. The guest needs some for itself, and maps only its first gigabytes.
+const MEMORY_MIB: std::ops::RangeInclusive<u64> = 32..=8192;
+
+/// `ctl cluster validate …`
+#[derive(Debug, Args)]
+pub struct ValidateArgs {
+    /// Memory of the probe VM, 32 MiB to 8 GiB; fast networks need more for an exact throughput
+    #[arg(long, value_parser = parse_memory, default_value = "128MiB", value_name = "SIZE")]
+    memory: u64,
+    /// Fail a step, such as a start or a migration, after this time
+    #[arg(long, value_parser = parse_duration, default_value = "2m", value_name = "DURATION")]
+    timeout: Duration,
+    /// Kernel of the probe guest [default: the one installed with ctl]
+    #[arg(long, value_name = "FILE")]
+    probe: Option<PathBuf>,
+}
+
+fn parse_memory(text: &str) -> std::result::Result<u64, String> {
+    let mib = Some(parse_mib(text)?).filter(|mib| MEMORY_MIB.contains(mib));
+    mib.ok_or_else(|| format!("expected {} to {} MiB", MEMORY_MIB.start(), MEMORY_MIB.end()))
+}
+
+/// The context of all checks.
+struct Run {
+    /// It is quiet, so that the waits of other commands print nothing between the results.
+    session: Session,
+    /// The cluster at the beginning of the run.
+    cluster: v1::Cluster,
+    /// Name of the probe's image, which also identifies this run.
+    image: String,
+    memory_mib: u64,
+    /// Time limit of each step.
+    timeout: Duration,
+}
+
+impl Run {
+    /// The deadline of a step that begins now.
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.timeout)
+    }
+
+    /// The cluster's default limit of a blackout, in microseconds.
+    fn blackout_us_max(&self) -> u64 {
+        u64::from(self.cluster.settings.unwrap_or_default().max_downtime_ms) * 1_000
+    }
+}
+
+/// `ctl cluster validate`
+pub async fn run(mut session: Session, args: &ValidateArgs) -> Result<()> {
+    let out = session.out;
+    session.out = Output { quiet: true, ..out };
+    let kernel = open_kernel(args.probe.as_deref()).await?;
+    let caller = session.client.ask::<rpc::WhoAmI>(v1::WhoAmIRequest::default());
+    check_role(&caller.await?)?;
+    let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
+    check_in_service(&cluster)?;
+    let run = Run {
+        session,
+        cluster,
+        image: objects::new_image_name()?,
+        memory_mib: args.memory,
+        timeout: args.timeout,
+    };
+    lock::await_free(&run, out).await?;
+
+    let mut interrupts = Interrupts::catch("validation")?;
+    let mut report = Report::new(out);
+    let ended = Box::pin(validate(&run, kernel, &mut interrupts, &mut report)).await;
+    let removed = clean_up(&run, is_interrupted(&ended), &mut interrupts, &report).await;
+    let removed = removed
+        .map(|()| Finding::passed("the temporary objects are deleted"))
+        .map_err(|failure| failure.followed_by("the next run removes what is left"));
+    report.add(Check::Cleanup, Subject::default(), removed);
+    report.finish(ended)
+}
+
+fn is_interrupted(ended: &Result<()>) -> bool {
+    ended
+        .as_ref()
+        .is_err_and(|failure| failure.exit == Exit::Interrupted)
+}
+
+/// Only the run's second signal ends the cleanup.
+async fn clean_up(run: &Run, had_signal: bool, interrupts: &mut Interrupts, report: &Report) -> Result<()> {
+    if !had_signal {
+        let removed = interrupts.during(Box::pin(cleanup::remove_all(run))).await;
+        if !is_interrupted(&removed) {
+            return removed;
+        }
+    }
+    report.note("removing the temporary objects (Ctrl-C again: leave them to the next run)");
+    interrupts.during(Box::pin(cleanup::remove_all(run))).await
+}
+
+async fn validate(
+    run: &Run,
+    kernel: Take<File>,
+    interrupts: &mut Interrupts,
+    report: &mut Report,
+) -> Result<()> {
+    let stored = image::upload(&run.session, &run.image, kernel, interrupts).await?;
+    let stored = ImageChangeView::new(run.image.clone(), stored, Vec::new());
+    for (host, reason) in stored.failures() {
+        let message = format!("it cannot store the probe's image: {}", reason.message);
+        report.add(Check::Host, Subject::host(host), Ok(Finding::failed(message)));
+    }
+    let reported = image::wait_until_reported(&run.session, &stored, "", run.deadline());
+    interrupts.during(reported).await?;
+    // A signal has to wait for the answer: the cleanup must know whether this run has the lock.
+    lock::acquire(run).await?;
+    let checks = Box::pin(check_all(run, report));
+    interrupts.during(lock::holding(run, checks)).await
+}
+
+async fn check_all(run: &Run, report: &mut Report) -> Result<()> {
+    cleanup::remove_probe(run).await?;
+    let hosts = run.session.client.hosts(RetryPolicy::default()).await?;
+    hosts::check(run, &hosts, report).await;
+    let synced = controllers::check(run).await;
+    report.add(Check::Controllers, Subject::default(), synced);
+    migrations::check(run, &hosts, report).await;
+    pools::check(run, &hosts, report).await
+}
+
+async fn open_kernel(given: Option<&Path>) -> Result<Take<File>> {
+    let missing = || CliError::usage("the probe guest is not installed; give its file with --probe");
+    let path = given
+        .map(Path::to_owned)
+        .or_else(probe_file)
+        .ok_or_else(missing)?;
+    let failed = |error| CliError::io(path.display(), &error);
+    let metadata = tokio::fs::metadata(&path).await.map_err(failed)?;
+    if !metadata.is_file() {
+        return Err(CliError::usage(format!("{} is not a file", path.display())));
+    }
+    Ok(File::open(&path).await.map_err(failed)?.take(metadata.len()))
+}
+
+fn check_role(caller: &v1::WhoAmI) -> Result<()> {
+    let suffices = |bound: &v1::RoleBinding| bound.role() >= v1::Role::Operator && bound.vms.is_empty();
+    if caller.roles.iter().any(suffices) {
+        return Ok(());
+    }
+    let message = format!(
+        "{} needs the role operator for the whole cluster to validate it",
+        caller.caller
+    );
+    Err(ApiError::new(Code::Denied, message).into())
+}
+
+/// Refuses a cluster in which no VM can start.
+fn check_in_service(cluster: &v1::Cluster) -> Result<()> {
+    if cluster.shutdown.is_some() {
+        let message = "the cluster is shut down; run `ctl cluster start` first";
+        return Err(ApiError::new(Code::ClusterShutdown, message).into());
+    }
+    if cluster.recovery.is_some() {
+        let message = "the cluster is recovering from a backup; wait until this is complete";
+        return Err(ApiError::new(Code::Recovering, message).into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_operator_of_the_whole_cluster_may_validate() {
+        for (role, vms, exit) in [
+            (v1::Role::Admin, "", None),
+            (v1::Role::Operator, "", None),
+            (v1::Role::Operator, "team=web", Some(Exit::Denied)),
+            (v1::Role::VmUser, "", Some(Exit::Denied)),
+        ] {
+            let caller = v1::WhoAmI {
+                roles: vec![v1::RoleBinding {
+                    role: role.into(),
+                    vms: vms.to_owned(),
+                }],
+                ..v1::WhoAmI::default()
+            };
+            assert_eq!(check_role(&caller).err().map(|failure| failure.exit), exit);
+        }
+    }
+
+    #[test]
+    fn memory_must_suit_the_probe() {
+        assert_eq!(parse_memory("1G"), Ok(1024));
+        assert!(parse_memory("31").is_err() && parse_memory("9G").is_err());
+    }
+}
