@@ -264,6 +264,13 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "validate",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["ctl/src/commands/", "node-agent/src/checks/", "guest/"],
+        content: Content::Tests(&[cluster!("validate::", Guest)]),
+    },
+    Suite {
         name: "starved",
         tier: Tier::Rotating,
         minutes: 4,

@@ -51,6 +51,7 @@ mod starved;
 mod switchover;
 mod tour;
 mod upgrade;
+mod validate;
 mod vm_import;
 mod volume_export;
 mod volume_moves;
