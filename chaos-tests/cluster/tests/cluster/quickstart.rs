@@ -193,6 +193,19 @@ fn form_cluster(lab: &Lab) -> String {
     token
 }
 
+/// Each host has only its local pool.
+fn validate(lab: &Lab) {
+    lab.await_on("node1", "ctl cluster status", |said| {
+        said.matches("follower").count() == 2
+    });
+    let said = type_section(lab, "Validate the cluster", "");
+    for words in ["node3 -> node1", "blocks flushed", "validation passed"] {
+        assert_has(&said, words);
+    }
+    let lists = "ctl vm list -q; ctl volume list -q; ctl image list -q";
+    lab.await_on("node1", lists, str::is_empty);
+}
+
 /// Once the controller listens, the agent's user can read its own key, but nothing of the controller or of root.
 fn assert_users_apart(lab: &Lab, machine: &str) {
     lab.await_on(machine, "ss -Hltn 'sport = 7001'", |said| !said.is_empty());
@@ -537,6 +550,7 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
     });
     install(&lab);
     let token = form_cluster(&lab);
+    validate(&lab);
     assert_users_apart(&lab, "node1");
     use_ctl_without_own_controller(&lab);
     start_controller_as_drover(&lab);
