@@ -5,14 +5,15 @@
 //! ```
 //!
 //! A VM that cannot start yet, such as one that waits for a grace period, takes its capacity in the copy too. So no VM of a
-//! lower priority gets it. `claims` lists the VMs, `hosts` chooses a host for one, and `order` delays lower priorities after
-//! a power cut.
+//! lower priority gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
+//! delays lower priorities after a power cut.
 //!
 //! What it does not do: it stops or moves no running VM to make room, and breaks no required placement rule.
 
 mod claims;
 mod hosts;
 mod order;
+mod room;
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,7 @@ use self::claims::{Claim, claims};
 pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
 use self::hosts::{Choice, choose, is_free};
 use self::order::StartOrder;
+use self::room::Room;
 use crate::cluster_shutdown::check_not_shut_down;
 use crate::placement::select_host;
 use crate::snapshots::start_purpose;
@@ -136,7 +138,7 @@ fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
 
 /// Gives capacity to the claims in the order of the queue.
 fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> Plan<'a> {
-    let (mut later, mut plan) = (state.clone(), Plan::default());
+    let (mut room, mut plan) = (Room::new(state), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
     let (mut is_untouched, mut reservations) = (true, 0);
     // Only a start makes a host busy, so the answer lasts until the next one.
@@ -148,7 +150,8 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
     let last_unordered = queue
         .iter()
         .rposition(|claim| claim.is_due && !claim.vm.ordered_start);
-    for (at, &Claim { vm, is_due }) in queue.iter().enumerate() {
+    for (at, &claim) in queue.iter().enumerate() {
+        let Claim { vm, is_due } = claim;
         // No later VM can start, so this one needs no reservation. The first few get one, to show a lack of capacity.
         if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
             plan.waiting.push((vm, held(vm)));
@@ -161,15 +164,17 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
                 _ => break,
             }
         }
-        let (host, can_start) = match choose(&later, vm, situation.is_responsive) {
+        room.turn_to(vm);
+        let (host, can_start) = match choose(&room.later, vm, situation.is_responsive) {
             Ok(Choice::Now(host)) => (host, is_due),
             // The plan is made again when a starting VM runs, or a heartbeat has arrived.
-            Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&later)) => break,
+            Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&room.later)) => break,
             Ok(Choice::Later(host)) => (host, false),
             Ok(Choice::OnlySilentHosts) => continue,
             Err(mut fault) => {
                 if !is_untouched && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok() {
                     plan.displaced.push(at);
+                    room.note_displaced(claim);
                     fault.message = format!(
                         "no suitable host for {}: the free capacity is reserved for waiting VMs that start first",
                         spec_of(vm).name
@@ -181,17 +186,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
         };
         let is_held = can_start && order.holds(vm);
         let starts = can_start && !is_held;
-        // A reservation does not count as a boot.
-        hosts::put(
-            &mut later,
-            vm,
-            &host,
-            if starts {
-                VmState::Starting
-            } else {
-                VmState::Running
-            },
-        );
+        room.take(claim, &host, starts);
         is_untouched = false;
         order.note(vm, starts);
         has_free_host.take_if(|_| starts);

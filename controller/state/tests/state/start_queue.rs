@@ -260,3 +260,19 @@ fn a_plan_chooses_hosts_for_a_bounded_number_of_held_vms() {
     assert_eq!((starts, waiting), (1, 1_600));
     assert!(looks < 1_100 * 2, "{looks} looks");
 }
+
+#[test]
+fn a_vm_that_fits_only_if_a_reservation_lapses_keeps_lower_priorities_out() {
+    let mut c = Cluster::with_hosts(&[1_024; 3]);
+    c.run_new("high", "host1", 512, High);
+    c.run_new("normal", "host2", 576, Normal);
+    c.run_new("low", "host3", 256, Low);
+    c.ok(stop("low"));
+    c.report_run("low", VmState::Stopped);
+    cut_power(&mut c, &["host3"]);
+    c.ok(start("low"));
+    assert_eq!(c.serve_queue(&[]), ["low:no_host_fits"]);
+    c.ok(host_up("host1", "boot-1"));
+    end_grace_period(&mut c);
+    assert_eq!(c.serve_queue(&[])[0], "normal@host3");
+}
