@@ -225,6 +225,12 @@ impl Cluster {
         self.servers.iter().find(|server| server.machine == machine)
     }
 
+    /// Whether the hosts are so small that VMs compete for them.
+    pub fn is_small(&self) -> bool {
+        let mut servers = self.servers.iter();
+        servers.all(|server| lock(&server.host).memory_mib() < 2_048)
+    }
+
     /// One of the hosts, at random.
     pub fn any_server(&self) -> &Arc<Server> {
         random::pick(&self.servers).expect("there are hosts")

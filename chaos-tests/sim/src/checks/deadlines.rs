@@ -240,13 +240,16 @@ impl Scene<'_> {
             || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
     }
 
-    /// Whether lost VMs of a higher priority, which must wait, may need the VM's room.
+    /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room.
     fn must_yield(&self, vm: &Vm) -> bool {
         let is_ahead = |other: &&Vm| {
-            rank(other) > rank(vm) && other.desired_running && is_being_fenced(self.state, other)
+            let waits = matches!(other.state(), VmState::Pending | VmState::Unknown);
+            rank(other) > rank(vm) && other.desired_running && (waits || is_being_fenced(self.state, other))
         };
         let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
-        rivals.len() > 1
+        rivals
+            .iter()
+            .any(|other| rank(other) > rank(vm) && is_being_fenced(self.state, other))
             && !healthy_hosts(self.state, self.quorum)
                 .iter()
                 .any(|server| fit(self.state, &rivals, server, &[]))

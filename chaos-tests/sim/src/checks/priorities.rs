@@ -10,7 +10,7 @@ use drover_proto::v1::{Vm, VmSpec, VmState};
 use drover_state::{State, host_of};
 
 use super::causes::Outages;
-use super::room::{fit, healthy_hosts, hosts_of, is_being_fenced, is_highly_available, rank, spec_of};
+use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, rank, spec_of};
 use crate::timeline::violation;
 
 /// A start that is committed this soon after a change may have been planned before it.
@@ -36,11 +36,7 @@ pub struct Priorities {
 fn is_waiting(state: &State, vm: &Vm) -> bool {
     match vm.state() {
         VmState::Pending => vm.desired_running && !vm.deleting,
-        VmState::Unknown => {
-            // Any VM starts elsewhere once a BMC has switched its host off.
-            let restarts = is_highly_available(vm) || (vm.desired_running && is_being_fenced(state, vm));
-            restarts && !state.host_is_up(host_of(vm))
-        }
+        VmState::Unknown => is_highly_available(vm) && !state.host_is_up(host_of(vm)),
         _ => false,
     }
 }
@@ -60,15 +56,17 @@ impl Priorities {
             .collect();
         let has_migration = placed.iter().any(|vm| !vm.migration.is_empty());
         let mut earlier = std::mem::take(&mut self.waits);
+        // A recovery places nothing: it only learns where the VMs run.
+        if state.recovery().is_some() {
+            return;
+        }
         for vm in state.vms().filter(|vm| is_waiting(state, vm)) {
             let mut servers = healthy_hosts(state, &outages.quorum);
             servers.retain(|server| state.host_is_up(server.name));
             let labels = |name| Some((name, state.host(name)?.labels.clone()));
             let rivals = state
                 .vms()
-                .filter(|other| other.desired_running && rank(other) >= rank(vm))
-                // The room that was reserved for a lost VM is free again if its BMC fails.
-                .filter(|other| other.state() != VmState::Unknown || is_waiting(state, other));
+                .filter(|other| other.desired_running && rank(other) >= rank(vm));
             let mut wait = Wait {
                 since: outages.prompt_time,
                 hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),

@@ -193,7 +193,18 @@ impl Faults {
 
     /// Begins one more permanent fault, if the run allows it.
     pub async fn strike_last(&mut self) {
-        let kinds: Vec<_> = LAST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        // Priorities decide only if many VMs start at once, and not all fit.
+        let favour = |kind: &Kind| {
+            if kind.0 == "blackout" && cluster().is_small() {
+                10
+            } else {
+                1
+            }
+        };
+        let kinds: Vec<_> = LAST_KINDS
+            .iter()
+            .map(|kind| (kind.1 * favour(kind), kind))
+            .collect();
         if let Some(kind) = random::weighted(&kinds).filter(|_| self.allows_permanent) {
             let (changing, mut ended) = mpsc::channel(1);
             self.begin(kind, true, changing);

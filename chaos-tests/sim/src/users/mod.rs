@@ -21,7 +21,7 @@ pub use self::hold::hold_level;
 pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;
-use crate::kernel::{self, lock, random};
+use crate::kernel::{self, random};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -73,10 +73,7 @@ async fn send(command: &Command) {
 pub async fn populate() {
     let invites = u64::from(random::chance(10));
     // Priorities matter only in a cluster that is nearly full.
-    let is_small = cluster()
-        .servers
-        .iter()
-        .all(|server| lock(&server.host).memory_mib() < 2_048);
+    let is_small = cluster().is_small();
     let counts = [
         ("CreateVolume", random::between(2, 4)),
         ("CreateNetwork", random::below(3)),
