@@ -237,10 +237,15 @@ impl PageReceivers<'_> {
 
     /// Ends the post-copy, if there was one: either no page is missing, or the missing ones will never arrive.
     pub(super) fn end_post_copy(&self, ended: Result<&ReadyVm, &ApiError>) {
-        let missing = match self.protocol().take_missing() {
-            Some(missing) => missing,
-            None => return,
+        let missing = match ended {
+            Ok(_) => self.protocol().take_missing(),
+            // The protocol keeps the set, so that faults on zero pages are still served.
+            Err(_) => self
+                .protocol()
+                .missing_pages()
+                .map(|pages| pages.missing().clone()),
         };
+        let Some(missing) = missing else { return };
         let Ok(vm) = self.post_copy() else { return };
         if let Err(why) = ended {
             vm.fail_missing(&missing, why);
