@@ -54,7 +54,7 @@ pub struct MigrationView {
 /// The measurements of a finished migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ReceiptView {
-    /// Time from the source's connection to the target until the guest resumed, in milliseconds.
+    /// Time from the source's connection to the target until the guest ran there with all pages, in milliseconds.
     pub total_ms: u64,
     /// Data sent from the source to the target, including headers, in bytes.
     pub bytes: u64,

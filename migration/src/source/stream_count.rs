@@ -12,6 +12,8 @@ use crate::handshake::STREAMS_MAX;
 
 /// Automatic streams of any host that has this many processors.
 const STREAMS_USUAL: u32 = 4;
+/// Most automatic streams: more would leave no cache for deltas.
+const STREAMS_AUTO_MAX: u32 = 8;
 /// Processors for each stream beyond that, so that most are left to the guests.
 const PROCESSORS_PER_STREAM: u32 = 4;
 /// Guest memory for each stream beyond that, in pages (4 GiB).
@@ -46,7 +48,7 @@ pub fn streams_for(options: &MigrationOptions, pages: u64) -> u32 {
 fn automatic(processors: u32, pages: u64) -> u32 {
     let by_guest = u32::try_from(pages / PAGES_PER_STREAM).unwrap_or(u32::MAX);
     let useful = by_guest.min(processors / PROCESSORS_PER_STREAM);
-    useful.clamp(STREAMS_USUAL, STREAMS_MAX).min(processors)
+    useful.clamp(STREAMS_USUAL, STREAMS_AUTO_MAX).min(processors)
 }
 
 #[cfg(test)]
@@ -56,16 +58,13 @@ mod tests {
     const GIB: u64 = 1 << 18;
 
     #[test]
-    fn a_large_guest_gets_up_to_sixteen_streams_by_the_hosts_processors() {
+    fn a_large_guest_gets_up_to_eight_streams_by_the_hosts_processors() {
         let streams = [1, 2, 8, 16, 32, 64, 256].map(|processors| automatic(processors, 1024 * GIB));
-        assert_eq!(streams, [1, 2, 4, 4, 8, 16, 16]);
+        assert_eq!(streams, [1, 2, 4, 4, 8, 8, 8]);
     }
 
     #[test]
     fn a_small_guest_keeps_four_streams_on_a_large_host() {
-        assert_eq!(
-            [1, 16, 32, 64].map(|gib| automatic(256, gib * GIB)),
-            [4, 4, 8, 16]
-        );
+        assert_eq!([1, 16, 32, 64].map(|gib| automatic(256, gib * GIB)), [4, 4, 8, 8]);
     }
 }

@@ -3818,7 +3818,7 @@ export interface components {
             throttle_percent: number;
             /**
              * Format: int64
-             * @description Time from the source's connection to the target until the guest resumed, in milliseconds.
+             * @description Time from the source's connection to the target until the guest ran there with all pages, in milliseconds.
              */
             total_ms: number;
             /** @description Method of dirty page tracking: `bitmap`, or `none` for a VMM upgrade. */
