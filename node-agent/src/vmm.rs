@@ -295,9 +295,9 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
 
 /// While the host has no lease, sends a grant that every VMM refuses, so that the watchdog still sees a hang.
 async fn probe(context: &Context, vmm: &VmmHandle) {
-    let lease_end_ns = context.grants.borrow().deadline_ns;
+    let mut grants = context.grants.subscribe();
+    let lease_end_ns = grants.borrow_and_update().deadline_ns;
     if lease_end_ns <= boottime_ns() && *vmm.epoch_confirmed.borrow() {
-        let mut grants = context.grants.subscribe();
         tokio::select! {
             // No run has the epoch 0.
             _ = send_grant(vmm, GrantRequest::default(), lease_end_ns) => {}
