@@ -310,3 +310,28 @@ fn admission_control_skips_the_probe() {
     assert_eq!(skipped[..3], ["start host1", "start host2", "start host3"]);
     assert_nothing_left(&cluster, &[]);
 }
+
+#[test]
+fn a_users_volume_with_the_probes_name_and_size_is_kept() {
+    let Some(cluster) = patient_cluster() else { return };
+    output(cluster.ctl().args(["volume", "create", PROBE, "--size", "3MiB"]));
+    let ended = Ended::of(start(&cluster));
+    assert!(ended.error.contains("volume_exists"), "{}", ended.error);
+    assert!(output(cluster.ctl().args(["volume", "list"])).contains(PROBE));
+}
+
+#[test]
+fn a_cluster_shutdown_ends_the_validation() {
+    let Some(cluster) = patient_cluster() else { return };
+    cordon(&cluster, &["host2", "host3"]);
+    let run = start_until_snapshot(&cluster);
+    output(
+        cluster
+            .ctl()
+            .args(["cluster", "shutdown", "--yes", "--force-after", "1s"]),
+    );
+    cluster.release(BEFORE_SNAPSHOT);
+    let ended = Ended::of(run);
+    assert!(ended.error.contains("cluster_shutdown"), "{}", ended.error);
+    assert_nothing_left(&cluster, &[]);
+}

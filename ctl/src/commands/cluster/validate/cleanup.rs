@@ -11,7 +11,7 @@ use crate::commands::vm::{Goal, await_goal, snapshot};
 use crate::commands::{image, volume};
 use crate::failure::{CliError, Exit, Result};
 
-/// Removes as much as it can, and returns the first error. Without the lock only this run's image is removed.
+/// Removes the objects, and returns the first error. Without the lock only this run's image is removed.
 pub async fn remove_all(run: &Run) -> Result<()> {
     if !lock::is_held(run).await? {
         return remove_image(run, &run.image).await;
@@ -20,9 +20,9 @@ pub async fn remove_all(run: &Run) -> Result<()> {
     lock::commit_nothing(run).await?;
     // The next run may import its image as soon as the lock is gone.
     let images = temporary_images(run).await?;
-    let probe = async { Ok(remove_probe(run).await) };
-    let mut removed = lock::holding(run, probe).await?;
-    removed = removed.and(remove_vm(run, LOCK_VM).await);
+    // After a failure the lock stays, which tells the next run that the remaining objects are not a user's.
+    lock::holding(run, remove_probe(run)).await?;
+    let mut removed = remove_vm(run, LOCK_VM).await;
     for name in images {
         removed = removed.and(remove_image(run, &name).await);
     }
@@ -74,13 +74,21 @@ pub async fn remove_snapshots(run: &Run) -> Result<()> {
     Ok(())
 }
 
-async fn remove_volume(run: &Run) -> Result<()> {
+pub async fn find_volume(run: &Run) -> Result<Option<v1::Volume>> {
     let request = v1::ListVolumesRequest {
         name: Some(VOLUME.to_owned()),
         ..v1::ListVolumesRequest::default()
     };
     let listed = run.session.client.ask::<rpc::ListVolumes>(request).await?;
-    if listed.volumes.iter().any(objects::is_temporary_volume) {
+    Ok(listed.volumes.into_iter().find(|volume| volume.name == VOLUME))
+}
+
+async fn remove_volume(run: &Run) -> Result<()> {
+    if find_volume(run)
+        .await?
+        .as_ref()
+        .is_some_and(objects::is_temporary_volume)
+    {
         volume::delete(&run.session, VOLUME, true).await?;
     }
     Ok(())

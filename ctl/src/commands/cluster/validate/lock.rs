@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! set the claim ─┬─ it is removed or replaced ──► refuse: another run is in progress
-//!                └─ it stays for CLAIM_TIMEOUT ─► the owner is gone: delete its lock
+//!                └─ it stays for CLAIM_TIMEOUT ─► the owner is gone: delete its objects, then its lock
 //! ```
 //!
 //! An owner that was only suspended finds its lock gone, and ends without removing the next run's objects.
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use drover_proto::{Code, rpc, v1};
 
-use super::objects::{self, Disk, LOCK_VM};
+use super::objects::{self, Disk, LOCK_VM, VOLUME};
 use super::{Run, cleanup};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
@@ -29,12 +29,15 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns when no other run has the lock.
 pub async fn await_free(run: &Run, out: Output) -> Result<()> {
-    let Some(lock) = find(run).await? else {
-        return Ok(());
-    };
-    if !objects::is_temporary(Some(&lock)) {
-        let message = format!("the validation needs the name of VM {LOCK_VM}; delete that VM first");
-        return Err(CliError::new(Exit::Refused, Code::VmExists.as_str(), message));
+    for name in [objects::VM, objects::SECOND_VM, LOCK_VM] {
+        let found = run.session.client.find_vm(name).await?;
+        if found.is_some_and(|vm| !objects::is_temporary(vm.spec.as_ref())) {
+            let message = format!("the validation needs the name of VM {name}; delete that VM first");
+            return Err(CliError::new(Exit::Refused, Code::VmExists.as_str(), message));
+        }
+    }
+    if find(run).await?.is_none() {
+        return check_volume_name(run).await;
     }
     out.note("found an earlier validation; checking whether it still runs");
     let claim = format!("{CLAIM}={}", run.image);
@@ -46,7 +49,20 @@ pub async fn await_free(run: &Run, out: Output) -> Result<()> {
             return Err(in_progress());
         }
     }
+    cleanup::remove_probe(run).await?;
     cleanup::remove_vm(run, LOCK_VM).await
+}
+
+/// The lock outlasts the probe's volume, so a volume of that name without a lock is a user's.
+async fn check_volume_name(run: &Run) -> Result<()> {
+    if cleanup::find_volume(run).await?.is_none() {
+        return Ok(());
+    }
+    if find(run).await?.is_some() {
+        return Err(in_progress());
+    }
+    let message = format!("the validation needs the name of volume {VOLUME}; delete that volume first");
+    Err(CliError::new(Exit::Refused, Code::VolumeExists.as_str(), message))
 }
 
 pub async fn acquire(run: &Run) -> Result<()> {

@@ -38,6 +38,9 @@ use crate::commands::{Session, image};
 use crate::dev::probe_file;
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
+
+/// How often a run checks that the cluster is still in service.
+const SERVICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 use crate::output::Output;
 use crate::units::{parse_duration, parse_mib};
 use crate::wait::Deadline;
@@ -152,12 +155,32 @@ async fn validate(
     interrupts.during(reported).await?;
     // A signal has to wait for the answer: the cleanup must know whether this run has the lock.
     lock::acquire(run).await?;
-    let checks = Box::pin(check_all(run, report));
+    let checks = Box::pin(async {
+        tokio::select! {
+            // A shutdown also explains the checks that have just failed.
+            ended = check_all(run, report) => service_refusal(run).await.map_or(ended, Err),
+            refusal = await_end_of_service(run) => Err(refusal),
+        }
+    });
     interrupts.during(lock::holding(run, checks)).await
 }
 
+/// No probe starts after a cluster shutdown has begun, so each check would only wait for its timeout.
+async fn await_end_of_service(run: &Run) -> CliError {
+    loop {
+        tokio::time::sleep(SERVICE_POLL_INTERVAL).await;
+        if let Some(refusal) = service_refusal(run).await {
+            return refusal;
+        }
+    }
+}
+
+async fn service_refusal(run: &Run) -> Option<CliError> {
+    let cluster = run.session.client.cluster(false, RetryPolicy::default()).await;
+    check_in_service(&cluster.ok()?).err()
+}
+
 async fn check_all(run: &Run, report: &mut Report) -> Result<()> {
-    cleanup::remove_probe(run).await?;
     let hosts = run.session.client.hosts(RetryPolicy::default()).await?;
     hosts::check(run, &hosts, report).await;
     let synced = controllers::check(run).await;
