@@ -10,7 +10,7 @@ use drover_views::{Role, UserView, WhoAmIView};
 
 use super::{Session, password};
 use crate::client::{Client, RetryPolicy};
-use crate::failure::Result;
+use crate::failure::{CliError, Result};
 
 /// Passwords are hashed slowly on purpose, two at a time.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -136,6 +136,11 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<()> {
             session.out.done(&view, &format!("{} created, {how}", view.name))
         }
         UserCommand::Set(args) => set(session, args).await,
+        UserCommand::Delete { user: name } if name == drover_proto::feature_hold::USER => {
+            Err(CliError::usage(format!(
+                "{name} holds the feature level; end the hold with `ctl cluster set --feature-level auto`, which prevents a rollback"
+            )))
+        }
         UserCommand::Delete { user: name } => {
             let sentence = format!("{name} deleted, its tokens are revoked");
             let request = v1::DeleteUserRequest { request_id, name };

@@ -307,3 +307,11 @@ fn revoking_an_unknown_name_needs_force() {
     let monitor = fake.run("ca revoke monitor/retired");
     assert!(monitor.stdout.contains("check the spelling"), "{monitor:?}");
 }
+
+#[test]
+fn the_user_that_holds_the_feature_level_is_not_deleted() {
+    let fake = Fake::start();
+    let refused = fake.run("user delete drover-feature-level-hold");
+    assert!(refused.stderr.contains("--feature-level auto"), "{refused:?}");
+    assert_eq!((refused.code, fake.calls("delete_user")), (Some(2), 0));
+}

@@ -136,6 +136,9 @@ fn advice(name: &str, code: &str, on_stuck: v1::OnStuck) -> String {
     if code == Code::HostDown.as_str() {
         return format!("if it does not come back, switch it off and run `ctl host confirm-off {name}`");
     }
+    if code == Code::ClusterShutdown.as_str() {
+        return "drain it again after `ctl cluster start`".to_owned();
+    }
     if on_stuck == v1::OnStuck::Stop {
         return format!("`ctl host show {name}` and `ctl events` show what has not ended");
     }
