@@ -30,6 +30,8 @@ use crate::vmm::{self, Observed};
 const FAILOVER_TIME: Duration = Duration::from_millis(9_500);
 /// How long an agent waits for a VMM that does not answer.
 pub const HANG_TIME: Duration = Duration::from_secs(30);
+/// The same while the VMM may be waiting for a pool.
+const EXCUSED_HANG_TIME: Duration = Duration::from_secs(300);
 /// How long agents and the leader take to be sure of a lost uplink.
 const UPLINK_TIME: Duration = Duration::from_secs(15);
 /// Longer than two grace periods and the time limits of a BMC together.
@@ -174,7 +176,13 @@ impl Scene<'_> {
             .vms()
             .filter(|other| *other == vm || is_companion(other));
         let is_locked = trouble == Trouble::DeadHost && self.locks_disks(vm, host_of(vm));
-        let patience = if is_locked { HANG_TIME } else { trouble.rule().1 };
+        let patience = if is_locked {
+            HANG_TIME
+        } else if trouble == Trouble::LostPool && self.hangs_as_reader(vm) {
+            EXCUSED_HANG_TIME
+        } else {
+            trouble.rule().1
+        };
         Some(Duty {
             trouble,
             host: host_of(vm).to_owned(),
@@ -184,6 +192,19 @@ impl Scene<'_> {
             limit: patience + Duration::from_millis(self.state.host_timeout_ms()) + FAILOVER_TIME,
             elapsed: Duration::ZERO,
         })
+    }
+
+    /// Whether the VMM hangs, and so cannot migrate, while its VM only reads from the lost pool. An evacuation never restarts
+    /// such a VM, so its agent has to kill the VMM.
+    fn hangs_as_reader(&self, vm: &Vm) -> bool {
+        let mut writer = vm.clone();
+        writer
+            .spec
+            .get_or_insert_default()
+            .disks
+            .retain(|disk| !disk.read_only);
+        let hangs = |vmm: &Observed| vmm.hangs.iter().any(|hang| hang.contains(&kernel::now()));
+        self.vmm_of(vm).is_some_and(hangs) && !Defect::LostPool.affects(self.state, &writer)
     }
 
     /// Whether a hung or suspended VMM on `host` keeps the VM's next run from its disks.
@@ -280,7 +301,7 @@ impl Scene<'_> {
             duty.elapsed += SAMPLE_INTERVAL;
         }
 
-        if duty.elapsed > duty.limit || kernel::now() > duty.began + WAIT_TIME_MAX {
+        if duty.elapsed > duty.limit || kernel::now() > duty.began + WAIT_TIME_MAX.max(duty.limit) {
             let Duty {
                 host, epoch, elapsed, ..
             } = duty;
