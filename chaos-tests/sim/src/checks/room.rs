@@ -56,7 +56,8 @@ pub fn is_in_group(vm: &Vm, rule: &PlacementRule) -> bool {
         .any(|own| own.kind == rule.kind && own.name == rule.name)
 }
 
-/// Whether all of `vms` could start on the host, if the VMs `absent` took no memory. No simulated host runs out of vCPUs.
+/// Whether all of `vms` could start on the host, if the VMs `absent` took no memory and attracted no group. No
+/// simulated host runs out of vCPUs.
 pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bool {
     let others = || {
         state
@@ -69,8 +70,8 @@ pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bo
             .filter(|(_, host)| *host == server.name)
             .map(|(vm, _)| vm)
     };
-    let counted = present().filter(|vm| !absent.contains(&spec_of(vm).name));
-    let needed_mib: u64 = counted
+    let counted = || present().filter(|vm| !absent.contains(&spec_of(vm).name));
+    let needed_mib: u64 = counted()
         .chain(vms.iter().copied())
         .map(|vm| spec_of(vm).memory_mib)
         .sum();
@@ -87,7 +88,7 @@ pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bo
                 == 1
         }
         PlacementRuleKind::Affinity => {
-            present().any(|vm| is_in_group(vm, rule))
+            counted().any(|vm| is_in_group(vm, rule))
                 || !places().any(|(vm, host)| is_in_group(vm, rule) && state.host_is_up(host))
         }
     };
