@@ -315,13 +315,24 @@ async fn end_recovery() -> bool {
     sleep(random::millis(1_000, 4_000)).await;
     let hosts = missing().flatten().unwrap_or_default();
     let servers: Vec<_> = hosts.iter().filter_map(|host| cluster().server(host)).collect();
-    if servers.iter().all(|server| !server.is_on()) && random::chance(60) {
+    let choice = servers
+        .iter()
+        .all(|server| !server.is_on())
+        .then(|| random::below(100));
+    if let Some(choice @ ..60) = choice {
         let request = Request::new(v1::EndRecoveryRequest {
             request_id: new_request_id(),
         });
         let off = servers.iter().map(|server| server.power_off()).collect();
-        // Otherwise the recovery ends by itself.
-        let _ = client::call("EndRecovery", &request.while_off(off), 1).await;
+        let request = request.while_off(off);
+        // It is refused until the old leases have expired. Most administrators then let the recovery end by itself.
+        let end = kernel::now() + if choice < 10 { STEP_TIMEOUT } else { Duration::ZERO };
+        while client::call("EndRecovery", &request, 1).await.is_err()
+            && kernel::now() < end
+            && missing() != Some(None)
+        {
+            sleep(RETRY_INTERVAL / 5).await;
+        }
     }
     if !until(STEP_TIMEOUT, || {
         cluster().switch_on_forgotten_hosts();
