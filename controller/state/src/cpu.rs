@@ -8,7 +8,8 @@
 //!
 //! A guest may use what it has seen until it boots again. So all are recorded with the run (`Vm.cpu_features`, and the last two in
 //! `Vm.optional_cpu_features`), stay through all hand-overs, and go into snapshots. A host that lacks one of them cannot
-//! take the guest over, also if it joined later; the next start chooses anew.
+//! take the guest over, also if it joined later; the next start chooses anew. The record of the profile `host` also has
+//! [flags that no guest sees](crate::host_only_flags), which are ignored when hosts are compared.
 //!
 //! A host that is down counts with its last report, because it may come back. One whose agent or VMM is too old to report
 //! optional features or extensions has none.
@@ -19,7 +20,8 @@ use drover_proto::cpu::{CLUSTER_PROFILE, VENDORS, can_go_on};
 use drover_proto::v1::{Host, HostSpec, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
-use crate::levels::{CPU_VENDORS, OPTIONAL_CPU_FEATURES};
+use crate::host_only_flags::is_host_only;
+use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, OPTIONAL_CPU_FEATURES};
 use crate::purpose::Purpose;
 use crate::state::{State, host_of, spec_of};
 
@@ -297,6 +299,7 @@ fn check_profile(state: &State, profile: &str, seen: &[String], has: &[String]) 
                 seen.iter()
                     .map(String::as_str)
                     .filter(|name| state.feature_level() < CPU_VENDORS || !VENDORS.contains(name))
+                    .filter(|name| state.feature_level() < HOST_ONLY_FLAGS || !is_host_only(name))
                     .filter(|name| lacks(&[*name].as_slice())),
             );
         }

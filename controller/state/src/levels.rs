@@ -153,6 +153,9 @@ pub const DEPARTURES: u32 = 3;
 /// A run that is adopted after a restore does not prove that its volumes have files: it may still be starting.
 pub const ADOPTED_STARTS: u32 = 3;
 
+/// Guests with the CPU profile `host` do not need those flags of their first host that they cannot see.
+pub const HOST_ONLY_FLAGS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

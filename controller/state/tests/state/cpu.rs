@@ -6,7 +6,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate, VmState,
 };
-use drover_state::levels::{FEATURE_LEVEL, OPTIONAL_CPU_FEATURES, level_of};
+use drover_state::levels::{FEATURE_LEVEL, HOST_ONLY_FLAGS, OPTIONAL_CPU_FEATURES, level_of};
 use drover_state::placement::explain;
 use drover_state::{State, cpu_features_lacking, desired};
 use proptest::prelude::*;
@@ -277,6 +277,41 @@ fn a_guest_that_sees_all_of_its_host_can_come_back_from_a_better_one() {
     moved(&mut c, "vm1", "host1");
     starts_again(&mut c, "vm1", "host2");
     assert_eq!(c.refused(plan("vm1", "host1")), Code::NoHostFits);
+}
+
+#[test]
+fn flags_that_no_guest_sees_strand_neither_existing_runs_nor_snapshots() {
+    let raise = |level| Kind::RaiseFeatureLevel(RaiseFeatureLevel { level });
+    let mut c = Cluster::new();
+    c.ok(raise(HOST_ONLY_FLAGS - 1));
+    for (name, flags) in [
+        ("host1", "hwp ibpb_exit_to_user invpcid_single rtm vnmi"),
+        ("host2", "rtm"),
+        ("host3", ""),
+    ] {
+        c.ok(Kind::RegisterHost(HostSpec {
+            cpu_features: flags
+                .split_whitespace()
+                .chain([INTEL])
+                .map(str::to_owned)
+                .collect(),
+            ..host_spec(name)
+        }));
+    }
+    c.ok(create_as("vm1", "host"));
+    c.run("vm1", "host1");
+    c.ok(take("vm1", ""));
+    c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    c.ok(restore("vm1", "s1", "vm2"));
+    assert_eq!(c.refused(plan("vm1", "host2")), Code::NoHostFits);
+    assert_eq!(c.refused(place("vm2", "host2", 0)), Code::NoHostFits);
+
+    c.ok(raise(HOST_ONLY_FLAGS));
+    for vm in ["vm1", "vm2"] {
+        assert!(obstacle(&c, vm, "host3").ends_with("missing: rtm"), "{vm}");
+    }
+    moved(&mut c, "vm1", "host2");
+    c.ok(place("vm2", "host2", 0));
 }
 
 #[test]
