@@ -8,6 +8,7 @@ use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm
 
 use crate::cloud::spec_bytes;
 use crate::collections::{Map, Row, Tag};
+use crate::recent_times::blackout_of;
 use crate::snapshots::awaits_removal;
 use crate::state::{State, Usage, host_of, is_ended, migration_number, occupies, spec_of, specs_of};
 use crate::volumes::content_to_fill;
@@ -210,13 +211,29 @@ impl Row for Network {
 
 impl Row for Migration {
     type By = By;
-    type Totals = ();
+    /// The numbers of the migrations with a measured blackout, by source and target.
+    type Totals = Map<(String, String), Map<u64, ()>>;
 
     fn tags(&self) -> Vec<Tag<'_, By>> {
         let hosts = [&self.from, &self.to].into_iter();
         hosts
             .filter_map(|host| tag_if(!is_ended(self), By::Host, host))
             .collect()
+    }
+
+    fn count(routes: &mut Self::Totals, old: Option<&Self>, new: Option<&Self>) {
+        let [old, new] = [old, new].map(|row| {
+            let row = row.filter(|row| blackout_of(row).is_some())?;
+            Some(((row.from.clone(), row.to.clone()), migration_number(&row.id)?))
+        });
+        if let Some((route, number)) = old {
+            routes.adjust(route, |numbers| {
+                numbers.remove(&number);
+            });
+        }
+        if let Some((route, number)) = new {
+            routes.adjust(route, |numbers| numbers.insert(number, ()));
+        }
     }
 }
 
@@ -257,8 +274,16 @@ impl Row for String {
     }
 }
 
-/// All lists are sorted by name.
+/// All lists of VMs and hosts are sorted by name.
 impl State {
+    /// At most `limit` migrations from one host to another that have a measured blackout, newest first.
+    pub(crate) fn measured_migrations(&self, from: &str, to: &str, limit: usize) -> Vec<&Migration> {
+        let (routes, route) = (self.migrations.totals(), (from.to_owned(), to.to_owned()));
+        let numbers = routes.get(&route).cloned().unwrap_or_default();
+        let newest = numbers.keys().rev().take(limit);
+        newest.filter_map(|number| self.migrations.get(number)).collect()
+    }
+
     /// The VMs whose current or last run is on this host.
     pub fn vms_on(&self, host: &str) -> impl Iterator<Item = &Vm> + use<'_> {
         self.vms.find(VmBy::Host, host)

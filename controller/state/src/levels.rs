@@ -156,6 +156,9 @@ pub const ADOPTED_STARTS: u32 = 3;
 /// Guests with the CPU profile `host` do not need those flags of their first host that they cannot see.
 pub const HOST_ONLY_FLAGS: u32 = 3;
 
+/// A migration expects the times of recent ones between the same hosts, instead of those of the whole cluster.
+pub const ROUTE_TIMES: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

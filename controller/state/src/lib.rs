@@ -55,6 +55,7 @@ pub mod placement;
 mod power;
 pub mod preflight;
 mod purpose;
+mod recent_times;
 mod references;
 mod request_keys;
 mod revision;
@@ -89,12 +90,12 @@ pub use identity::{check_host_ids, check_takeover};
 pub use images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
 pub use labels::{changed_labels, labels_of};
 pub use power::power;
+pub use recent_times::{commit_us, pause_us, state_us};
 pub use references::broken_references;
 pub use revision::{Revised, revision};
 pub use snapshots::{labels_of_snapshot, snapshot_number, start_purpose};
 pub use state::{
-    State, Usage, commit_us, default_settings, epoch_of, host_of, is_committed, is_ended, migration_number,
-    occupies, pause_us, state_us,
+    State, Usage, default_settings, epoch_of, host_of, is_committed, is_ended, migration_number, occupies,
 };
 pub use state_codec::DecodeError;
 pub use subjects::action_and_subject;

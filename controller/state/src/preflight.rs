@@ -13,7 +13,8 @@ use crate::hosts::has_pool;
 use crate::levels::QUARANTINED_TARGETS;
 use crate::moving_disks::{Selection, moving_disks};
 use crate::purpose::Purpose;
-use crate::state::{State, commit_us, host_of, pause_us, spec_of, state_us};
+use crate::recent_times::set_times;
+use crate::state::{State, host_of, spec_of};
 use crate::vm_checks::{check_no_snapshot, wrong_vm_state};
 use crate::{networks, placement, validate};
 
@@ -68,6 +69,13 @@ impl Preflight {
         })
     }
 
+    /// Adds the times that the stop rule expects at `now_ms` to the options. No check depends on them.
+    #[must_use]
+    pub fn with_recent_times(mut self, state: &State, now_ms: u64) -> Self {
+        set_times(state, &self.from, &self.to, now_ms, &mut self.options);
+        self
+    }
+
     fn add(&mut self, check: &'static str, outcome: Result<String, ApiError>) {
         self.checks.push(PreflightCheck { check, outcome });
     }
@@ -104,12 +112,7 @@ pub(crate) fn preflight_with(
     } else {
         validate::options
     };
-    let mut options = validated(plan.options.as_ref(), &state.settings);
-    if let Ok(options) = &mut options {
-        options.commit_us = commit_us(state);
-        options.pause_us = pause_us(state);
-        options.state_us = state_us(state);
-    }
+    let options = validated(plan.options.as_ref(), &state.settings);
     let mut found = Preflight {
         from: host_of(vm).to_owned(),
         to: plan.to.clone(),

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
-    AuditRecord, Authority, AwaitedController, Blackout, BmcLogin, CephPool, ClusterClock, ClusterShutdown,
-    Event, Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network,
-    Policy, Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm,
-    VmSpec, VmState, Volume,
+    AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
+    Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
+    Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, VmSpec,
+    VmState, Volume,
 };
 use rpds::QueueSync;
 
@@ -330,39 +330,6 @@ pub fn default_settings() -> Settings {
         allow_plaintext: false,
         start_delay_ms: 0,
     }
-}
-
-/// Time for commit and resume in recent migrations, µs, for the stop rule of the next one.
-pub fn commit_us(state: &State) -> u32 {
-    recent_blackout_us(state, 40_000, |blackout| {
-        blackout.commit.saturating_add(blackout.resume)
-    })
-}
-
-/// Time for pausing the vCPUs in recent migrations, µs. Without flushing disks, which depends on the VM.
-pub fn pause_us(state: &State) -> u32 {
-    recent_blackout_us(state, 20_000, |blackout| {
-        blackout.pause.saturating_sub(blackout.flush)
-    })
-}
-
-/// Time for saving and restoring the device state in recent migrations, µs.
-pub fn state_us(state: &State) -> u32 {
-    recent_blackout_us(state, 20_000, |blackout| blackout.state)
-}
-
-/// One part of recent blackouts, µs; 0 if there was none yet. Takes the second largest of eight to ignore a single
-/// outlier, such as an election. Limited to `most_us`, so that migrations remain possible after a bad hour and can
-/// measure better values.
-fn recent_blackout_us(state: &State, most_us: u32, part: impl Fn(&Blackout) -> u64) -> u32 {
-    const LAST: usize = 8;
-    let parts = state.migrations.values().rev().filter_map(|migration| {
-        let took = part(migration.receipt.as_ref()?.blackout_us.as_ref()?);
-        Some(u32::try_from(took).unwrap_or(most_us).min(most_us))
-    });
-    let mut taken: Vec<u32> = parts.take(LAST).collect();
-    taken.sort_unstable_by(|one, other| other.cmp(one));
-    taken.get(1).or(taken.first()).copied().unwrap_or(0)
 }
 
 /// The number in a migration's id, `None` when it is not of the form "m7".

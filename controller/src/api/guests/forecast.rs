@@ -63,7 +63,7 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
     call.linearize().await?;
     let plan = plan_of(call, &asked);
     let (found, link) = call.api.consensus.read(|state| {
-        let found = preflight(state, &plan)?;
+        let found = preflight(state, &plan)?.with_recent_times(state, call.api.consensus.now_ms(state));
         let link = link_bandwidth(state, &found.from, &found.to, found.options.plaintext);
         Ok::<_, ApiError>((found, link))
     })?;

@@ -48,7 +48,7 @@ impl Tx<'_> {
             options,
             disks,
             ..
-        } = found;
+        } = found.with_recent_times(self.state, self.now_ms);
         let vm = self.known_vm("vm", &plan.vm)?;
         let (epoch, vm_uuid) = (epoch_of(vm) + 1, uuid_of(vm).to_owned());
         let number = self.state.next_migration;

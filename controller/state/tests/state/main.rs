@@ -39,6 +39,7 @@ mod power_cuts;
 mod preflight;
 mod properties;
 mod reboots;
+mod recent_times;
 mod recovery;
 mod references;
 mod releases;

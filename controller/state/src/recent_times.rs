@@ -1,0 +1,73 @@
+//! The times of pause, state and commit that a migration's stop rule expects, from the receipts of earlier migrations.
+//!
+//! Each is the median of the newest receipts from the same source to the same target, because the times depend on both
+//! hosts and on their links. Receipts expire: a time that is too long aborts migrations, and an aborted one measures
+//! nothing that could replace it. Without a receipt the time is 0, and the VMM uses its own estimate.
+
+use drover_proto::v1::{Blackout, Migration, MigrationOptions};
+
+use crate::levels::ROUTE_TIMES;
+use crate::state::State;
+
+/// Receipts from which a time is computed.
+const RECEIPTS_MAX: usize = 8;
+/// Age at which a receipt expires, ms. A correction of the cluster's clock keeps ages up to an hour.
+const EXPIRY_MS: u64 = 3_600_000;
+
+/// A part of the blackout, µs. Each has a limit, so that one slow hour leaves some of the allowed blackout for pages.
+type Part = fn(&Blackout) -> u32;
+
+const COMMIT: Part = |blackout| at_most(40_000, blackout.commit.saturating_add(blackout.resume));
+/// Without flushing disks, which depends on the VM.
+const PAUSE: Part = |blackout| at_most(20_000, blackout.pause.saturating_sub(blackout.flush));
+const STATE: Part = |blackout| at_most(20_000, blackout.state);
+
+fn at_most(limit_us: u32, us: u64) -> u32 {
+    u32::try_from(us).unwrap_or(limit_us).min(limit_us)
+}
+
+/// The blackout in the migration's receipt.
+pub(crate) fn blackout_of(migration: &Migration) -> Option<&Blackout> {
+    migration.receipt.as_ref()?.blackout_us.as_ref()
+}
+
+/// Sets the times in the options of a migration that is planned at `now_ms`.
+pub(crate) fn set_times(state: &State, from: &str, to: &str, now_ms: u64, options: &mut MigrationOptions) {
+    let time = |part| match state.feature_level() >= ROUTE_TIMES {
+        true => median_of_route(state, from, to, now_ms, part),
+        false => second_largest_of_cluster(state, part),
+    };
+    (options.commit_us, options.pause_us, options.state_us) = (time(COMMIT), time(PAUSE), time(STATE));
+}
+
+/// Of an even number of receipts the lower median, so that one slow migration of two does not count.
+fn median_of_route(state: &State, from: &str, to: &str, now_ms: u64, part: Part) -> u32 {
+    let newest = state.measured_migrations(from, to, RECEIPTS_MAX).into_iter();
+    let recent = newest.filter(|migration| now_ms.saturating_sub(migration.changed_ms) < EXPIRY_MS);
+    let mut times: Vec<u32> = recent.filter_map(blackout_of).map(part).collect();
+    times.sort_unstable();
+    times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+}
+
+/// The rule below [`ROUTE_TIMES`].
+fn second_largest_of_cluster(state: &State, part: Part) -> u32 {
+    let newest = state.migrations().rev().filter_map(blackout_of);
+    let mut times: Vec<u32> = newest.take(RECEIPTS_MAX).map(part).collect();
+    times.sort_unstable_by(|one, other| other.cmp(one));
+    times.get(1).or(times.first()).copied().unwrap_or(0)
+}
+
+/// Time for commit and resume in the cluster's last migrations, µs. Plans use it below [`ROUTE_TIMES`].
+pub fn commit_us(state: &State) -> u32 {
+    second_largest_of_cluster(state, COMMIT)
+}
+
+/// Like [`commit_us`], for pausing the vCPUs.
+pub fn pause_us(state: &State) -> u32 {
+    second_largest_of_cluster(state, PAUSE)
+}
+
+/// Like [`commit_us`], for saving and restoring the device state.
+pub fn state_us(state: &State) -> u32 {
+    second_largest_of_cluster(state, STATE)
+}

@@ -1,0 +1,105 @@
+//! The times of earlier migrations that a plan passes to the stop rule.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
+use drover_state::levels::ROUTE_TIMES;
+use drover_state::{State, commit_us, pause_us, rows_visited, state_us};
+
+use crate::common::*;
+
+fn cluster(level: u32) -> Cluster {
+    let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+    c
+}
+
+/// Migrates vm1 with a commit of `commit_us`, a pause of a tenth of that, and a state of a fifth.
+fn migrate(c: &mut Cluster, to: &str, commit_us: u64) {
+    let id = c.copying("vm1", to);
+    c.ok(commit(&id, to, "vm1", c.epoch("vm1") + 1));
+    c.ok(Kind::FinishMigration(FinishMigration {
+        id,
+        receipt: Some(Receipt {
+            blackout_us: Some(Blackout {
+                pause: commit_us / 10,
+                state: commit_us / 5,
+                commit: commit_us,
+                resume: 500,
+                ..Blackout::default()
+            }),
+            ..Receipt::default()
+        }),
+    }));
+}
+
+/// Pause, state and commit in a plan for vm1.
+fn expected(c: &Cluster, to: &str) -> [u32; 3] {
+    let planned = c.clone().ok(plan("vm1", to)).migration.unwrap();
+    let options = planned.options.unwrap();
+    [options.pause_us, options.state_us, options.commit_us]
+}
+
+fn go_to_host2_and_back(c: &mut Cluster, commit_us: u64) {
+    migrate(c, "host2", commit_us);
+    migrate(c, "host1", 1_000);
+}
+
+#[test]
+fn a_plan_expects_the_median_of_its_own_source_and_target() {
+    let mut c = cluster(ROUTE_TIMES);
+    let commits = [6_000, 900_000, 800_000, 5_000, 7_000].map(|commit_us| {
+        go_to_host2_and_back(&mut c, commit_us);
+        expected(&c, "host2")[2]
+    });
+    assert_eq!(commits, [6_500, 6_500, 40_000, 6_500, 7_500]);
+    assert_eq!(expected(&c, "host2"), [700, 1_400, 7_500]);
+    assert_eq!(expected(&c, "host3"), [0; 3]);
+    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+#[test]
+fn the_times_of_a_slow_migration_expire() {
+    let mut c = cluster(ROUTE_TIMES);
+    go_to_host2_and_back(&mut c, 900_000);
+    c.now_ms += 59 * 60_000;
+    assert_eq!(expected(&c, "host2"), [20_000, 20_000, 40_000]);
+    c.now_ms += 60_000;
+    assert_eq!(expected(&c, "host2"), [0; 3]);
+}
+
+#[test]
+fn a_long_history_does_not_add_to_the_work_of_a_plan() {
+    let work = |earlier: usize| {
+        let mut c = cluster(ROUTE_TIMES);
+        for _ in 0..earlier {
+            go_to_host2_and_back(&mut c, 5_000);
+        }
+        for _ in 0..earlier {
+            let id = c.copying("vm1", "host2");
+            c.ok(abort(&id, "", Code::Stalled));
+        }
+        let command = drover_proto::v1::Command {
+            kind: Some(plan("vm1", "host2")),
+            ..Default::default()
+        };
+        let before = rows_visited();
+        drover_state::apply(&mut c.state, &command);
+        rows_visited() - before
+    };
+    assert_eq!(work(10), work(30));
+}
+
+#[test]
+fn older_levels_expect_the_second_largest_time_of_the_cluster() {
+    let mut c = cluster(ROUTE_TIMES - 1);
+    let mut hosts = ["host2", "host1"].into_iter().cycle();
+    let commits = [6_000, 900_000, 5_000, 7_000, 800_000].map(|commit_us| {
+        migrate(&mut c, hosts.next().unwrap(), commit_us);
+        expected(&c, "host3")[2]
+    });
+    assert_eq!(commits, [6_500, 6_500, 6_500, 7_500, 40_000]);
+    let limited = [pause_us, state_us, commit_us].map(|time| time(&c.state));
+    assert_eq!(limited, [20_000, 20_000, 40_000]);
+    assert_eq!(expected(&c, "host3"), limited);
+}
