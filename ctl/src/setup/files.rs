@@ -118,6 +118,9 @@ pub struct Member {
     pub name: String,
     #[serde(skip_serializing)]
     pub advertise: SocketAddr,
+    /// `None`: it is no host.
+    #[serde(default, skip_serializing)]
+    pub migration_ip: Option<IpAddr>,
     #[serde(skip_serializing)]
     tls: TlsFiles,
     #[serde(default, skip_serializing)]
@@ -418,7 +421,7 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         "data_dir": format!("{DATA_DIR}/agent"),
         "listen": machine.listen(AGENT_PORT),
         "advertise": machine.at(AGENT_PORT),
-        "migration_ip": machine.address,
+        "migration_ip": machine.migration_address,
         "controllers": addresses(cluster),
         "images_dir": IMAGES_DIR,
         "vmm": machine.vmm.as_deref().map(Path::to_string_lossy),

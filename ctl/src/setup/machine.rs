@@ -35,6 +35,9 @@ pub struct MachineArgs {
     /// Address at which the other machines reach this one [default: detected from the routing table]
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
+    /// Address at which this machine receives migrations, e.g. in a faster network [default: that of --address]
+    #[arg(long, value_name = "IP")]
+    pub migration_address: Option<IpAddr>,
     /// Shared storage for volumes, e.g. default=/mnt/shared; can be repeated [default: a pool on this machine's disk]
     #[arg(long = "pool", value_name = "NAME=FOLDER", value_parser = parse_pair)]
     pub pools: Vec<(String, String)>,
@@ -56,6 +59,7 @@ fn parse_pair(text: &str) -> std::result::Result<(String, String), String> {
 pub struct Machine {
     pub name: String,
     pub address: IpAddr,
+    pub migration_address: IpAddr,
     /// Absolute folders by name.
     pub pools: BTreeMap<String, String>,
     /// Bridges by network.
@@ -120,9 +124,12 @@ impl Machine {
                 )));
             }
         }
+        let name = args.name.clone().map_or_else(host_name, Ok)?;
+        let address = args.address.map_or_else(|| find_address(peer), Ok)?;
         let machine = Self {
-            name: args.name.clone().map_or_else(host_name, Ok)?,
-            address: args.address.map_or_else(|| find_address(peer), Ok)?,
+            name,
+            address,
+            migration_address: migration_address(args.migration_address, address)?,
             pools: args.pools.iter().map(pool).collect::<Result<_>>()?,
             bridges: args.bridges.iter().cloned().collect(),
             controller_user: controller_user.transpose()?,
@@ -176,6 +183,29 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+/// Refuses an `option` whose value is no address of this machine.
+pub fn check_own_address(option: &str, ip: IpAddr) -> Result<()> {
+    if ip.is_unspecified() || ip.is_multicast() || UdpSocket::bind((ip, 0)).is_err() {
+        let message = format!("{option} {ip}: this machine has no such address; see `ip address`");
+        return Err(CliError::usage(message));
+    }
+    Ok(())
+}
+
+/// The address for incoming migrations: the `given` one, or else the machine's `address`.
+fn migration_address(given: Option<IpAddr>, address: IpAddr) -> Result<IpAddr> {
+    let Some(ip) = given.filter(|ip| *ip != address) else {
+        return Ok(address);
+    };
+    if ip.is_loopback() {
+        return Err(CliError::usage(format!(
+            "--migration-address {ip}: other hosts cannot reach a loopback address; choose another one from `ip address`"
+        )));
+    }
+    check_own_address("--migration-address", ip)?;
+    Ok(ip)
 }
 
 fn any_like(address: IpAddr) -> IpAddr {
@@ -266,4 +296,32 @@ fn check_pool(given: &str, user: &User) -> Result<String> {
         )));
     }
     Ok(folder.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn migrations_arrive_only_at_an_own_address_that_others_can_reach() {
+        let address = IpAddr::from([192, 0, 2, 1]);
+        assert_eq!(migration_address(None, address).ok(), Some(address));
+        for (given, why) in [
+            ("127.0.0.1", "loopback"),
+            ("0.0.0.0", "no such address"),
+            ("224.0.0.1", "no such address"),
+        ] {
+            let message = migration_address(given.parse().ok(), address)
+                .unwrap_err()
+                .message;
+            assert!(
+                message.starts_with(&format!("--migration-address {given}: ")),
+                "{message}"
+            );
+            assert!(
+                message.contains(why) && message.contains("`ip address`"),
+                "{message}"
+            );
+        }
+    }
 }

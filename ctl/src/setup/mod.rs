@@ -13,7 +13,7 @@ mod machine;
 pub mod options;
 pub mod root_context;
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -232,11 +232,8 @@ pub async fn enable_tunnels(address: Option<IpAddr>, timeout: Duration, out: Out
             "{dir} has no configuration of an agent; run this command on the host itself"
         )));
     };
-    if let Some(address) =
-        address.filter(|ip| ip.is_unspecified() || ip.is_multicast() || UdpSocket::bind((*ip, 0)).is_err())
-    {
-        let message = format!("--address {address}: this machine has no such address; see `ip address`");
-        return Err(CliError::usage(message));
+    if let Some(address) = address {
+        machine::check_own_address("--address", address)?;
     }
     let address = files::enable_tunnels(address, member.advertise.ip())?;
     daemons::restart_agent(&member, timeout, out).await?;

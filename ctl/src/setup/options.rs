@@ -106,6 +106,13 @@ pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
     }
     let HostOptions { pools, bridges } = member.host_options();
     let (file, restart) = (format!("{DIR}/agent.json"), "`systemctl restart drover-agent`");
+    if let (Some(address), Some(own)) = (args.migration_address, member.migration_ip)
+        && address != own
+    {
+        differences.push(format!(
+            "--migration-address {address}: it has {own}; put \"migration_ip\": \"{address}\" in {file}, then {restart}"
+        ));
+    }
     let resolved = |folder: &String| fs::canonicalize(folder).unwrap_or_else(|_| folder.into());
     // A machine that is only a controller has ignored these options the first time, too.
     for (name, folder) in args.pools.iter().filter(|_| member.host) {
@@ -132,4 +139,37 @@ pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
         differences.join(". ")
     );
     Err(CliError::new(Exit::Refused, "already_member", message))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        machine: MachineArgs,
+    }
+
+    #[test]
+    fn a_configured_host_refuses_another_migration_address_with_the_remedy() {
+        let member: Member = from_value(json!({
+            "cluster_id": "prod", "name": "host1", "advertise": "10.0.0.1:7101", "migration_ip": "10.1.0.1",
+            "tls": {"ca": "ca.pem", "cert": "host.pem", "key": "host.key"},
+        }))
+        .unwrap();
+        let check = |address: &str| {
+            let line = Line::parse_from(["join", "--migration-address", address]);
+            check_same(&line.machine, &member)
+        };
+        assert!(check("10.1.0.1").is_ok());
+        let message = check("10.1.0.2").unwrap_err().message;
+        assert!(
+            message.contains(r#"it has 10.1.0.1; put "migration_ip": "10.1.0.2""#),
+            "{message}"
+        );
+    }
 }

@@ -279,6 +279,10 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
         (&foreign, "not issued by this cluster's CA"),
         (&token[..token.len() / 2], "cut short"),
         (&format!("{token} --name node2"), "the name node2 is taken"),
+        (
+            &format!("{token} --migration-address 10.0.0.44"),
+            "no such address",
+        ),
         (&format!("{token} --bridge lan=br0"), "there is no bridge"),
         (&format!("{token} --bridge lan=BRIDGE"), "replace BRIDGE by"),
         (&format!("{token} --pool default=FOLDER"), "replace FOLDER by"),
@@ -293,14 +297,20 @@ fn add_host_after_refusals(lab: &Lab, used: &str) {
     // No refusal has cost the token its one use.
     lab.on(
         "node4",
-        "ip link add br0 up type bridge; rm -f /mnt/shared/staged",
+        "ip link add br0 up type bridge; ip address add 10.0.0.44/32 dev lo; rm -f /mnt/shared/staged",
     );
     assert_has(
         &lab.on(
             "node4",
-            &format!("ctl join {token} --pool archive=/mnt/shared --bridge lan=br0"),
+            &format!(
+                "ctl join {token} --pool archive=/mnt/shared --bridge lan=br0 --migration-address 10.0.0.44"
+            ),
         ),
         "is a host of",
+    );
+    assert_has(
+        &lab.on("node1", "ctl host show node4 -o json"),
+        r#""migration_ip": "10.0.0.44""#,
     );
 
     for (option, remedy) in [
