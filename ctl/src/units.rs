@@ -83,6 +83,22 @@ pub fn parse_percent(text: &str) -> Result<u32, String> {
     parse_within(bare, 1, 99)
 }
 
+/// Parses a maximum throttle: a percentage, or `off`, which is 0.
+pub fn parse_throttle(text: &str) -> Result<u32, String> {
+    match text.trim() {
+        "off" => Ok(0),
+        _ => parse_percent(text).map_err(|why| format!("{why}, or off")),
+    }
+}
+
+/// Parses a bandwidth, or `unlimited`, which is 0.
+pub fn parse_bandwidth_limit(text: &str) -> Result<u64, String> {
+    match text.trim() {
+        "unlimited" => Ok(0),
+        _ => parse_bandwidth(text).map_err(|why| format!("{why}; or unlimited")),
+    }
+}
+
 /// Parses a number of TCP streams.
 pub fn parse_streams(text: &str) -> Result<u32, String> {
     parse_within(text.trim(), 1, 16)

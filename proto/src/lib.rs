@@ -13,6 +13,7 @@ pub mod fd_passing;
 pub mod feature_hold;
 pub mod lineage;
 pub mod load;
+mod migration_policy;
 pub mod nbd;
 pub mod pool_mark;
 pub mod request_id;

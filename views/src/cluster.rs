@@ -5,6 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::enums::view_enum;
+use crate::migration_policy::MigrationPolicyView;
 use crate::reason::ReasonView;
 use crate::wire::some;
 
@@ -187,7 +188,8 @@ pub struct SettingsView {
     pub drift_margin_ms: u64,
     /// Interval between the heartbeats of a host, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Default limit of a migration's blackout, in milliseconds.
+    /// Default limit of a migration's blackout, in milliseconds: that of `migration_policy`, or else the one with which
+    /// the cluster was formed.
     pub max_downtime_ms: u32,
     /// Time within which the target VMM of a migration must listen, in milliseconds.
     pub prepare_timeout_ms: u64,
@@ -199,11 +201,14 @@ pub struct SettingsView {
     pub allow_plaintext: bool,
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in milliseconds.
     pub start_delay_ms: u64,
+    /// Migration policy of the cluster, without the fields that have their defaults.
+    pub migration_policy: MigrationPolicyView,
 }
 
 impl From<v1::Cluster> for ClusterView {
     fn from(cluster: v1::Cluster) -> Self {
         let settings = cluster.settings.unwrap_or_default();
+        let migration_policy = MigrationPolicyView::from(settings.migration_policy.unwrap_or_default());
         let policy = cluster.policy.unwrap_or_default();
         Self {
             id: cluster.id,
@@ -216,12 +221,15 @@ impl From<v1::Cluster> for ClusterView {
                 lease_ms: settings.lease_ms,
                 drift_margin_ms: settings.drift_margin_ms,
                 heartbeat_ms: settings.heartbeat_ms,
-                max_downtime_ms: settings.max_downtime_ms,
+                max_downtime_ms: migration_policy
+                    .max_downtime_ms
+                    .unwrap_or(settings.max_downtime_ms),
                 prepare_timeout_ms: settings.prepare_timeout_ms,
                 stall_timeout_ms: settings.stall_timeout_ms,
                 switchover_timeout_ms: settings.switchover_timeout_ms,
                 allow_plaintext: settings.allow_plaintext,
                 start_delay_ms: settings.start_delay_ms,
+                migration_policy,
             },
             policy: PolicyView {
                 failures_to_tolerate: policy.failures_to_tolerate,

@@ -16,6 +16,7 @@ mod host_check;
 mod image;
 mod load;
 mod migration;
+mod migration_policy;
 mod network;
 mod openapi;
 mod options;
@@ -52,6 +53,7 @@ pub use migration::{
     BlackoutView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView, MovedDiskView, PostCopyView,
     ProgressView, ReceiptView, StreamView,
 };
+pub use migration_policy::MigrationPolicyView;
 pub use network::{NetworkKind, NetworkView};
 pub use openapi::require_all_keys;
 pub use options::{Compression, OptionsView};

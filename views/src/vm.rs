@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 
 use crate::boot::{BootDevice, BootMode};
 use crate::enums::view_enum;
+use crate::migration_policy::MigrationPolicyView;
 use crate::placement::PlacementRuleView;
 use crate::reason::ReasonView;
 use crate::upgrade::VmmView;
@@ -165,6 +166,8 @@ pub struct SpecView {
     pub priority: Priority,
     /// Whether the VM starts again if it was running when its host lost power or rebooted, whatever `restart` is.
     pub autostart: bool,
+    /// Migration policy of the VM, without the fields that it inherits from the cluster.
+    pub migration_policy: MigrationPolicyView,
     /// Name of the only host on which the VM starts; null if placement chooses the host.
     pub host: Option<String>,
     /// The rules of `placement_rules` as text, such as `together web`, `apart db (preferred)` or `on rack=a`.
@@ -209,6 +212,7 @@ impl From<v1::VmSpec> for SpecView {
             restart: _,
             priority: _,
             autostart,
+            migration_policy,
             host,
             rules,
             labels,
@@ -252,6 +256,7 @@ impl From<v1::VmSpec> for SpecView {
             restart: restart.into(),
             priority: priority.into(),
             autostart,
+            migration_policy: migration_policy.unwrap_or_default().into(),
             host: some(host),
             rules: rules.iter().map(ToString::to_string).collect(),
             placement_rules: rules,
@@ -591,6 +596,7 @@ impl VmView {
             ("rules", list(&spec.rules, ", ")),
             ("broken rules", list(&self.broken_rules, "; ")),
         ];
+        rows.extend(spec.migration_policy.row());
         rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
         rows
     }

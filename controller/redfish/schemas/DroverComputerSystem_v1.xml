@@ -24,16 +24,16 @@
           <Annotation Term="OData.Description" String="A link to the target host. Default: the cluster chooses one."/>
         </Parameter>
         <Parameter Name="MaxDowntimeMilliseconds" Type="Edm.Int64">
-          <Annotation Term="OData.Description" String="The limit of the blackout. Default: the setting of the cluster."/>
+          <Annotation Term="OData.Description" String="The limit of the blackout. Default: the migration policy."/>
         </Parameter>
         <Parameter Name="DeadlineSeconds" Type="Edm.Int64">
           <Annotation Term="OData.Description" String="The time after which the migration is aborted, or switches to post-copy. Default: no limit."/>
         </Parameter>
         <Parameter Name="BandwidthMiBPerSecond" Type="Edm.Int64">
-          <Annotation Term="OData.Description" String="The limit of the bandwidth. Default: no limit."/>
+          <Annotation Term="OData.Description" String="The limit of the bandwidth; 0 means no limit. Default: the migration policy."/>
         </Parameter>
         <Parameter Name="AllowPostCopy" Type="Edm.Boolean">
-          <Annotation Term="OData.Description" String="Whether the VM may run on the target before all of its memory has arrived. Default: false."/>
+          <Annotation Term="OData.Description" String="Whether the VM may run on the target before all of its memory has arrived. Default: the migration policy."/>
         </Parameter>
       </Action>
       <Action Name="Drain" IsBound="true">

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Host, HostState, MigrationOptions, PlanMigration};
+use drover_proto::v1::{Host, HostState, MigrationNeed};
 use drover_state::State;
+use drover_state::migration_policy::automatic_plan;
 
 use super::{Clock, Reconciler};
 use crate::api::LeaderMemory;
@@ -52,12 +53,7 @@ impl Reconciler for Balance {
         self.last = Some(now.instant);
         let cpu = self.memory.loads.cpu_uses(state, now.instant);
         let next = drover_state::balance::next(state, cpu, now.unix_ms).map(|next| {
-            Kind::PlanMigration(PlanMigration {
-                vm: next.vm,
-                to: next.to,
-                options: Some(MigrationOptions::default()),
-                ..PlanMigration::default()
-            })
+            Kind::PlanMigration(automatic_plan(state, &next.vm, next.to, MigrationNeed::Optional))
         });
         next.into_iter().collect()
     }
@@ -183,5 +179,25 @@ mod tests {
         }
         let moved: Vec<_> = moved.iter().map(|(vm, to)| (vm.as_str(), to.as_str())).collect();
         assert_eq!(moved, [("a", "host2"), ("b", "host3")]);
+    }
+
+    #[test]
+    fn balancing_is_planned_as_optional() {
+        let mut state = uneven(300);
+        let level = drover_state::levels::MIGRATION_POLICIES;
+        apply(
+            &mut state,
+            Kind::RaiseFeatureLevel(drover_proto::v1::RaiseFeatureLevel { level }),
+        );
+        let mut set = SetPolicyRequest::default();
+        set.policy.get_or_insert_default().balance = true;
+        apply(&mut state, Kind::SetPolicy(set));
+        let mut later = now();
+        later.unix_ms += 86_400_000;
+        let planned = Balance::new(Arc::default()).plan(&state, later);
+        assert!(
+            matches!(&planned[..], [Kind::PlanMigration(plan)] if plan.need() == MigrationNeed::Optional),
+            "{planned:?}"
+        );
     }
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, HostState, Migration, MigrationPhase, NoteDrain,
-    OnStuck, PlanMigration, Reason, RestoreHostRequest, Vm, VmState,
+    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, HostState, Migration, MigrationNeed, MigrationPhase,
+    MigrationPolicy, NoteDrain, OnStuck, PlanMigration, Reason, RestoreHostRequest, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::drain::{leave_order, migrations_at_once};
 use drover_state::limits::SHUTDOWN_MS;
+use drover_state::migration_policy::automatic_plan;
 use drover_state::placement::{Purpose, select_host_among};
 use drover_state::preflight::preflight;
 use drover_state::{State, Topic, drain_phase, epoch_of, host_of, id_changed};
@@ -22,7 +23,7 @@ use super::{Clock, Reconciler};
 
 /// After a guest's time to shut down, for the force-off and the agent's report of it.
 const FORCE_OFF_MS: u64 = 30_000;
-/// After this many aborted migrations a VM is stuck.
+/// After this many aborted migrations a VM is stuck, until its migration policy changes.
 const ATTEMPTS_MAX: usize = 3;
 /// Backoff after an aborted migration, times their number.
 const RETRY_BACKOFF_MS: u64 = 2_000;
@@ -268,8 +269,13 @@ impl HostDrain<'_> {
         if vm.state() != VmState::Running {
             return Next::Later;
         }
+        let (to, need) = match to {
+            "" => (self.other_target(vm).unwrap_or_default(), MigrationNeed::Required),
+            home => (home.to_owned(), MigrationNeed::Optional),
+        };
+        let plan = automatic_plan(self.state, name, to, need);
         if let Some((count, last)) = failed.get(name) {
-            if *count >= ATTEMPTS_MAX {
+            if *count >= ATTEMPTS_MAX && !self.has_other_policy(&plan, last) {
                 return Next::Stuck(last.reason.clone().unwrap_or_default());
             }
             let backoff_ms = RETRY_BACKOFF_MS.saturating_mul(*count as u64);
@@ -277,14 +283,6 @@ impl HostDrain<'_> {
                 return Next::Later;
             }
         }
-        let plan = PlanMigration {
-            vm: name.to_owned(),
-            to: self
-                .other_target(vm)
-                .filter(|_| to.is_empty())
-                .unwrap_or_else(|| to.to_owned()),
-            ..PlanMigration::default()
-        };
         let passing = [
             Code::MigrationActive,
             Code::SnapshotActive,
@@ -300,6 +298,13 @@ impl HostDrain<'_> {
             Some(fault) if !passing.contains(&fault.code) => Next::Stuck(fault.clone().into()),
             Some(_) => Next::Later,
         }
+    }
+
+    /// Whether the plan would be accepted with another policy than the aborted migration had.
+    fn has_other_policy(&self, plan: &PlanMigration, aborted: &Migration) -> bool {
+        let tried = MigrationPolicy::from(aborted.options.unwrap_or_default());
+        preflight(self.state, plan)
+            .is_ok_and(|found| found.refusal().is_none() && MigrationPolicy::from(found.options) != tried)
     }
 
     /// The best host for a VM whose disks some hosts could not take during this drain; placement knows nothing of free space.
@@ -371,10 +376,11 @@ fn name_of(vm: &Vm) -> &str {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{
-        AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest, FinishMigration, HostDown,
-        PlaceVm, RaiseFeatureLevel, ReportVmRequest, ShutdownVm,
+        AbortMigrationRequest, AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest,
+        FinishMigration, HostDown, MigrationPolicyChange, PlaceVm, RaiseFeatureLevel, ReportVmRequest,
+        ShutdownVm, UpdateVmRequest,
     };
-    use drover_state::levels::DRAINS;
+    use drover_state::levels::{DRAINS, MIGRATION_POLICIES};
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
@@ -479,6 +485,38 @@ mod tests {
             (DrainPhase::Empty, vec!["large".into(), "small".into()])
         );
         assert!(Drains.plan(&state, at(0)).is_empty());
+    }
+
+    #[test]
+    fn a_stuck_vm_gets_another_attempt_when_its_policy_changes() {
+        let mut state = draining(&[("web", 100)], OnStuck::Wait);
+        let level = MIGRATION_POLICIES;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        // Aborts each migration until none is planned; returns their throttles.
+        let attempts = |state: &mut State| {
+            let mut throttles = Vec::new();
+            while let Some(plan @ Kind::PlanMigration(_)) = Drains.plan(state, at(60_000)).pop() {
+                apply(state, plan);
+                let migration = state.migrations().next_back().unwrap().clone();
+                throttles.push(migration.options.unwrap().max_throttle_percent);
+                let abort = AbortMigrationRequest {
+                    migration: migration.id,
+                    ..AbortMigrationRequest::default()
+                };
+                apply(state, Kind::AbortMigration(abort));
+            }
+            throttles
+        };
+        assert_eq!(attempts(&mut state), [99; ATTEMPTS_MAX]);
+        let mut change = MigrationPolicyChange::default();
+        change.set.get_or_insert_default().max_throttle_percent = Some(50);
+        let update = UpdateVmRequest {
+            vm: "web".into(),
+            migration_policy: Some(change),
+            ..UpdateVmRequest::default()
+        };
+        apply(&mut state, Kind::UpdateVm(update));
+        assert_eq!(attempts(&mut state), [50]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
+use drover_views::requests::MigrationPolicyChange;
 use drover_views::{BalanceMoveView, ClusterView, PolicyView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -71,15 +72,19 @@ struct SettingsChange {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
     /// milliseconds; at most 3600000.
     start_delay_ms: Option<u64>,
+    /// Changes to the migration policy of the cluster; null resets all its fields.
+    #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
+    migration_policy: Option<MigrationPolicyChange>,
 }
 
-/// Change the lease or the start delay
+/// Change the lease, the start delay or the migration policy
 #[utoipa::path(patch, path = "/cluster/settings", request_body = SettingsChange, responses((status = 200, body = ClusterView)))]
 async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> Answer<ClusterView> {
     let request = v1::UpdateSettingsRequest {
         request_id: call.id(),
         lease_ms: change.lease_ms,
         start_delay_ms: change.start_delay_ms,
+        migration_policy: change.migration_policy.map(v1::MigrationPolicyChange::from),
     };
     answer(call.api.update_settings(call.with(request))).await
 }

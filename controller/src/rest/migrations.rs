@@ -129,7 +129,7 @@ async fn cancel_migration(call: Call, At(id): At<String>, _: Input<Nothing>) -> 
     answer(call.api.cancel_migration(call.with(request))).await
 }
 
-/// Switch a migration that was started with `allow_postcopy` to post-copy now
+/// Switch a migration that allows post-copy to post-copy now
 #[utoipa::path(post, path = "/migrations/{id}/postcopy", responses((status = 200, body = MigrationView)))]
 async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>) -> Answer<MigrationView> {
     let request_id = call.id();

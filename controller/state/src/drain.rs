@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{
-    Cordon, DrainPhase, DrainPlan, Migration, PlanMigration, PlannedMove, RestartPolicy, Vm,
+    Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, PlannedMove, RestartPolicy, Vm,
 };
 use drover_proto::{ApiError, Code};
 
@@ -14,6 +14,7 @@ use crate::fields::quoted;
 use crate::hosts::{drain_phase, host_name};
 use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
 use crate::local_pools::is_local;
+use crate::migration_policy::automatic_plan;
 use crate::placement;
 use crate::preflight::preflight;
 use crate::purpose::Purpose;
@@ -170,10 +171,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
     };
     for vm in leave_order(state, name) {
         let spec = spec_of(vm);
-        let asked = PlanMigration {
-            vm: spec.name.clone(),
-            ..PlanMigration::default()
-        };
+        let asked = automatic_plan(state, &spec.name, String::new(), MigrationNeed::Required);
         let found = preflight(&later, &asked)?;
         let mut planned = PlannedMove {
             vm: spec.name.clone(),
@@ -195,7 +193,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             });
             let assumed = (
                 spec.memory_mib.saturating_mul(1_000) / ASSUMED_MIB_PER_S,
-                u64::from(state.settings().max_downtime_ms) * 1_000,
+                u64::from(found.options.max_downtime_ms) * 1_000,
             );
             plan.times_assumed |= expected.is_none();
             (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);

@@ -1,5 +1,7 @@
 //! Checks of single fields, and helpers for their error messages. Imports no other rules.
 
+use std::ops::RangeInclusive;
+
 use drover_proto::v1::VmPriority;
 use drover_proto::{ApiError, Code};
 
@@ -10,6 +12,17 @@ use crate::limits::{
 
 pub(crate) fn invalid(field: &str, message: String) -> ApiError {
     ApiError::new(Code::InvalidArgument, message).field(field)
+}
+
+pub(crate) fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ApiError> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let (min, max) = range.into_inner();
+    Err(invalid(
+        field,
+        format!("{field} must be between {min} and {max}, got {value}"),
+    ))
 }
 
 /// `value` in quotes, shortened for a message.

@@ -159,6 +159,9 @@ pub const HOST_ONLY_FLAGS: u32 = 3;
 /// A migration expects the times of recent ones between the same hosts, instead of those of the whole cluster.
 pub const ROUTE_TIMES: u32 = 3;
 
+/// Migration policies of the cluster and of VMs. Drains and evacuations throttle.
+pub const MIGRATION_POLICIES: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -166,6 +169,13 @@ const LABELS_WITH_BMC: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::CreateVm(create)
+            if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
+        {
+            MIGRATION_POLICIES
+        }
+        Kind::UpdateVm(update) if update.migration_policy.is_some() => MIGRATION_POLICIES,
+        Kind::PlanMigration(plan) if plan.overrides.is_some() || plan.need != 0 => MIGRATION_POLICIES,
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,

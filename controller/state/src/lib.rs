@@ -47,6 +47,7 @@ mod labels;
 pub mod levels;
 pub mod limits;
 mod local_pools;
+pub mod migration_policy;
 mod moving_disks;
 mod networks;
 mod outages;

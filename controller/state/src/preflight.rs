@@ -11,6 +11,7 @@ use crate::cluster_shutdown::check_not_shut_down;
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::levels::QUARANTINED_TARGETS;
+use crate::migration_policy::{options_of, requested_policy};
 use crate::moving_disks::{Selection, moving_disks};
 use crate::purpose::Purpose;
 use crate::recent_times::set_times;
@@ -39,7 +40,7 @@ pub struct Preflight {
     pub from: String,
     /// The target: the requested one or the best one; empty if there is none.
     pub to: String,
-    /// The options with the cluster's defaults; unchanged if they are invalid.
+    /// The options with the policies of the VM and the cluster; unchanged if they are invalid.
     pub options: MigrationOptions,
     /// The disks that move with the VM.
     pub disks: Vec<MovedDisk>,
@@ -112,7 +113,7 @@ pub(crate) fn preflight_with(
     } else {
         validate::options
     };
-    let options = validated(plan.options.as_ref(), &state.settings);
+    let options = validated(Some(&options_of(state, plan)), &state.settings);
     let mut found = Preflight {
         from: host_of(vm).to_owned(),
         to: plan.to.clone(),
@@ -150,21 +151,26 @@ pub(crate) fn preflight_with(
     } else {
         check_target(state, vm, &plan.vm, disks, &mut found);
     }
-    check_post_copy(state, &mut found);
+    check_post_copy(state, plan, &mut found);
     if !plan.upgrade {
         found.network_delay_s = networks::forward_delay_s(state, spec_of(vm), &found.to);
     }
     Ok(found)
 }
 
-/// Whether the target supports post-copy, if that is allowed.
-fn check_post_copy(state: &State, found: &mut Preflight) {
+/// Whether the target supports post-copy, if that is allowed. If only a policy allows it, a target without it is no
+/// problem: the migration then goes as if it was not allowed.
+fn check_post_copy(state: &State, plan: &PlanMigration, found: &mut Preflight) {
     let Some(host) = state.host(&found.to).filter(|_| found.options.allow_postcopy) else {
         return;
     };
     let to = &found.to;
     let outcome = match post_copy_obstacle(host) {
         None => Ok(format!("{to} supports post-copy")),
+        Some(why) if requested_policy(plan).allow_postcopy.is_none() => {
+            found.options.allow_postcopy = false;
+            Ok(format!("{to} gets the VM by pre-copy only: {why}"))
+        }
         Some(why) => Err(ApiError::new(
             Code::PostCopyUnavailable,
             format!("{to} does not support post-copy, so the migration uses only pre-copy: {why}"),

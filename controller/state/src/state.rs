@@ -329,6 +329,7 @@ pub fn default_settings() -> Settings {
         switchover_timeout_ms: 10_000,
         allow_plaintext: false,
         start_delay_ms: 0,
+        migration_policy: None,
     }
 }
 

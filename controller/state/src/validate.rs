@@ -18,6 +18,7 @@ use crate::limits::{
     NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX, POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES,
     SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
 };
+use crate::migration_policy::check_policy;
 use crate::state::default_settings;
 use crate::{addresses, affinity, boot, cloud, fields, labels, networks};
 
@@ -76,6 +77,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
         }
     }
     priority("spec.priority", spec.priority)?;
+    check_policy("spec.migration_policy", spec.migration_policy)?;
     if Balloon::try_from(spec.balloon).is_err() {
         let message = format!("spec.balloon must be 1 (off) or 2 (on), got {}", spec.balloon);
         return Err(invalid("spec.balloon", message));
@@ -491,6 +493,7 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         switchover_timeout_ms: or(given.switchover_timeout_ms, default.switchover_timeout_ms),
         allow_plaintext: given.allow_plaintext,
         start_delay_ms: 0,
+        migration_policy: None,
     };
     let bounded = [
         ("settings.lease_ms", full.lease_ms, 200, HOUR_MS),

@@ -750,12 +750,10 @@ async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migr
     client.create_vm(request).await.unwrap();
     desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
     let dry_run = |to: &str| v1::MigrateVmRequest {
-        pool: String::new(),
         request_id: "r1".into(),
         vm: "vm1".into(),
         to: to.into(),
-        options: None,
-        upgrade: false,
+        ..Default::default()
     };
     let early = client
         .forecast_migration(dry_run("host1"))

@@ -54,6 +54,7 @@ pub async fn balance(session: &Session, apply: bool, timeout: TimeoutArg) -> Res
         let new = NewMigration {
             vm: planned.vm,
             to: Some(planned.to),
+            balancing: true,
             ..NewMigration::default()
         };
         let started = migrate::start(session, new).await?;

@@ -46,6 +46,7 @@ impl Detailed for ClusterView {
             ("start delay", format!("{} ms", self.settings.start_delay_ms)),
             ("policy", self.policy_line()),
         ];
+        fields.extend(self.settings.migration_policy.row());
         if let Some(level) = self.feature_level {
             let line = match level.held {
                 true => format!(

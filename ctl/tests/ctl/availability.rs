@@ -24,7 +24,7 @@ fn shutdown(phase: ShutdownPhase, vms_running: u32, vms_unreachable: u32) -> Opt
 }
 
 #[track_caller]
-fn assert_says(fake: &Fake, line: &str, code: i32, words: &str) {
+pub fn assert_says(fake: &Fake, line: &str, code: i32, words: &str) {
     let ended = fake.run(line);
     assert_eq!(ended.code, Some(code), "{line}: {ended:?}");
     assert!(

@@ -37,6 +37,8 @@ pub struct State {
     pub unknown_calls: Vec<&'static str>,
     /// The feature level that it tells.
     pub feature_level: u32,
+    /// Those of the last `MigrateVm`.
+    pub overrides: Option<v1::MigrationPolicy>,
     /// Updates of VMs.
     pub updates: Vec<v1::UpdateVmRequest>,
     /// Restarts of VMs.
@@ -382,6 +384,10 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
         spec.restart = request.restart;
     }
     spec.autostart = request.autostart.unwrap_or(spec.autostart);
+    spec.migration_policy = request
+        .migration_policy
+        .unwrap_or_default()
+        .applied_to(spec.migration_policy);
     if request.priority != 0 {
         spec.priority = request.priority;
     }
@@ -833,6 +839,10 @@ impl Controller for Service {
         let settings = &mut state.settings;
         settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
         settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
+        settings.migration_policy = request
+            .migration_policy
+            .unwrap_or_default()
+            .applied_to(settings.migration_policy);
         let cluster = v1::Cluster {
             settings: Some(*settings),
             ..v1::Cluster::default()
@@ -1274,7 +1284,8 @@ impl Controller for Service {
 
     async fn migrate_vm(&self, request: Request<v1::MigrateVmRequest>) -> Answer<v1::Migration> {
         let request = request.into_inner();
-        let state = self.enter("migrate_vm", &request.request_id)?;
+        let mut state = self.enter("migrate_vm", &request.request_id)?;
+        state.overrides = request.overrides;
         if !state.vms.contains_key(&request.vm) {
             return Err(no_vm(&request.vm));
         }

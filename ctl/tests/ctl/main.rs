@@ -21,6 +21,7 @@ mod follow;
 mod host;
 mod image;
 mod maintenance;
+mod migration_policy;
 mod network;
 mod screen;
 mod snapshot;

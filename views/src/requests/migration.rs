@@ -5,8 +5,10 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::Compression;
+use crate::wire::some;
 
-/// A new migration.
+/// A new migration. Downtime, bandwidth, throttle and post-copy default to the migration policy of the VM, and then to
+/// that of the cluster.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schema(example = json!({"vm": "web", "to": "host2"}))]
@@ -20,12 +22,12 @@ pub struct NewMigration {
     pub pool: Option<String>,
     /// Upgrade the VM to the VMM installed on its own host, instead of migrating it to another host.
     pub upgrade: bool,
-    /// Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
+    /// Limit of the blackout, in milliseconds. Default: the migration policy.
     pub max_downtime_ms: Option<u32>,
     /// Duration after which the migration is aborted, or switches to post-copy if that is allowed, in milliseconds.
     /// Default: no limit.
     pub deadline_ms: Option<u64>,
-    /// Bandwidth limit, in MiB per second. Default: no limit.
+    /// Bandwidth limit, in MiB per second; 0 means no limit. Default: the migration policy.
     pub bandwidth_mib_s: Option<u64>,
     /// Number of TCP streams for pages, at most 16. Default: chosen by the source.
     pub streams: Option<u32>,
@@ -33,12 +35,14 @@ pub struct NewMigration {
     pub plaintext: bool,
     /// Compression of the pages.
     pub compression: Compression,
-    /// Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
-    /// throttle.
+    /// Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. 0 forbids
+    /// throttling. Default: the migration policy.
     pub max_throttle_percent: Option<u32>,
     /// If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
-    /// if either host or the network fails during post-copy.
-    pub allow_postcopy: bool,
+    /// if either host or the network fails during post-copy. Default: the migration policy.
+    pub allow_postcopy: Option<bool>,
+    /// Whether the migration only balances the load. The cluster's policy then allows neither throttling nor post-copy.
+    pub balancing: bool,
 }
 
 impl From<NewMigration> for v1::MigrateVmRequest {
@@ -56,7 +60,15 @@ impl From<NewMigration> for v1::MigrateVmRequest {
             compression,
             max_throttle_percent,
             allow_postcopy,
+            balancing,
         } = new;
+        // Older controllers read only `options`, where 0 and false mean "not given".
+        let turned_off = v1::MigrationPolicy {
+            max_downtime_ms: None,
+            max_throttle_percent: max_throttle_percent.filter(|percent| *percent == 0),
+            allow_postcopy: allow_postcopy.filter(|is_allowed| !is_allowed),
+            bandwidth_mib_s: bandwidth_mib_s.filter(|mib_s| *mib_s == 0),
+        };
         let options = v1::MigrationOptions {
             max_downtime_ms: max_downtime_ms.unwrap_or_default(),
             deadline_ms: deadline_ms.unwrap_or_default(),
@@ -65,7 +77,7 @@ impl From<NewMigration> for v1::MigrateVmRequest {
             plaintext,
             compression: v1::Compression::from(compression).into(),
             max_throttle_percent: max_throttle_percent.unwrap_or_default(),
-            allow_postcopy,
+            allow_postcopy: allow_postcopy.unwrap_or_default(),
             // Set by the cluster.
             commit_us: 0,
             pause_us: 0,
@@ -77,6 +89,8 @@ impl From<NewMigration> for v1::MigrateVmRequest {
             to: to.unwrap_or_default(),
             pool: pool.unwrap_or_default(),
             options: Some(options),
+            overrides: some(turned_off),
+            balancing,
             upgrade,
         }
     }

@@ -5,12 +5,13 @@
 //! error. It leaves `request_id` empty for the sender.
 
 mod access;
-mod autostart;
 mod drain;
 mod keys;
 mod labels;
 mod migration;
+mod migration_policy;
 mod network;
+mod newer_fields;
 mod pool;
 mod rules;
 mod vm;
@@ -21,12 +22,13 @@ use drover_proto::{ApiError, Code};
 use serde::{Deserialize, Deserializer};
 
 pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
-pub use self::autostart::check_autostart_supported;
 pub use self::drain::Drain;
 pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;
 pub use self::migration::NewMigration;
+pub use self::migration_policy::MigrationPolicyChange;
 pub use self::network::{NetworkChange, NewNetwork};
+pub use self::newer_fields::{check_autostart_supported, check_migration_policy_supported};
 pub use self::pool::NewPool;
 pub use self::rules::NewPlacementRule;
 pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm};

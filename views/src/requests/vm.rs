@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
 use super::rules::placement_rules;
-use super::{NewPlacementRule, invalid};
+use super::{MigrationPolicyChange, NewPlacementRule, invalid};
 use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 
 /// A new VM.
@@ -49,6 +49,8 @@ pub struct NewVm {
     #[serde(default)]
     #[schema(required = false)]
     pub autostart: bool,
+    /// Migration policy of the VM. Default: all fields are inherited from the cluster.
+    pub migration_policy: Option<MigrationPolicyChange>,
     /// Name of the only host on which the VM starts. Default: chosen by placement.
     pub host: Option<String>,
     /// Placement rules as text, such as `together web`, `apart db (preferred)` or `on rack=a`. Cannot be combined with
@@ -116,6 +118,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             restart,
             priority,
             autostart,
+            migration_policy,
             host,
             rules,
             placement_rules: rule_objects,
@@ -161,6 +164,8 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             cpu_profile: cpu_profile.unwrap_or_default(),
             restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
             autostart,
+            migration_policy: migration_policy
+                .and_then(|new| v1::MigrationPolicyChange::from(new).applied_to(None)),
             priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
             host: host.unwrap_or_default(),
             rules: placement_rules(rules, rule_objects)?.unwrap_or_default(),

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
 use super::rules::placement_rules;
-use super::{LabelChange, NewPlacementRule, invalid, present};
+use super::{LabelChange, MigrationPolicyChange, NewPlacementRule, invalid, present};
 use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 
 /// Changes to a VM. Absent fields stay unchanged.
@@ -55,6 +55,9 @@ pub struct VmChange {
     pub priority: Option<Priority>,
     /// Start the VM again if it was running when its host lost power or rebooted, whatever `restart` is.
     pub autostart: Option<bool>,
+    /// Changes to the migration policy, which apply from the next migration on; null resets all its fields.
+    #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
+    pub migration_policy: Option<MigrationPolicyChange>,
     /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub host: Option<String>,
@@ -91,6 +94,7 @@ impl VmChange {
             restart,
             priority,
             autostart,
+            migration_policy,
             host,
             rules,
             placement_rules: rule_objects,
@@ -136,6 +140,7 @@ impl VmChange {
             memory_target_mib,
             restart: restart.map(v1::RestartPolicy::from).unwrap_or_default().into(),
             autostart,
+            migration_policy: migration_policy.map(v1::MigrationPolicyChange::from),
             priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
             host,
             clear_rules: rules.is_some() && !keep_rules,
@@ -241,6 +246,7 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
         cdrom: None,
         cdrom_url: _,
         autostart: None,
+        migration_policy: None,
         kernel: None,
         initrd: None,
         cmdline: None,
@@ -350,6 +356,7 @@ mod tests {
             json!({"cmdline": ""}),
             json!({"cloud_init": null}),
             json!({"cloud_init": {}}),
+            json!({"migration_policy": null}),
         ] {
             body["priority"] = json!("high");
             assert!(fallback_steps(request(body.clone())).is_empty(), "{body}");

@@ -112,3 +112,37 @@ fn a_drain_ends_with_a_reason_when_nothing_can_take_a_vm_and_stops_it_where_that
     assert!(!vm.desired_running, "its user has stopped it: {vm:?}");
     cluster.at_most_one_runner.assert_clean();
 }
+
+#[test]
+fn a_drain_throttles_a_guest_that_writes_faster_than_the_link() {
+    const LINK_MBIT_S: u32 = 200;
+    let Some(cluster) = cluster() else { return };
+    let mut console = boot(&cluster, 1, flat_out());
+    let (client, source) = (&cluster.client, cluster.await_runs_exactly_once(VM).0);
+    let newest = || client.migrations().expect("they are listed").remove(0);
+    cluster.shape_host(source, LINK_MBIT_S);
+    assert_aborted(
+        &client.await_end(&migrate_on(&cluster, source).id),
+        &["no_convergence"],
+    );
+
+    let home = host_name(source);
+    client
+        .drain_host(&home, OnStuck::Fail)
+        .expect("it can be drained");
+    await_phase(&cluster, &home, DrainPhase::Empty);
+    let receipt = newest().receipt.expect("a receipt");
+    assert!(
+        receipt.throttle_percent > 0 && receipt.post_copy.is_none(),
+        "{receipt:?}"
+    );
+
+    // The way back is optional, so it needs a policy that lets the guest converge.
+    cluster.shape_host(cluster.await_runs_exactly_once(VM).0, LINK_MBIT_S);
+    scratch::ctl(&cluster, "vm set vm1 --max-downtime 1m");
+    client.restore_host(&home).expect("it is given back");
+    await_phase(&cluster, &home, DrainPhase::Unspecified);
+    assert_eq!(cluster.await_runs_exactly_once(VM).0, source);
+    assert_eq!(newest().options.expect("its options").max_throttle_percent, 0);
+    assert_sound_at_the_end(&cluster, &mut console);
+}

@@ -1,11 +1,11 @@
 //! What a command is about: mostly something for which the cluster will accept it. There are few names, so they are reused.
 
 use drover_proto::v1::{
-    Balloon, BootMode, CloudInit, Host, Migration, PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot,
-    Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
+    Balloon, BootMode, CloudInit, Host, Migration, MigrationPolicy, MigrationPolicyChange, PlacementRule,
+    PlacementRuleKind, RestartPolicy, Snapshot, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_state::State;
-use drover_state::levels::AUTOSTART;
+use drover_state::levels::{AUTOSTART, MIGRATION_POLICIES};
 
 use crate::cluster::cluster;
 use crate::host::ISO;
@@ -63,6 +63,27 @@ pub fn boot_mode() -> i32 {
     one_of([BootMode::Auto, BootMode::Auto, BootMode::Uefi, BootMode::Bios]).into()
 }
 
+/// A migration policy that sets some of its fields.
+pub fn migration_policy() -> MigrationPolicy {
+    MigrationPolicy {
+        max_downtime_ms: one_of([None, Some(100), Some(1_000)]),
+        max_throttle_percent: one_of([None, Some(0), Some(60), Some(99)]),
+        allow_postcopy: one_of([None, Some(false), Some(true)]),
+        bandwidth_mib_s: one_of([None, Some(0), Some(1_000)]),
+    }
+}
+
+/// A change that sets some fields of a migration policy, and resets some.
+pub fn migration_policy_change() -> MigrationPolicyChange {
+    MigrationPolicyChange {
+        set: chance(70).then(migration_policy),
+        reset_downtime: chance(50),
+        reset_throttle: chance(50),
+        reset_postcopy: chance(50),
+        reset_bandwidth: chance(50),
+    }
+}
+
 /// A placement rule.
 pub fn rule() -> PlacementRule {
     let (kind, name) = one_of([
@@ -113,6 +134,8 @@ impl Choices<'_> {
             cdrom: sometimes(if has_kernel { 5 } else { 70 }, ISO.to_owned()),
             restart: restart_policy(),
             autostart: self.0.feature_level() >= AUTOSTART && chance(40),
+            migration_policy: (self.0.feature_level() >= MIGRATION_POLICIES && chance(25))
+                .then(migration_policy),
             host: sometimes(15, host_name()),
             disks: sometimes(70, self.new_disk().into_iter().collect()),
             nics: sometimes(40, self.new_nic().into_iter().collect()),

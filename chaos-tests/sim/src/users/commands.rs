@@ -4,7 +4,10 @@ use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, Snaps
 use drover_state::access::{list_tokens, list_users, new_secret};
 use drover_state::{drain_phase, occupies};
 
-use super::choices::{Choices, boot_mode, host_name, name, rule, sometimes, team_label};
+use super::choices::{
+    Choices, boot_mode, host_name, migration_policy, migration_policy_change, name, rule, sometimes,
+    team_label,
+};
 use super::client::Request;
 use crate::bmc;
 use crate::cluster::cluster;
@@ -124,7 +127,7 @@ pub const COMMANDS: &[Command] = &[
         let offline = if of.0.vm(&spec.name).is_some_and(occupies) { 3 } else { 40 };
         UpdateVmRequest {
             vm: spec.name.clone(), restart: sometimes(50, other_policy(spec.restart())), priority: one_of([0, 1, 3]),
-            autostart: chance(25).then_some(!spec.autostart),
+            autostart: chance(25).then_some(!spec.autostart), migration_policy: chance(25).then(migration_policy_change),
             memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, team_label()),
             memory_mib: sometimes(offline, 256), cpu_profile: sometimes(offline, "baseline".to_owned()),
             cmdline: chance(offline).then(|| name("try=", 3)), clear_cloud_init: chance(offline), cloud_init: chance(offline).then(cloud_init),
@@ -144,6 +147,7 @@ pub const COMMANDS: &[Command] = &[
             vm: of.running_vm()?, upgrade: upgrade, to: if upgrade { String::new() } else { sometimes(60, host_name()) },
             pool: sometimes(15, one_of(crate::storage::POOLS).to_owned()),
             options: Some(v1::MigrationOptions { allow_postcopy: !upgrade && chance(35), deadline_ms: sometimes(15, between(200, 5_000)), ..Default::default() }),
+            overrides: (!upgrade && chance(20)).then(migration_policy), balancing: chance(10),
         }),
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
@@ -187,6 +191,7 @@ pub const COMMANDS: &[Command] = &[
     command!("SetPolicy", 1, |_| SetPolicyRequest { policy: Some(v1::Policy { failures_to_tolerate: one_of([0, 1, 2]), enforce: chance(30), balance: chance(50) }) }),
     command!("UpdateSettings", 2, |_| UpdateSettingsRequest {
         lease_ms: chance(70).then(|| one_of([3_500, 5_000, 12_000])), start_delay_ms: chance(40).then(|| one_of([0, 3_000])),
+        migration_policy: chance(50).then(migration_policy_change),
     }),
     command!("ShutdownCluster", 1, |_| ShutdownClusterRequest { force_after_ms: chance(50).then(|| one_of([1_000, 4_000]))? }),
     command!("StartCluster", 4, |of| let _shutdown = of.0.shutdown()?;

@@ -2,11 +2,11 @@
 
 use drover_proto::v1::{
     CancelMigrationRequest, GetMigrationRequest, ListMigrationsRequest, MigrateVmRequest, Migration,
-    MigrationOptions,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::is_ended;
 use drover_views::MigrationPhase;
+use drover_views::requests::NewMigration;
 use serde_json::{Value, json};
 
 use super::tasks::{Outcome, Progress, Task};
@@ -28,25 +28,18 @@ pub(super) async fn start(call: &Call<'_>, vm: &str) -> Answer {
     let mut parameters = call.parameters(MIGRATE)?;
     let expected = r#"a link such as {"@odata.id": "/redfish/v1/Systems/host.host2"}"#;
     let to = parameters.take("TargetHost", expected, linked_host)?;
-    let options = MigrationOptions {
-        max_downtime_ms: parameters.number("MaxDowntimeMilliseconds")?.unwrap_or_default(),
+    let request = MigrateVmRequest::from(NewMigration {
+        vm: vm.to_owned(),
+        to,
+        max_downtime_ms: parameters.number("MaxDowntimeMilliseconds")?,
         deadline_ms: parameters
             .number("DeadlineSeconds")?
-            .map_or(0, |seconds| u64::from(seconds) * 1000),
-        bandwidth_mib_s: parameters
-            .number("BandwidthMiBPerSecond")?
-            .unwrap_or_default()
-            .into(),
-        allow_postcopy: parameters.flag("AllowPostCopy")?.unwrap_or_default(),
-        ..MigrationOptions::default()
-    };
+            .map(|seconds| u64::from(seconds) * 1000),
+        bandwidth_mib_s: parameters.number("BandwidthMiBPerSecond")?.map(u64::from),
+        allow_postcopy: parameters.flag("AllowPostCopy")?,
+        ..NewMigration::default()
+    });
     parameters.finish(&Value::Null)?;
-    let request = MigrateVmRequest {
-        vm: vm.to_owned(),
-        to: to.unwrap_or_default(),
-        options: Some(options),
-        ..MigrateVmRequest::default()
-    };
     match call
         .api
         .migrate_vm(call.with(request))

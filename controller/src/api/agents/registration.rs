@@ -19,7 +19,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
-    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, NETWORKS,
+    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, MIGRATION_POLICIES, NETWORKS,
     OPTIONAL_CPU_FEATURES,
 };
 use prost::Message;
@@ -231,6 +231,7 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
     for spec in specs.chain(&mut desired.spec) {
         spec.autostart &= level >= AUTOSTART;
+        spec.migration_policy.take_if(|_| level < MIGRATION_POLICIES);
         if level < IDENTITIES {
             crate::api::guests::vms::clear_newer_fields(spec);
             spec.clear_boot_options();

@@ -10,7 +10,7 @@ use drover_proto::v1::{
     StartVm, StopVm,
 };
 use drover_state::State;
-use drover_views::requests::check_autostart_supported;
+use drover_views::requests::{check_autostart_supported, check_migration_policy_supported};
 use tonic::{Request, Streaming};
 
 use super::requests::{Answer, Incoming};
@@ -162,6 +162,9 @@ impl Handled for rpc::CreateVm {
         if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.autostart) {
             check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
         }
+        if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) {
+            check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
+        }
         Incoming::<Self>::new(api, request).call(vms::create).await
     }
 }
@@ -170,6 +173,9 @@ impl Handled for rpc::UpdateVm {
     async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
         if request.get_ref().autostart.is_some() {
             check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
+        }
+        if request.get_ref().migration_policy.is_some() {
+            check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
         }
         Incoming::<Self>::new(api, request).call(vms::update).await
     }

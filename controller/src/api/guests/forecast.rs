@@ -10,11 +10,12 @@
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
-    Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationOptions, MigrationPhase,
-    PlanMigration, PreflightCheck, Reason, Receipt,
+    Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationNeed, MigrationOptions,
+    MigrationPhase, PlanMigration, PreflightCheck, Reason, Receipt,
 };
 use drover_proto::{ApiError, Code, check_free_space};
-use drover_state::levels::VOLUME_MOVES;
+use drover_state::levels::{MIGRATION_POLICIES, VOLUME_MOVES};
+use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
 use drover_state::{State, epoch_of, host_of};
 use tokio::time::timeout;
@@ -35,12 +36,31 @@ pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<F
         .api
         .consensus
         .read(|state| state.vm(&asked.vm).map(epoch_of))?;
-    call.api.memory.forecasts.find(asked, epoch, Instant::now())
+    call.api
+        .memory
+        .forecasts
+        .find(&with_policy(call, asked), epoch, Instant::now())
+}
+
+/// The request with all that it inherits, so that a change of a policy outdates its cached forecast.
+fn with_policy(call: &Call, asked: &MigrateVmRequest) -> MigrateVmRequest {
+    let plan = plan_of(call, asked);
+    MigrateVmRequest {
+        overrides: Some(call.api.consensus.read(|state| effective_policy(state, &plan))),
+        ..asked.clone()
+    }
 }
 
 /// The request as a plan. The target of an upgrade is the VM's current host as this leader knows it; `apply` refuses
 /// the plan if the VM has moved.
 pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
+    let level = call.api.consensus.read(State::feature_level);
+    // Below this level there is no policy that a request could override.
+    let has_policies = level >= MIGRATION_POLICIES;
+    let need = match asked.balancing && has_policies {
+        true => MigrationNeed::Optional,
+        false => MigrationNeed::Unspecified,
+    };
     let mut plan = PlanMigration {
         vm: asked.vm.clone(),
         to: asked.to.clone(),
@@ -48,7 +68,9 @@ pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
         forecast: None,
         upgrade: asked.upgrade,
         pool: asked.pool.clone(),
-        move_disks: call.api.consensus.read(State::feature_level) >= VOLUME_MOVES,
+        move_disks: level >= VOLUME_MOVES,
+        overrides: asked.overrides.filter(|_| has_policies),
+        need: need.into(),
     };
     if plan.upgrade && plan.to.is_empty() {
         let host = |state: &State| state.vm(&plan.vm).map(|vm| host_of(vm).to_owned());
@@ -166,7 +188,12 @@ async fn ask_vmm(
         reason.message = format!("{}; without it: {}", why.message, reason.message);
     }
     let memory = &call.api.memory.forecasts;
-    memory.insert(asked.clone(), location.epoch, forecast.clone(), Instant::now());
+    memory.insert(
+        with_policy(call, asked),
+        location.epoch,
+        forecast.clone(),
+        Instant::now(),
+    );
     Ok(forecast)
 }
 

@@ -51,6 +51,7 @@ impl Forecasts {
         let cached = by_vm.get(&(asked.vm.clone(), asked.to.clone()))?;
         let same = !asked.upgrade
             && cached.asked.options.unwrap_or_default() == asked.options.unwrap_or_default()
+            && cached.asked.overrides == asked.overrides
             && cached.asked.pool == asked.pool
             && cached.epoch == epoch
             && now.saturating_duration_since(cached.made) < CACHE_TTL;
@@ -66,7 +67,6 @@ mod tests {
 
     fn asked(to: &str, max_downtime_ms: u32) -> MigrateVmRequest {
         MigrateVmRequest {
-            pool: String::new(),
             request_id: format!("any-{to}-{max_downtime_ms}"),
             vm: "vm1".into(),
             to: to.into(),
@@ -74,7 +74,7 @@ mod tests {
                 max_downtime_ms,
                 ..MigrationOptions::default()
             }),
-            upgrade: false,
+            ..MigrateVmRequest::default()
         }
     }
 
@@ -96,6 +96,8 @@ mod tests {
             "another target"
         );
         assert_eq!(forecasts.find(&asked("host2", 60), 3, now), None, "other options");
+        same.overrides.get_or_insert_default().allow_postcopy = Some(true);
+        assert_eq!(forecasts.find(&same, 3, now), None, "another policy");
         assert_eq!(forecasts.find(&asked("host2", 50), 4, now), None, "another run");
         let late = now + CACHE_TTL;
         assert_eq!(forecasts.find(&asked("host2", 50), 3, late), None, "too old");

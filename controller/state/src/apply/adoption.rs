@@ -305,6 +305,8 @@ impl Tx<'_> {
         };
         let known = spec_of(self.vm_mut(name));
         let uuid = known.uuid.clone();
+        // An older agent drops the field.
+        let migration_policy = spec.migration_policy.or(known.migration_policy);
         // An agent that reports no UUID drops these counters too. Another instance id would make cloud-init run again.
         let counted = if spec.uuid.is_empty() { known } else { spec };
         let (cloud_init_revision, cloud_init_instance) =
@@ -354,6 +356,7 @@ impl Tx<'_> {
             (known.restart, known.priority) = (spec.restart, spec.priority);
             // An older agent drops the field.
             known.autostart |= spec.autostart;
+            known.migration_policy = migration_policy;
         }
         vm.left_alone = left_alone;
         vm.seed = desired.seed.clone().or(vm.seed.take());

@@ -13,6 +13,7 @@ use super::{Applied, Tx};
 use crate::affinity::check_rules;
 use crate::fields::quoted;
 use crate::labels::changed_labels;
+use crate::migration_policy::changed_policy;
 use crate::snapshots::start_purpose;
 use crate::state::{occupies, spec_of};
 use crate::vm_checks::check_not_deleting;
@@ -90,6 +91,7 @@ impl Tx<'_> {
     fn changed(&self, now: &VmSpec, asked: &UpdateVmRequest) -> Result<VmSpec, ApiError> {
         let mut spec = now.clone();
         spec.autostart = asked.autostart.unwrap_or(now.autostart);
+        spec.migration_policy = changed_policy(now.migration_policy, asked.migration_policy)?;
         if asked.vcpus != 0 {
             fields::vcpus("vcpus", asked.vcpus)?;
             spec.vcpus = asked.vcpus;
@@ -154,8 +156,8 @@ impl Tx<'_> {
         cloud::check_growth(self.state, now, spec)
     }
 
-    /// Whether any host could run the VM with `spec`. Labels, autostart, the boot order and the CD may change even if none
-    /// could.
+    /// Whether any host could run the VM with `spec`. Labels, autostart, the migration policy, the boot order and the CD
+    /// may change even if none could.
     fn check_still_feasible(
         &self,
         vm: &Vm,
@@ -166,6 +168,7 @@ impl Tx<'_> {
         let without_those = VmSpec {
             labels: now.labels.clone(),
             autostart: now.autostart,
+            migration_policy: now.migration_policy,
             boot_order: now.boot_order.clone(),
             boot_once: now.boot_once,
             cdrom: now.cdrom.clone(),
@@ -194,6 +197,7 @@ impl Tx<'_> {
             ("placement rules", now.rules != spec.rules),
             ("labels", now.labels != spec.labels),
             ("autostart", now.autostart != spec.autostart),
+            ("migration policy", now.migration_policy != spec.migration_policy),
             (
                 "UEFI variables",
                 now.variables_volume() != spec.variables_volume(),

@@ -1,4 +1,4 @@
-//! Changes of the lease and the start delay.
+//! Changes of the lease, the start delay and the cluster's migration policy.
 //!
 //! A longer lease applies at once, to grants and to the time after which a host is declared down. A shorter lease applies to
 //! grants first, because VMMs may still hold longer ones:
@@ -7,15 +7,13 @@
 //!   lease shortened ──> the earlier timeout still applies ── a leader has waited that long ──> the new timeout applies
 //! ```
 
-use std::ops::RangeInclusive;
-
-use drover_proto::ApiError;
 use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequest};
 
 use super::grace_period::applied;
 use super::{Applied, Tx};
-use crate::fields::invalid;
+use crate::fields::{check_range, invalid};
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
+use crate::migration_policy::changed_policy;
 use crate::state::State;
 
 /// Heartbeats within the shortest lease, so that one may be lost. Agents learn the interval only when they register.
@@ -58,6 +56,7 @@ impl Tx<'_> {
             check_range("start_delay_ms", delay_ms, 0..=START_DELAY_MS_MAX)?;
             settings.start_delay_ms = delay_ms;
         }
+        settings.migration_policy = changed_policy(settings.migration_policy, asked.migration_policy)?;
         if settings == self.state.settings {
             return Ok(applied());
         }
@@ -71,8 +70,12 @@ impl Tx<'_> {
         }
         self.state.settings = settings;
         let message = format!(
-            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms",
-            self.caller, settings.lease_ms, settings.drift_margin_ms, settings.start_delay_ms
+            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}",
+            self.caller,
+            settings.lease_ms,
+            settings.drift_margin_ms,
+            settings.start_delay_ms,
+            settings.migration_policy.unwrap_or_default()
         );
         self.cluster_event("cluster.settings", message);
         Ok(applied())
@@ -107,15 +110,4 @@ fn with_lease(settings: Settings, lease_ms: u64) -> Settings {
         drift_margin_ms: margin_ms.min(settings.drift_margin_ms).max(lease_ms / 10),
         ..settings
     }
-}
-
-fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ApiError> {
-    if range.contains(&value) {
-        return Ok(());
-    }
-    let (min, max) = range.into_inner();
-    Err(invalid(
-        field,
-        format!("{field} must be between {min} and {max}, got {value}"),
-    ))
 }

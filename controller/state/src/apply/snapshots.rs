@@ -361,8 +361,10 @@ impl Tx<'_> {
     ) -> Result<VmSpec, ApiError> {
         self.check_new_name("clone", name)?;
         let saved = snapshot_spec(snapshot);
+        let source = self.state.vm_of_snapshot(snapshot).map_or(saved, spec_of);
         let mut spec = VmSpec {
             name: name.to_owned(),
+            migration_policy: source.migration_policy,
             labels: self.labels_of_clone(snapshot),
             rules: rules_of_clone(self.state, snapshot).to_vec(),
             host: String::new(),
@@ -649,6 +651,7 @@ fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
         labels: now.labels.clone(),
         restart: now.restart().into(),
         autostart: now.autostart,
+        migration_policy: now.migration_policy,
         boot_order: now.boot_order.clone(),
         boot_once: now.boot_once,
         cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Command, EvacuateVm, Migration, MigrationPhase, NoteStrandedVm, PlanMigration, Reason, Vm, VmState,
+    Command, EvacuateVm, Migration, MigrationNeed, MigrationPhase, NoteStrandedVm, PlanMigration, Reason, Vm,
+    VmState,
 };
 use drover_proto::{ApiError, Code};
 
@@ -17,6 +18,7 @@ use crate::apply::{apply, has_disk_problem};
 use crate::drain::migrations_at_once;
 use crate::fencing::relies_on_bmc;
 use crate::index::By;
+use crate::migration_policy::automatic_plan;
 use crate::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
 use crate::placement::select_host_among;
 use crate::preflight::preflight;
@@ -241,11 +243,7 @@ impl Steps<'_> {
             let Some(to) = select_host_among(state, spec_of(vm), purpose, is_free)? else {
                 continue;
             };
-            let plan = PlanMigration {
-                vm: spec_of(vm).name.clone(),
-                to,
-                ..PlanMigration::default()
-            };
+            let plan = automatic_plan(state, &spec_of(vm).name, to, MigrationNeed::Required);
             return preflight(state, &plan)?
                 .refusal()
                 .cloned()

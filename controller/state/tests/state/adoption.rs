@@ -1,14 +1,15 @@
 //! A cluster goes on after its backup, is lost, and is restored: what its hosts and pools report wins over the backup.
 
 use crate::common::*;
+use crate::migration_policy::{GENEROUS, STRICT, policy_of, set_for_vm};
 use crate::recovery::{formed, formed_at_level, is_on, pieces, says};
 use crate::volume_moves::{begin_move, copied, removals, run_again, with_both_pools};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdoptHost, CloudInit, ConfirmHostOffRequest, CreateVm, EndRecoveryRequest, FailOverVm, HostRuns,
-    HostSpec, PoolFile, PoolVolume, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate, StateSnapshot, VmRole,
-    VmRun, VmSpec, VmState,
+    HostSpec, MigrationPolicy, PoolFile, PoolVolume, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate,
+    StateSnapshot, VmRole, VmRun, VmSpec, VmState,
 };
 use drover_state::levels::IDENTITIES;
 use drover_state::{State, broken_references, desired, host_of, needs_failover, uuid_of};
@@ -936,4 +937,25 @@ fn an_adopted_start_may_still_create_the_file_of_its_volume() {
     assert!(!c.state.volume("db").unwrap().initialized);
     c.ok(report("host1", "one", c.epoch("one"), VmState::Running));
     assert!(c.state.volume("db").unwrap().initialized);
+}
+
+#[test]
+fn the_migration_policy_that_a_host_reports_wins_unless_its_agent_drops_it() {
+    let mut lost = with_one();
+    lost.ok(set_for_vm("one", GENEROUS));
+    let backup = lost.state.clone();
+    for policy in [STRICT, MigrationPolicy::default()] {
+        lost.ok(set_for_vm("one", policy));
+        let mut c = restored(&backup, &lost);
+        recover(&mut c, &HOSTS, &lost);
+        assert_eq!(policy_of(&c, "one"), policy);
+    }
+    let Kind::AdoptHost(mut report) = report_of("host1", &lost.state) else {
+        unreachable!()
+    };
+    let desired = report.runs.as_mut().unwrap().vms[0].desired.as_mut().unwrap();
+    desired.spec.as_mut().unwrap().migration_policy = None;
+    let mut c = restored(&backup, &lost);
+    c.ok(Kind::AdoptHost(report));
+    assert_eq!(policy_of(&c, "one"), GENEROUS);
 }

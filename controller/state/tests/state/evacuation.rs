@@ -509,6 +509,18 @@ fn an_affinity_group_does_not_block_its_own_restart() {
 }
 
 #[test]
+fn an_evacuation_may_throttle_its_guest() {
+    let mut world = World::with_vm1(unchanged);
+    world.set(&["host1"], Fault::Uplink);
+    world.pass(15);
+    let options = world.c.state.migration("m1").unwrap().options.unwrap();
+    assert_eq!(
+        (options.max_throttle_percent, options.allow_postcopy),
+        (99, false)
+    );
+}
+
+#[test]
 fn other_migrations_count_towards_the_limit_of_a_host() {
     let mut world = World::with_vm1(unchanged);
     for vm in ["vm2", "vm3", "vm4"] {

@@ -29,6 +29,7 @@ mod lifecycle;
 mod losses;
 mod memory;
 mod migration;
+mod migration_policy;
 mod moving_disks;
 mod networks;
 mod nics;

@@ -426,13 +426,10 @@ fn a_migration_keeps_the_forecast_that_was_made_for_it_within_bounds() {
     };
     let planned = |forecast| {
         Kind::PlanMigration(PlanMigration {
-            pool: String::new(),
-            move_disks: false,
             vm: "vm1".into(),
             to: "host2".into(),
-            options: None,
             forecast,
-            upgrade: false,
+            ..PlanMigration::default()
         })
     };
     let first = c

@@ -16,6 +16,7 @@ mod image_urls;
 mod images;
 mod load;
 mod log;
+mod migration_policy;
 mod proxies;
 mod refusals;
 mod routes;

@@ -1,4 +1,4 @@
-//! `ctl cluster set`: the placement policy, the settings, and the hold of the feature level.
+//! `ctl cluster set`: the placement policy, the settings with the migration policy, and the hold of the feature level.
 
 use std::time::Duration;
 
@@ -8,13 +8,14 @@ use drover_views::ClusterView;
 
 use crate::client::RetryPolicy;
 use crate::commands::Session;
+use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyChangeArgs};
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
 
 /// `ctl cluster set …`
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true, arg_required_else_help = true)]
-#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "feature_level"])))]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "feature_level"]).args(POLICY_OPTIONS)))]
 #[command(override_usage = "ctl cluster set <OPTIONS>\n       ctl cluster set <COMMAND>")]
 pub struct SetArgs {
     /// Time for which highly available guests run without contact to the controllers, 3500ms to 30s. A longer lease
@@ -26,8 +27,10 @@ pub struct SetArgs {
     start_delay: Option<Duration>,
     /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support
     /// a higher one, which cannot be undone
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay"])]
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay"], conflicts_with_all = POLICY_OPTIONS)]
     feature_level: Option<LevelMode>,
+    #[command(flatten)]
+    migration: PolicyChangeArgs,
     #[command(subcommand)]
     policy: Option<PolicyCommand>,
 }
@@ -75,11 +78,18 @@ fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
 
 /// `ctl cluster set`
 pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
-    match (&args.policy, args.feature_level, args.lease.or(args.start_delay)) {
-        (Some(command), None, None) => set_policy(session, command).await,
+    let request = v1::UpdateSettingsRequest {
+        request_id: String::new(),
+        lease_ms: args.lease.map(to_ms),
+        start_delay_ms: args.start_delay.map(to_ms),
+        migration_policy: args.migration.change()?.map(v1::MigrationPolicyChange::from),
+    };
+    let has_settings = request != v1::UpdateSettingsRequest::default();
+    match (&args.policy, args.feature_level, has_settings) {
+        (Some(command), None, false) => set_policy(session, command).await,
         // Clap's check for this would also reject global options before the subcommand.
         (Some(_), ..) => {
-            let message = "--lease, --start-delay and --feature-level cannot be combined with a subcommand; run two commands";
+            let message = "--lease, --start-delay, --feature-level and the migration policy cannot be combined with a subcommand; run two commands";
             Err(CliError::new(
                 Exit::Usage,
                 Code::InvalidArgument.as_str(),
@@ -87,20 +97,15 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
             ))
         }
         (None, Some(mode), _) => set_level_mode(session, mode).await,
-        (None, None, _) => update_settings(session, args).await,
+        (None, None, _) => update_settings(session, request).await,
     }
 }
 
-async fn update_settings(session: &Session, args: &SetArgs) -> Result<()> {
-    let request = v1::UpdateSettingsRequest {
-        request_id: String::new(),
-        lease_ms: args.lease.map(to_ms),
-        start_delay_ms: args.start_delay.map(to_ms),
-    };
+async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) -> Result<()> {
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
     let sentence = format!(
-        "lease: {} ms; start delay: {} ms",
-        view.settings.lease_ms, view.settings.start_delay_ms
+        "lease: {} ms; start delay: {} ms; migration policy: {}",
+        view.settings.lease_ms, view.settings.start_delay_ms, view.settings.migration_policy
     );
     session.out.done(&view, &sentence)
 }

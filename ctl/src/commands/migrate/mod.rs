@@ -5,6 +5,7 @@
 
 pub mod dry_run;
 pub mod follow;
+pub mod policy;
 mod progress;
 
 use std::time::Duration;
@@ -19,7 +20,7 @@ use self::follow::{MigrationWatcher, aborted, stopped, timed_out, watch_lost};
 use self::progress::Progress;
 use super::Session;
 use crate::failure::{CliError, Exit, Result};
-use crate::units::{parse_bandwidth, parse_duration, parse_percent, parse_streams, to_ms};
+use crate::units::{parse_bandwidth_limit, parse_duration, parse_streams, parse_throttle, to_ms};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
 
 /// `ctl migrate …`
@@ -32,22 +33,26 @@ pub struct MigrateArgs {
     /// Move the volumes into this pool [default: move only those that the target cannot reach]
     #[arg(long, value_parser = super::parse_name)]
     pub pool: Option<String>,
-    /// Maximum blackout, e.g. 100ms [default: cluster setting]
+    /// Maximum blackout, e.g. 100ms [default: migration policy]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
-    /// Abort the migration after this time; with --allow-postcopy, switch to post-copy
+    /// Abort the migration after this time; if post-copy is allowed, switch to it
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub deadline: Option<Duration>,
-    /// Bandwidth limit in MiB per second or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB)
-    #[arg(long, value_parser = parse_bandwidth, value_name = "SIZE")]
+    /// Bandwidth limit in MiB per second or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), or unlimited
+    /// [default: migration policy]
+    #[arg(long, value_parser = parse_bandwidth_limit, value_name = "SIZE")]
     pub bandwidth: Option<u64>,
-    /// Throttle the vCPUs by at most this percentage (1 to 99) if the migration does not converge
-    /// [default: abort instead]
-    #[arg(long, value_parser = parse_percent, value_name = "PERCENT")]
+    /// Throttle the vCPUs by at most this percentage (1 to 99) if the migration does not converge, or off
+    /// [default: migration policy]
+    #[arg(long, value_parser = parse_throttle, value_name = "PERCENT")]
     pub throttle: Option<u32>,
     /// Switch to post-copy if the migration does not converge. If the source or the network fails then, the VM is lost
     #[arg(long)]
     pub allow_postcopy: bool,
+    /// Forbid post-copy, even if the migration policy allows it
+    #[arg(long, conflicts_with = "allow_postcopy")]
+    pub no_postcopy: bool,
     /// Number of TCP streams for pages, 1 to 16 [default: automatic]
     #[arg(long, value_parser = parse_streams, value_name = "N")]
     pub streams: Option<u32>,
@@ -101,7 +106,7 @@ pub enum MigrationCommand {
         #[command(flatten)]
         timeout: TimeoutArg,
     },
-    /// Switch a migration that was started with --allow-postcopy to post-copy now
+    /// Switch a migration that allows post-copy to post-copy now
     Postcopy {
         /// ID of the migration, e.g. m1
         id: String,
@@ -181,6 +186,7 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
         bandwidth,
         throttle,
         allow_postcopy,
+        no_postcopy,
         streams,
         compression,
         plaintext,
@@ -200,7 +206,8 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
         plaintext,
         compression,
         max_throttle_percent: throttle,
-        allow_postcopy,
+        allow_postcopy: (allow_postcopy || no_postcopy).then_some(allow_postcopy),
+        balancing: false,
     };
     if dry_run {
         return dry_run::run(session, new).await;

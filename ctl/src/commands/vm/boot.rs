@@ -3,7 +3,7 @@
 use clap::Args;
 use drover_proto::boot::check_supported;
 use drover_proto::{rpc, v1};
-use drover_views::requests::check_autostart_supported;
+use drover_views::requests::{check_autostart_supported, check_migration_policy_supported};
 use drover_views::{BootDevice, BootMode, VmView};
 
 use super::devices::until;
@@ -33,13 +33,16 @@ pub struct BootArgs {
     pub boot_once: Option<BootDevice>,
 }
 
-/// Refuses a new VM whose boot options or autostart an older controller would drop without a word.
+/// Refuses a new VM whose boot options, autostart or migration policy an older controller would drop without a word.
 pub(super) async fn check_known(session: &Session, spec: Option<&v1::VmSpec>) -> Result<()> {
     if spec.is_some_and(v1::VmSpec::uses_boot_options) {
         check_supported(session.client.feature_level().await?)?;
     }
     if spec.is_some_and(|spec| spec.autostart) {
         check_autostart_supported(session.client.feature_level().await?)?;
+    }
+    if spec.is_some_and(|spec| spec.migration_policy.is_some()) {
+        check_migration_policy_supported(session.client.feature_level().await?)?;
     }
     Ok(())
 }

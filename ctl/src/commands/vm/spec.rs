@@ -7,7 +7,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::PlacementRuleKind::{self, Affinity, AntiAffinity, HostLabel};
 use drover_views::requests::{
     FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, check_autostart_supported,
-    fallback_steps,
+    check_migration_policy_supported, fallback_steps,
 };
 use drover_views::{Priority, RestartPolicy, VmView};
 
@@ -17,6 +17,7 @@ use super::devices::{parse_disk, parse_nic, runs, until};
 use super::{Goal, await_goal};
 use crate::client::Client;
 use crate::commands::Session;
+use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyArgs, PolicyChangeArgs};
 use crate::failure::{Exit, Result};
 use crate::units::{parse_duration, parse_mib};
 use crate::wait::{WAIT_DEFAULT, WaitArgs, WaitStatus};
@@ -96,6 +97,9 @@ pub struct CreateArgs {
     /// Placement rules
     #[command(flatten)]
     pub rules: RuleArgs,
+    /// Migration policy
+    #[command(flatten)]
+    pub migration: PolicyArgs,
     /// Label, e.g. team=web; roles can be limited to a label (see `ctl user create`); can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", help_heading = ACCESS)]
     pub labels: Vec<String>,
@@ -121,7 +125,7 @@ const SET_HELP: &str = "\
 All options are applied, or none. Settings without an option stay unchanged. The boot mode and the
 options for kernel and cloud-init require a stopped VM.";
 
-/// The options of `ctl vm set`, of which at least one is required.
+/// The options of `ctl vm set`. At least one of these or of [`POLICY_OPTIONS`] is required.
 #[rustfmt::skip]
 const SETTINGS: [&str; 35] = [
     "memory", "memory_size", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
@@ -134,7 +138,7 @@ const SETTINGS: [&str; 35] = [
 /// `ctl vm set …`
 #[derive(Debug, Args)]
 #[command(override_usage = "ctl vm set <VM> <OPTIONS>", after_help = SET_HELP)]
-#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(SETTINGS)))]
+#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(SETTINGS).args(POLICY_OPTIONS)))]
 pub struct SetArgs {
     /// Name of the VM
     pub vm: String,
@@ -199,6 +203,9 @@ pub struct SetArgs {
     /// Remove the VM's current rules (--together, --apart, --on)
     #[arg(long, help_heading = PLACEMENT)]
     pub no_rules: bool,
+    /// Migration policy
+    #[command(flatten)]
+    pub migration: PolicyChangeArgs,
     /// Set a label, e.g. team=web; roles can be limited to a label; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", help_heading = ACCESS)]
     pub labels: Vec<String>,
@@ -274,6 +281,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         priority,
         host,
         rules,
+        migration,
         labels,
         cloud,
     } = args;
@@ -291,6 +299,7 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         cpu_profile,
         restart,
         autostart,
+        migration_policy: migration.policy()?,
         priority,
         host,
         rules: None,
@@ -346,6 +355,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         any_host,
         rules,
         no_rules,
+        migration,
         labels,
         remove_labels,
         cloud,
@@ -369,6 +379,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         memory_target_mib,
         restart,
         autostart: (autostart || no_autostart).then_some(autostart),
+        migration_policy: migration.change()?,
         priority,
         host: host.or(any_host.then(String::new)),
         rules: None,
@@ -378,6 +389,9 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     };
     if change.autostart.is_some() {
         check_autostart_supported(session.client.feature_level().await?)?;
+    }
+    if change.migration_policy.is_some() {
+        check_migration_policy_supported(session.client.feature_level().await?)?;
     }
     let changes_cd = change.cdrom.is_some();
     // The rows of `ctl vm show` that the answer repeats.
@@ -392,6 +406,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         ("initrd", change.initrd.is_some()),
         ("cmdline", change.cmdline.is_some()),
         ("cloud-init", change.cloud_init.is_some()),
+        ("migration policy", change.migration_policy.is_some()),
     ];
     let answer = update(&session.client, change.request(name.clone())?).await;
     let mut vm = answer.map_err(|mut error| {

@@ -31,7 +31,7 @@ pub struct UpgradeArgs {
     /// Upgrade all running VMs
     #[arg(long)]
     pub all: bool,
-    /// Maximum blackout, e.g. 100ms [default: cluster setting]
+    /// Maximum blackout, e.g. 100ms [default: migration policy]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
     /// Abort the upgrade of a VM after this time

@@ -1,0 +1,28 @@
+//! Older controllers drop the fields of a VM that they do not know, and report success. So whoever sends such a field checks
+//! the feature level first.
+
+use drover_proto::{ApiError, Code};
+
+/// The first feature level with autostart and migration policies.
+const LEVEL: u32 = 3;
+
+/// Refuses autostart in a cluster whose feature level does not have it.
+pub fn check_autostart_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("autostart", feature_level)
+}
+
+/// Refuses a VM's migration policy in a cluster whose feature level does not have it.
+pub fn check_migration_policy_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("migration_policy", feature_level)
+}
+
+fn check_supported(field: &str, feature_level: u32) -> Result<(), ApiError> {
+    if feature_level >= LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "{field} needs feature level {LEVEL}, but the cluster has {feature_level}; upgrade all controllers, and if the \
+         level is held run `ctl cluster set --feature-level auto`"
+    );
+    Err(ApiError::new(Code::ProtocolVersion, message).field(field))
+}
