@@ -45,6 +45,7 @@ export type Image = Schemas["ImageView"];
 
 export type Migration = Schemas["MigrationView"];
 export type MigrationPhase = Schemas["MigrationPhase"];
+export type MigrationPolicy = Schemas["MigrationPolicyView"];
 export type MovedDisk = Schemas["MovedDiskView"];
 export type Progress = Schemas["ProgressView"];
 export type Receipt = Schemas["ReceiptView"];
@@ -66,3 +67,4 @@ export type VmChange = Schemas["VmChange"];
 export type NewVolume = Schemas["NewVolume"];
 export type NewNetwork = Schemas["NewNetwork"];
 export type NewMigration = Schemas["NewMigration"];
+export type MigrationPolicyChange = Schemas["MigrationPolicyChange"];

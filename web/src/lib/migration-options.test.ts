@@ -14,7 +14,7 @@ test("what was chosen is sent in the request's units", () => {
     deadlineS: "60",
     throttlePercent: " 80 ",
     compression: "off" as const,
-    allowPostcopy: true,
+    postcopy: "allowed" as const,
   };
   expect(requestOf("web", "host2", form)).toEqual({
     vm: "web",
@@ -25,6 +25,11 @@ test("what was chosen is sent in the request's units", () => {
     compression: "off" as const,
     allow_postcopy: true,
   });
+});
+
+test("a migration can turn off what a policy allows", () => {
+  const form = { ...DEFAULTS, throttlePercent: "0", postcopy: "forbidden" as const };
+  expect(requestOf("web", "host2", form)).toMatchObject({ max_throttle_percent: 0, allow_postcopy: false });
 });
 
 test("remedies of a migration that does not converge can be applied", () => {

@@ -1,48 +1,39 @@
 // What a person may ask of a migration, as a form has it and as the request has it.
 
 import type { Forecast, NewMigration } from "../api/types";
+import { INHERITED, type PolicyForm, policyOf } from "./migration-policy";
 
 /** Numbers as text, as they are typed; empty: the cluster decides. */
-export interface OptionsForm {
+export interface OptionsForm extends PolicyForm {
   pool: string;
-  maxDowntimeMs: string;
   deadlineS: string;
-  bandwidthMibS: string;
   streams: string;
-  throttlePercent: string;
   compression: NonNullable<NewMigration["compression"]>;
-  allowPostcopy: boolean;
   plaintext: boolean;
 }
 
 export const DEFAULTS: OptionsForm = {
+  ...INHERITED,
   pool: "",
-  maxDowntimeMs: "",
   deadlineS: "",
-  bandwidthMibS: "",
   streams: "",
-  throttlePercent: "",
   compression: "auto",
-  allowPostcopy: false,
   plaintext: false,
 };
 
-/** Names only what was chosen, so that the cluster's own settings hold for the rest. */
+/** Names only what was chosen, so that the migration policies hold for the rest. */
 export function requestOf(vm: string, to: string, form: OptionsForm): NewMigration {
   const number = (text: string) => (text.trim() === "" ? undefined : Number(text));
   const deadlineS = number(form.deadlineS);
   const chosen = {
     pool: form.pool || undefined,
-    max_downtime_ms: number(form.maxDowntimeMs),
+    ...policyOf(form),
     deadline_ms: deadlineS === undefined ? undefined : deadlineS * 1000,
-    bandwidth_mib_s: number(form.bandwidthMibS),
     streams: number(form.streams),
-    max_throttle_percent: number(form.throttlePercent),
     compression: form.compression === DEFAULTS.compression ? undefined : form.compression,
-    allow_postcopy: form.allowPostcopy || undefined,
     plaintext: form.plaintext || undefined,
   };
-  const entries = Object.entries(chosen).filter(([, value]) => value !== undefined);
+  const entries = Object.entries(chosen).filter(([, value]) => value !== undefined && value !== null);
   return { vm, to, ...Object.fromEntries(entries) };
 }
 
@@ -67,13 +58,13 @@ export function remedies({ converges, needed, post_copy_ms }: Forecast): Remedy[
     const ms = needed.max_downtime_ms;
     found.push({ text: `a blackout of up to ${ms} ms`, form: { maxDowntimeMs: String(ms) } });
   }
-  if (post_copy_ms !== null) found.push({ text: "post-copy", form: { allowPostcopy: true } });
+  if (post_copy_ms !== null) found.push({ text: "post-copy", form: { postcopy: "allowed" } });
   return found;
 }
 
 /** Whether the form asks for at least what a remedy needs. */
 export function isApplied({ form: remedy }: Remedy, form: OptionsForm): boolean {
-  if (remedy.allowPostcopy) return form.allowPostcopy;
+  if (remedy.postcopy) return form.postcopy === remedy.postcopy;
   if (remedy.throttlePercent !== undefined)
     return Number(form.throttlePercent) >= Number(remedy.throttlePercent);
   return Number(form.maxDowntimeMs) >= Number(remedy.maxDowntimeMs);

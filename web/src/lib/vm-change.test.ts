@@ -1,6 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { Vm } from "../api/types";
+import { INHERITED, policyOf } from "./migration-policy";
 import { changeOf, formOf, type VmForm } from "./vm-change";
 
 const VM = {
@@ -16,6 +17,7 @@ const VM = {
     memory_target_mib: 1024,
     restart: "never",
     priority: "normal",
+    migration_policy: policyOf(INHERITED),
     host: "host1",
     placement_rules: [{ kind: "apart", name: "db", preferred: false }],
     labels: ["team=web", "old=1"],

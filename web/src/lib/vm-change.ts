@@ -2,6 +2,7 @@
 
 import type { PlacementRule, Priority, RestartPolicy, Vm, VmChange } from "../api/types";
 import { labelChange, listed } from "./labels";
+import { policyChange, type PolicyForm, policyForm } from "./migration-policy";
 
 /** Numbers and lists as text, as they are typed. */
 export interface VmForm {
@@ -13,6 +14,7 @@ export interface VmForm {
   restart: RestartPolicy;
   priority: Priority;
   autostart: boolean;
+  migrationPolicy: PolicyForm;
   host: string;
   rules: PlacementRule[];
   labels: string;
@@ -39,6 +41,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
     restart: spec.restart,
     priority: spec.priority,
     autostart: spec.autostart,
+    migrationPolicy: policyForm(spec.migration_policy),
     host: spec.host ?? "",
     rules: spec.placement_rules,
     labels: spec.labels.join(", "),
@@ -56,7 +59,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
 /** Only what differs, so that nobody's change meanwhile is undone. */
 export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   const before = formOf(vm);
-  const change: VmChange = {};
+  const change: VmChange = policyChange(vm.spec.migration_policy, form.migrationPolicy);
   if (form.vcpus !== before.vcpus) change.vcpus = Number(form.vcpus);
   if (form.memoryMib !== before.memoryMib) change.memory_mib = Number(form.memoryMib);
   if (form.cpuProfile !== before.cpuProfile) change.cpu_profile = form.cpuProfile;

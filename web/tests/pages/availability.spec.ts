@@ -50,6 +50,27 @@ test("only edited settings are sent", async ({ page }) => {
   expect(bodies).toEqual([{ lease_ms: 8000 }, { held: true }]);
 });
 
+for (const [url, button, path] of [
+  ["/cluster", "Change the settings", "/cluster/settings"],
+  ["/vms/web", "Change", "/vms/web"],
+] as const) {
+  test(`the migration policy is edited on ${url}`, async ({ page }) => {
+    const bodies: unknown[] = [];
+    await serve(page, admin, { "/vms/web": vm("web") });
+    await onChange(page, `PATCH ${path}`, (body) => {
+      bodies.push(body);
+      return {};
+    });
+    await page.goto(url);
+    await click(page, button);
+    await page.getByRole("dialog").getByText("Migration policy").click();
+    await page.getByLabel("Maximum vCPU throttle").fill("0");
+    await page.getByLabel("Post-copy").selectOption("allowed");
+    await submit(page, "Save");
+    expect(bodies).toEqual([{ migration_policy: { max_throttle_percent: 0, allow_postcopy: true } }]);
+  });
+}
+
 test("a running VM whose VMM hangs does not look healthy", async ({ page }) => {
   const reason = { code: "vmm_unresponsive", message: "no answer for 12 s" };
   await serve(page, admin, { "/vms/web": vm("web", { reason }) });

@@ -5,10 +5,13 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Cluster } from "../../api/types";
+import { policyChange, policyForm, policyInWords } from "../../lib/migration-policy";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { Check, TextField } from "../../parts/field";
+import { Folded } from "../../parts/folded";
 import { Loaded } from "../../parts/loaded";
+import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
 import { Notice } from "../../parts/notice";
 import { Facts, Panel } from "../../parts/panel";
 
@@ -32,6 +35,8 @@ export function SettingsPanel() {
             facts={[
               ["Lease", `${settings.lease_ms / 1000} s`],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
+              ["Maximum blackout", `${settings.max_downtime_ms} ms`],
+              ["Migration policy", policyInWords({ ...settings.migration_policy, max_downtime_ms: null })],
               ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
             ]}
           />
@@ -47,11 +52,13 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   const wasHeld = feature_level?.held ?? false;
   const [lease, setLease] = useState(String(settings.lease_ms));
   const [delay, setDelay] = useState(String(settings.start_delay_ms));
+  const [policy, setPolicy] = useState(policyForm(settings.migration_policy));
   const [held, setHeld] = useState(wasHeld);
   const submit = async () => {
     const body = {
       ...(Number(lease) !== settings.lease_ms && { lease_ms: Number(lease) }),
       ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
+      ...policyChange(settings.migration_policy, policy),
     };
     if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
     if (held !== wasHeld) await change("PATCH", "/cluster/feature-level", { body: { held } });
@@ -77,6 +84,9 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         onValue={setDelay}
         required
       />
+      <Folded title="Migration policy">
+        <MigrationPolicyFields value={policy} onValue={setPolicy} inherited="default" />
+      </Folded>
       <Check checked={held} onValue={setHeld}>
         Hold the feature level, so that an upgrade can be rolled back
       </Check>

@@ -4,6 +4,7 @@ import type { Pool } from "../../api/types";
 import { DEFAULTS, type OptionsForm } from "../../lib/migration-options";
 import { Check, Choice, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
+import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
 
 const COMPRESSIONS = [
   ["auto", "auto: only if it is faster"],
@@ -15,12 +16,10 @@ const COMPRESSIONS = [
 export interface OptionsProps {
   form: OptionsForm;
   setForm: (form: OptionsForm) => void;
-  /** The cluster's default. */
-  maxDowntimeMs: number | null;
   pools: readonly Pool[];
 }
 
-export function Options({ form, setForm, maxDowntimeMs, pools }: OptionsProps) {
+export function Options({ form, setForm, pools }: OptionsProps) {
   const set =
     <K extends keyof OptionsForm>(name: K) =>
     (value: OptionsForm[K]) =>
@@ -38,37 +37,12 @@ export function Options({ form, setForm, maxDowntimeMs, pools }: OptionsProps) {
           onValue={set("pool")}
         />
         <TextField
-          label="Maximum blackout, ms"
-          type="number"
-          min={1}
-          placeholder={maxDowntimeMs === null ? "" : String(maxDowntimeMs)}
-          value={form.maxDowntimeMs}
-          onValue={set("maxDowntimeMs")}
-        />
-        <TextField
           label="Deadline, s"
           type="number"
           min={1}
           placeholder="none"
           value={form.deadlineS}
           onValue={set("deadlineS")}
-        />
-        <TextField
-          label="Maximum vCPU throttle, %"
-          type="number"
-          min={1}
-          max={99}
-          placeholder="no throttle"
-          value={form.throttlePercent}
-          onValue={set("throttlePercent")}
-        />
-        <TextField
-          label="Bandwidth limit, MiB/s"
-          type="number"
-          min={1}
-          placeholder="no limit"
-          value={form.bandwidthMibS}
-          onValue={set("bandwidthMibS")}
         />
         <TextField
           label="TCP streams"
@@ -85,11 +59,12 @@ export function Options({ form, setForm, maxDowntimeMs, pools }: OptionsProps) {
           onValue={set("compression")}
           options={COMPRESSIONS}
         />
+        <MigrationPolicyFields
+          value={form}
+          onValue={(policy) => setForm({ ...form, ...policy })}
+          inherited="migration policy"
+        />
       </div>
-      <Check checked={form.allowPostcopy} onValue={set("allowPostcopy")}>
-        Allow post-copy: if the migration does not converge, the guest runs on the target before all its
-        memory has arrived. If a host or the network fails in that time, the VM fails
-      </Check>
       <Check checked={form.plaintext} onValue={set("plaintext")}>
         Send memory unencrypted, if the cluster allows it
       </Check>

@@ -8,7 +8,7 @@ import { change } from "../../api/client";
 import { ApiError } from "../../api/errors";
 import { useLive } from "../../api/live";
 import { forbidden, seesCluster } from "../../api/session";
-import { cluster, placement, pools as poolsSource, vm as vmSource } from "../../api/sources";
+import { placement, pools as poolsSource, vm as vmSource } from "../../api/sources";
 import type { DryRun, HostFit, Placement, Vm } from "../../api/types";
 import { bytes, micros, millis } from "../../lib/format";
 import { diskInWords } from "../../lib/migration";
@@ -52,7 +52,6 @@ function inOrder({ hosts, host }: Placement): HostFit[] {
 function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
   const [form, setForm] = useState<OptionsForm>(DEFAULTS);
   const starting = useAction({ quiet: true });
-  const settings = useLive(cluster).value?.settings;
   const pools = useLive(seesCluster() ? poolsSource : null).value ?? [];
   const pool = pools.find(({ name }) => name === form.pool);
   const fits = inOrder(placement);
@@ -124,12 +123,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
           </tbody>
         </table>
       </Panel>
-      <Options
-        pools={pools}
-        form={form}
-        setForm={setForm}
-        maxDowntimeMs={settings?.max_downtime_ms ?? null}
-      />
+      <Options pools={pools} form={form} setForm={setForm} />
     </>
   );
 }

@@ -7,10 +7,13 @@ import { hosts } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { isOff } from "../../api/vm-actions";
 import { bytes, counted, mib } from "../../lib/format";
+import { policyInWords } from "../../lib/migration-policy";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
 import { Check, Choice, TextField } from "../../parts/field";
+import { Folded } from "../../parts/folded";
+import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
 import { Facts, Panel } from "../../parts/panel";
 import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
@@ -54,6 +57,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
           ["Priority", spec.priority !== "normal" && spec.priority],
           ["Pinned to host", spec.host],
           ["Placement", spec.rules.join(", ")],
+          ["Migration policy", policyInWords(spec.migration_policy)],
           ["Labels", spec.labels.join(", ")],
           ["Kernel", spec.kernel ?? (spec.boot === "direct" && "from its first disk")],
           ["Initrd", spec.initrd],
@@ -158,6 +162,13 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         value={form.labels}
         onValue={set("labels")}
       />
+      <Folded title="Migration policy">
+        <MigrationPolicyFields
+          value={form.migrationPolicy}
+          onValue={set("migrationPolicy")}
+          inherited="as the cluster"
+        />
+      </Folded>
     </FormDialog>
   );
 }
