@@ -17,7 +17,8 @@ use crate::post_copy::{self, PostCopyVm};
 pub trait SourceVm: Sync {
     /// The guest's memory.
     fn layout(&self) -> Layout;
-    /// Starts the dirty log: from the return on, every write by the guest or the VMM is found by `fetch_dirty`.
+    /// Starts the dirty log: from the return on, every write by the guest or the VMM is found by `fetch_dirty`. A VM may
+    /// leave out writes to a page until `read_pages` or `known_zero_pages` is first asked about it.
     fn start_dirty_log(&self) -> Result<(), ApiError>;
     /// Stops dirty logging; called whenever the attempt ends before the pause. After a pause the VMM stops the log
     /// itself, once the VM runs again.

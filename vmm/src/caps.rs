@@ -4,8 +4,8 @@
 
 use drover_proto::{ApiError, Code};
 use kvm_bindings::{
-    KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_CLOCK_REALTIME, KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE,
-    kvm_enable_cap,
+    KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_CLOCK_REALTIME, KVM_DIRTY_LOG_INITIALLY_SET,
+    KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, kvm_enable_cap,
 };
 use kvm_ioctls::{Cap, Kvm, VmFd};
 use tracing::{info, warn};
@@ -124,13 +124,16 @@ impl Caps {
     /// Enables what has to be enabled for each VM. If that fails, the capability counts as missing.
     pub fn enable(&mut self, vm: &VmFd) {
         if self.manual_dirty_protect {
-            let cap = kvm_enable_cap {
-                cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2,
-                flags: 0,
-                args: [u64::from(KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE), 0, 0, 0],
-                pad: [0; 64],
+            let enable = |flags: u32| {
+                vm.enable_cap(&kvm_enable_cap {
+                    cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2,
+                    flags: 0,
+                    args: [u64::from(KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE | flags), 0, 0, 0],
+                    pad: [0; 64],
+                })
             };
-            if let Err(error) = vm.enable_cap(&cap) {
+            // The tracker works with and without a lazy start, which Linux 5.7 added.
+            if let Err(error) = enable(KVM_DIRTY_LOG_INITIALLY_SET).or_else(|_| enable(0)) {
                 warn!(%error, "manual dirty-log protection cannot be enabled; rounds protect all pages at once");
                 self.manual_dirty_protect = false;
             }

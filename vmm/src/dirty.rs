@@ -6,18 +6,29 @@
 //!
 //! A page is protected again *before* it is read for sending, so a write during the read is found in the next round.
 //!
+//! With manual protection the log starts lazily: KVM reports every page as dirty and leaves its mapping alone
+//! (`KVM_DIRTY_LOG_INITIALLY_SET`) until the page is *armed*, that is, protected for the first time. Pages are armed in
+//! ascending order, and the bits of the others are ignored. So a large guest keeps its huge mappings, and writes without
+//! faults, wherever the first round has not arrived yet.
+//!
 //! KVM's dirty rings are not used: on hosts with kvm_pvm (Linux 6.18) a ring overflows, and pages are missing. Whoever adds them must also repeat
 //! `KVM_RESET_DIRTY_RINGS` until all entries are reset, since a signal can end it early.
 
-use drover_migration::vm::{PageSet, Region};
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+
+use drover_migration::source::processors;
+use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::VmFd;
+use tracing::warn;
 
 use crate::backing::PAGE;
 use crate::caps::Caps;
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
 
+mod kvm_log;
 pub(crate) mod shared_tracker;
 
 /// Tracks the pages that were written.
@@ -28,6 +39,14 @@ pub trait DirtyTracker: Send {
     fn is_on(&self) -> bool;
     /// Starts tracking: from the return on every write is found.
     fn start(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError>;
+    /// Starts tracking, but writes to a page may be found only after [`DirtyTracker::arm`].
+    fn start_lazily(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError> {
+        self.start(vm, memory)
+    }
+    /// From the return on, every write to a page below `end` is found.
+    fn arm(&mut self, vm: &VmFd, memory: &Memory, end: u64) {
+        let _ = (vm, memory, end);
+    }
     /// Ends tracking, if it was on.
     fn stop(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError>;
     /// Adds to `into` the pages written since the last call, and protects them again.
@@ -43,14 +62,46 @@ pub trait DirtyTracker: Send {
     }
 }
 
-/// Pages that are protected again in one call, a multiple of 64: 256 MiB.
-const STEP_PAGES: usize = 1 << 16;
+/// Pages that are protected in one call, a multiple of 64: 256 MiB. KVM holds its lock on the guest's page tables for the
+/// duration of a call, and a vCPU that takes a fault in the meantime waits for it.
+const STEP_PAGES: u64 = 1 << 16;
+const STEP_WORDS: usize = STEP_PAGES as usize / 64;
+/// Most threads that read bitmaps during the blackout. Each holds up to 4 MiB.
+const THREADS_MAX: usize = 4;
+/// Pages for each of these threads, 16 GiB: reading the bitmaps of fewer takes no longer than starting a thread.
+const PAGES_PER_THREAD: u64 = 1 << 22;
 
 /// The dirty bitmap of every memory slot.
 #[derive(Debug)]
 pub struct Bitmap {
     manual_protect: bool,
     on: bool,
+    /// Most threads of the final fetch.
+    threads: usize,
+    /// Pages below this one are armed.
+    armed: u64,
+    /// The log of one slot. It is kept while tracking is on, because faulting in a new one takes longer than reading it.
+    words: Vec<u64>,
+}
+
+/// A memory slot, and the numbers of its pages.
+#[derive(Clone, Copy)]
+struct Slot {
+    number: u32,
+    first: u64,
+    pages: u64,
+}
+
+fn slots(memory: &Memory) -> impl Iterator<Item = Slot> {
+    (0..).zip(memory.pieces()).scan(0, |next, (number, piece)| {
+        let (first, pages) = (*next, piece.len / PAGE);
+        *next += pages;
+        Some(Slot { number, first, pages })
+    })
+}
+
+fn log_fault(what: &str, error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::GuestKvmFailure, format!("dirty log: {what}: {error}"))
 }
 
 impl Bitmap {
@@ -59,32 +110,48 @@ impl Bitmap {
         Self {
             manual_protect: caps.manual_dirty_protect,
             on: false,
+            threads: THREADS_MAX.min(processors() as usize),
+            armed: 0,
+            words: Vec::new(),
         }
     }
-}
 
-fn log_fault(what: &str, error: impl std::fmt::Display) -> ApiError {
-    ApiError::new(Code::GuestKvmFailure, format!("dirty log: {what}: {error}"))
-}
+    /// Reads the log of `slot` into `self.words`. Returns the number of its armed pages, whose bits are valid.
+    fn read(&mut self, vm: &VmFd, slot: Slot) -> Result<u64, ApiError> {
+        let armed = self.armed.saturating_sub(slot.first).min(slot.pages);
+        if armed > 0 {
+            let read = kvm_log::read(vm, slot.number, slot.pages, &mut self.words);
+            read.map_err(|error| log_fault("read", error))?;
+        }
+        Ok(armed)
+    }
 
-fn log_of(vm: &VmFd, slot: u32, region: &Region) -> Result<Vec<u64>, ApiError> {
-    let len = usize::try_from(region.len).expect("a mapped region fits the address space");
-    vm.get_dirty_log(slot, len)
-        .map_err(|error| log_fault("read", error))
-}
+    /// Protects those of the first `pages` pages of `slot` again that are set in `self.words`.
+    fn protect(&self, vm: &VmFd, slot: Slot, pages: u64) -> Result<(), ApiError> {
+        let steps = (0..pages)
+            .step_by(STEP_WORDS * 64)
+            .zip(self.words.chunks(STEP_WORDS));
+        steps
+            .filter(|(_, words)| words.iter().fold(0, |all, word| all | word) != 0)
+            .try_for_each(|(first, words)| {
+                kvm_log::clear(vm, slot.number, first, (pages - first).min(STEP_PAGES), words)
+            })
+            .map_err(|error| log_fault("protect", error))
+    }
 
-/// Protects the pages set in `words` again, in steps of [`STEP_PAGES`] and only where there are any: KVM holds its
-/// lock on the guest's page tables for the duration of one call, and a vCPU that takes a fault in the meantime waits
-/// for it.
-fn protect(vm: &VmFd, slot: u32, pages: u64, words: &[u64]) -> Result<(), ApiError> {
-    let steps = (0..pages).step_by(STEP_PAGES).zip(words.chunks(STEP_PAGES / 64));
-    steps
-        .filter(|(_, words)| words.iter().any(|&word| word != 0))
-        .try_for_each(|(first, words)| {
-            let pages = (pages - first).min(STEP_PAGES as u64);
-            clear::clear_dirty_log(vm, slot, first, pages, words)
+    /// Reads KVM's log without protecting pages again, and passes each slot's valid part to `merge`.
+    fn read_all(
+        &mut self,
+        vm: &VmFd,
+        memory: &Memory,
+        mut merge: impl FnMut(u64, &[u64], u64),
+    ) -> Result<(), ApiError> {
+        slots(memory).try_for_each(|slot| {
+            let armed = self.read(vm, slot)?;
+            merge(slot.first, &self.words, armed);
+            Ok(())
         })
-        .map_err(|error| log_fault("protect", error))
+    }
 }
 
 impl DirtyTracker for Bitmap {
@@ -97,88 +164,89 @@ impl DirtyTracker for Bitmap {
     }
 
     fn start(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError> {
+        self.start_lazily(vm, memory)?;
+        self.arm(vm, memory, memory.pages());
+        Ok(())
+    }
+
+    fn start_lazily(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError> {
         memory.forget_written();
         set_slots(vm, memory, true)?;
         self.on = true;
+        self.armed = if self.manual_protect { 0 } else { memory.pages() };
         Ok(())
+    }
+
+    /// Arms whole steps. If KVM refuses one, its pages stay dirty in the log, so no write is lost.
+    fn arm(&mut self, vm: &VmFd, memory: &Memory, end: u64) {
+        for slot in slots(memory) {
+            while self.on && self.armed < end.min(slot.first + slot.pages) {
+                let first = self.armed - slot.first;
+                let pages = (slot.pages - first).min(STEP_PAGES);
+                if let Err(error) = kvm_log::clear(vm, slot.number, first, pages, &[u64::MAX; STEP_WORDS]) {
+                    warn!(%error, page = self.armed, "pages cannot be protected; they are sent again");
+                }
+                self.armed += pages;
+            }
+        }
     }
 
     fn stop(&mut self, vm: &VmFd, memory: &Memory) -> Result<(), ApiError> {
         if self.on {
             set_slots(vm, memory, false)?;
             self.on = false;
+            self.words = Vec::new();
         }
         Ok(())
     }
 
     fn fetch(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        let mut first = 0;
-        for (slot, region) in (0u32..).zip(memory.pieces()) {
-            let pages = region.len / PAGE;
-            let words = log_of(vm, slot, region)?;
+        for slot in slots(memory) {
+            let armed = self.read(vm, slot)?;
             if self.manual_protect {
-                protect(vm, slot, pages, &words)?;
+                self.protect(vm, slot, armed)?;
             }
-            into.merge_at(first, &words, pages);
-            first += pages;
+            into.merge_at(slot.first, &self.words, armed);
         }
         memory.fetch_written(into);
         Ok(())
     }
 
-    /// With manual protection the second step is omitted.
+    /// Omits the second step of manual protection. The marks of the VMM's own writes take an atomic operation for each
+    /// word, so those of a large guest are read by several threads, on the processors that its vCPUs have just left.
     fn fetch_final(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        self.peek(vm, memory, into)?;
-        memory.fetch_written(into);
-        Ok(())
+        let useful = usize::try_from(memory.pages() / PAGES_PER_THREAD).unwrap_or(usize::MAX);
+        let helpers = useful.min(self.threads).saturating_sub(1);
+        let into = Mutex::new(into);
+        let merge = |first, words: &[u64], pages| {
+            let mut into = into.lock().unwrap_or_else(PoisonError::into_inner);
+            into.merge_at(first, words, pages);
+        };
+        let unread = Mutex::new(slots(memory).enumerate());
+        let read_marks = || {
+            let next = || unread.lock().unwrap_or_else(PoisonError::into_inner).next();
+            while let Some((piece, slot)) = next() {
+                merge(slot.first, &memory.take_written(piece), slot.pages);
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..helpers {
+                // Without a helper this thread reads its share too.
+                let _ = thread::Builder::new()
+                    .name("dirty-log".to_owned())
+                    .spawn_scoped(scope, read_marks);
+            }
+            let read = self.read_all(vm, memory, merge);
+            read_marks();
+            read
+        })
     }
 
     /// With manual protection the log is only read: the pages stay in it, and the guest can write to them without a
     /// fault.
     fn peek(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        let mut first = 0;
-        for (slot, region) in (0u32..).zip(memory.pieces()) {
-            let pages = region.len / PAGE;
-            into.merge_at(first, &log_of(vm, slot, region)?, pages);
-            first += pages;
-        }
-        Ok(())
-    }
-}
-
-/// The one ioctl that `kvm-ioctls` does not wrap.
-#[allow(unsafe_code, reason = "an ioctl that no crate wraps")]
-mod clear {
-    use std::io;
-
-    use kvm_bindings::{KVMIO, kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1};
-    use kvm_ioctls::VmFd;
-    use vmm_sys_util::ioctl::ioctl_with_ref;
-    use vmm_sys_util::ioctl_iowr_nr;
-
-    ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
-
-    /// Write-protects the pages set in `words` again, a bitmap of the slot's `pages` pages from `first` on, a
-    /// multiple of 64.
-    pub fn clear_dirty_log(vm: &VmFd, slot: u32, first: u64, pages: u64, words: &[u64]) -> io::Result<()> {
-        assert!(
-            words.len() as u64 >= pages.div_ceil(64),
-            "the bitmap covers the pages"
-        );
-        let num_pages = u32::try_from(pages).map_err(io::Error::other)?;
-        let log = kvm_clear_dirty_log {
-            slot,
-            num_pages,
-            first_page: first,
-            __bindgen_anon_1: kvm_clear_dirty_log__bindgen_ty_1 {
-                dirty_bitmap: words.as_ptr().cast_mut().cast(),
-            },
-        };
-        // SAFETY: the descriptor is a VM's; the kernel reads `num_pages` bits of the bitmap, which the assertion shows to be
-        // there, and writes nothing.
-        match unsafe { ioctl_with_ref(vm, KVM_CLEAR_DIRTY_LOG(), &log) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        self.read_all(vm, memory, |first, words, pages| {
+            into.merge_at(first, words, pages)
+        })
     }
 }

@@ -494,11 +494,15 @@ impl Memory {
     /// marks.
     pub fn fetch_written(&self, into: &mut PageSet) {
         let mut first = 0;
-        for region in self.mapped.iter() {
-            let words = (**region).bitmap().get_and_reset();
-            into.merge_at(first, &words, region.len() / PAGE);
-            first += region.len() / PAGE;
+        for (index, piece) in self.pieces.iter().enumerate() {
+            into.merge_at(first, &self.take_written(index), piece.len / PAGE);
+            first += piece.len / PAGE;
         }
+    }
+
+    /// Returns the marks of one of [`Self::pieces`] as a bitmap, and clears them.
+    pub(crate) fn take_written(&self, piece: usize) -> Vec<u64> {
+        (**self.region(piece)).bitmap().get_and_reset()
     }
 }
 

@@ -607,6 +607,16 @@ impl Vm {
         self.tracker().start(&self.fd, &self.memory)
     }
 
+    /// Starts the dirty log, but only for the pages that [`Vm::arm_dirty_log`] names.
+    pub fn start_dirty_log_lazily(&self) -> Result<(), ApiError> {
+        self.tracker().start_lazily(&self.fd, &self.memory)
+    }
+
+    /// From the return on, the dirty log finds every write to a page below `end`.
+    pub fn arm_dirty_log(&self, end: u64) {
+        self.tracker().arm(&self.fd, &self.memory, end);
+    }
+
     /// Ends the dirty log. For a large guest this takes seconds.
     pub fn stop_dirty_log(&self) -> Result<(), ApiError> {
         self.tracker().stop(&self.fd, &self.memory)

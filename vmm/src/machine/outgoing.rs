@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use drover_migration::convergence::Costs;
@@ -28,6 +28,12 @@ use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
 use crate::sandbox::{self, Thread};
 
+/// How far the dirty log is armed ahead of the pages that are read, 1 GiB. The engine then learns which of the next
+/// pages the guest keeps rewriting, and defers them.
+const ARMED_AHEAD_PAGES: u64 = 1 << 18;
+/// The dirty log is armed in multiples of this many pages, 256 MiB.
+const ARMED_STEP_PAGES: u64 = 1 << 16;
+
 /// Closes the descriptors passed for a migration with its engine: a key of the host, and sockets.
 struct PassedFdsGuard<'a>(&'a str);
 
@@ -41,11 +47,24 @@ struct Source<'a> {
     machine: &'a Machine,
     migration: &'a str,
     paused: AtomicBool,
+    /// The dirty log finds writes to pages below this one.
+    armed: AtomicU64,
     /// See [`must_flush`].
     flusher: Option<Flusher>,
     /// For a VM whose disks move with it.
     mirror: Option<&'a Mirror>,
     flush_time: Mutex<Duration>,
+}
+
+impl Source<'_> {
+    /// Called before pages below `end` are looked at, so that any later write to them is found.
+    fn arm(&self, end: u64) {
+        let wanted = (end + ARMED_AHEAD_PAGES).next_multiple_of(ARMED_STEP_PAGES);
+        if self.armed.load(Ordering::Acquire) < wanted && !self.paused.load(Ordering::Relaxed) {
+            self.machine.built().arm_dirty_log(wanted);
+            self.armed.fetch_max(wanted, Ordering::Release);
+        }
+    }
 }
 
 impl SourceVm for Source<'_> {
@@ -54,7 +73,7 @@ impl SourceVm for Source<'_> {
     }
 
     fn start_dirty_log(&self) -> Result<(), ApiError> {
-        self.machine.built().start_dirty_log()
+        self.machine.built().start_dirty_log_lazily()
     }
 
     fn stop_dirty_log(&self) {
@@ -77,11 +96,13 @@ impl SourceVm for Source<'_> {
             out.len().is_multiple_of(vm::PAGE_SIZE),
             "the engine asks for whole pages"
         );
+        self.arm(first + (out.len() / vm::PAGE_SIZE) as u64);
         let read = self.machine.built().memory().read_pages(first, out);
         read.expect("the engine asks for pages of the layout it was given");
     }
 
     fn known_zero_pages(&self, first: u64, count: u64) -> u64 {
+        self.arm(first + count);
         self.machine.built().memory().hole_length(first, count)
     }
 
@@ -218,6 +239,7 @@ fn send<S: Stream>(
             machine,
             migration: &request.migration,
             paused: AtomicBool::new(false),
+            armed: AtomicU64::new(0),
             flusher: must_flush(request)
                 .then(|| Flusher::begin(machine.built().io_gate(), LimitHolder::Migration)),
             mirror,

@@ -238,6 +238,52 @@ fn the_dirty_log_finds_what_the_guest_and_the_vmm_write() {
     );
 }
 
+#[test]
+fn a_lazy_dirty_log_reports_only_armed_pages_and_every_write_to_them() {
+    needs_kvm!();
+    const STEP: u64 = 1 << 16;
+    let vm = probe_vm_of(1, 400, "own=320M hot=320M rate=40000 pattern=uniform");
+    vm.resume(FOREVER);
+    await_console(vm.console(), "first line", has_seconds(1));
+    vm.start_dirty_log_lazily().unwrap();
+    let mut before = vec![0; vm.memory().bytes() as usize];
+    for (end, armed) in [(1, STEP), (STEP + 1, vm.memory().pages())] {
+        vm.arm_dirty_log(end);
+        vm.memory().read_pages(0, &mut before).unwrap();
+        let seen = seconds(&common::text(vm.console()), "t").len();
+        await_console(vm.console(), "two more lines", has_seconds(seen + 2));
+        vm.pause();
+        let mut dirty = PageSet::empty(vm.memory().pages());
+        vm.fetch_dirty(&mut dirty).unwrap();
+        let mut now = vec![0; 4096];
+        for (page, old) in (0..armed).zip(before.chunks(4096)) {
+            vm.memory().read_pages(page, &mut now).unwrap();
+            assert!(
+                old == now || dirty.contains(page),
+                "page {page} is not in the log"
+            );
+        }
+        let last = dirty.runs().pop().unwrap().end();
+        assert!(last <= armed && last > armed - STEP / 2, "{last} of {armed}");
+        assert!(dirty.count() < armed, "every armed page is in the log");
+        vm.resume(FOREVER);
+    }
+}
+
+#[test]
+fn the_final_fetch_of_a_large_guest_finds_the_vmms_writes_in_every_slot() {
+    needs_kvm!();
+    let vm = probe_vm_of(1, 33 << 10, "");
+    vm.start_dirty_log_lazily().unwrap();
+    let written = [7, (3 << 18) - 1, (3 << 18) + 1, vm.memory().pages() - 1];
+    for page in written {
+        vm.memory().write_pages(page, &[1; 4096]).unwrap();
+    }
+    let mut dirty = PageSet::empty(vm.memory().pages());
+    vm.fetch_final_dirty(&mut dirty).unwrap();
+    assert_eq!(dirty.next_pages(&mut 0, 100), written);
+}
+
 /// More than is protected again in one call.
 #[test]
 fn the_log_of_a_larger_memory_begins_anew_everywhere() {
