@@ -27,8 +27,11 @@ pub mod feature {
     pub const POST_COPY: u32 = 2;
     /// Pages may come on a page stream as a list followed by their content.
     pub const PAGE_LISTS: u32 = 4;
+    /// The state follows the last round of a pre-copy at once, and that round is not acknowledged. Padding may come during
+    /// the rounds before.
+    pub const EARLY_STATE: u32 = 1 << 15;
     /// All that this build can do.
-    pub const ALL: u32 = LATE_PAGES | POST_COPY | PAGE_LISTS | ENCODED;
+    pub const ALL: u32 = LATE_PAGES | POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.

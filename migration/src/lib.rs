@@ -11,9 +11,9 @@
 //!  │     ◀──────────────────────────────────────────── RoundAck
 //!  └ fetches the dirty log; stop rule? else next round
 //!  pauses the vCPUs
-//!  Pages*, Zeros*, RoundEnd{last} ───────────────────▶
-//!        ◀──────────────────────────────────────────── RoundAck
+//!  Pages*, Zeros* ───────────────────────────────────▶
 //!  saves the state
+//!  RoundEnd{last} ───────────────────────────────────▶ waits for the pages, compares the counts
 //!  State{state, digest, counts} ─────────────────────▶ verifies, restores
 //!        ◀──────────────────────────────────────────── Ready | Refusal
 //!  waits for the outcome in the log                    waits for its grant

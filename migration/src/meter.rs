@@ -4,8 +4,8 @@
 //! memory. A quarter of what encoding saves is not counted on ([`crate::source::Sent`]).
 //!
 //! A round lasts from its first byte until the target's acknowledgement, including reading and scanning, since the
-//! last pages will need all of that too. So socket buffers cannot make a short round look fast; its round trip makes
-//! it look slow, which errs on the safe side. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
+//! last pages will need all of that too. So socket buffers cannot make a short round look fast. The caller takes out the
+//! round trip, which the stop rule counts by itself. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
 //! is ignored.
 
 use std::collections::VecDeque;

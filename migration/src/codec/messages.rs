@@ -196,7 +196,7 @@ pub struct StateFrame {
     /// How long stopping the vCPUs took, µs.
     #[prost(uint64, tag = "6")]
     pub pause_us: u64,
-    /// From the pause until the last pages were acknowledged, µs.
+    /// From the pause until the last pages were acknowledged, µs. For an early state: until they were sent.
     #[prost(uint64, tag = "7")]
     pub last_pages_us: u64,
     /// How long saving the state took, µs.
@@ -214,6 +214,17 @@ pub struct StateFrame {
     /// How much of the pause was spent on the VM's disks, µs.
     #[prost(uint64, tag = "12")]
     pub flush_us: u64,
+    /// The shortest round trip between the two VMMs, µs.
+    #[prost(uint64, tag = "13")]
+    pub round_trip_us: u64,
+}
+
+/// Keeps TCP's congestion window of the control channel open, so that the state needs no slow start in the blackout.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Padding {
+    /// Ignored.
+    #[prost(bytes = "vec", tag = "1")]
+    pub bytes: Vec<u8>,
 }
 
 /// The target has verified and restored everything.
@@ -330,6 +341,8 @@ pub enum Message {
     Complete(Complete),
     /// Either side of the disk connection.
     Disk(DiskMessage),
+    /// Source: bytes without a meaning.
+    Padding(Padding),
 }
 
 impl Message {
@@ -351,6 +364,7 @@ impl Message {
             Self::PageAnswer(_) => Kind::PageAnswer,
             Self::Complete(_) => Kind::Complete,
             Self::Disk(_) => Kind::Disk,
+            Self::Padding(_) => Kind::Padding,
         }
     }
 
@@ -371,6 +385,7 @@ impl Message {
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),
             Kind::Complete => Complete::decode(payload).map(Self::Complete),
             Kind::Disk => DiskMessage::decode(payload).map(Self::Disk),
+            Kind::Padding => Padding::decode(payload).map(Self::Padding),
             Kind::Pages
             | Kind::PagesWithoutCrc
             | Kind::PageList

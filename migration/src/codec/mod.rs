@@ -34,8 +34,8 @@ pub use disks::{DiskBody, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, Of
 pub use encoded::{CompressedPages, Deltas};
 pub(crate) use messages::truncated;
 pub use messages::{
-    Cancel, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message, Missing, PageAnswer,
-    PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
+    Cancel, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message, Missing, Padding,
+    PageAnswer, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
 };
 pub use page_list::{ContentCheck, PageList};
 pub use pages::{Pages, Runs, Zeros};
@@ -104,10 +104,12 @@ pub enum Kind {
     PageList = 22,
     /// Either side, only on the disk connection.
     Disk = 30,
+    /// Source: bytes without a meaning. Only if the target supports an early state.
+    Padding = 60,
 }
 
 impl Kind {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -129,6 +131,7 @@ impl Kind {
         Self::Deltas,
         Self::PageList,
         Self::Disk,
+        Self::Padding,
     ];
 
     fn from_wire(byte: u8) -> Option<Self> {
@@ -307,6 +310,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::PageAnswer(body) => body.encode(out).expect(full),
         Message::Complete(body) => body.encode(out).expect(full),
         Message::Disk(body) => body.encode(out).expect(full),
+        Message::Padding(body) => body.encode(out).expect(full),
     }
     seal(out, message.kind(), sequence)
 }

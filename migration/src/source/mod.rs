@@ -1,7 +1,7 @@
 //! The source's side: [`SourceProtocol`] is the protocol, [`run`] drives it over connections and a VM.
 //!
 //! The source measures these parts of the receipt, all by this host's monotonic clock: `pause`, from the call of
-//! `SourceVm::pause` until it returned; `last_pages`, from then until the target had acknowledged the final set; and
+//! `SourceVm::pause` until it returned; its share of `last_pages`, from then until it began to save; and
 //! the time before the blackout. The rest is measured by the target and its VMM (see [`crate::target`]).
 
 mod encoder;

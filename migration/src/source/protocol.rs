@@ -6,12 +6,15 @@
 //!                                                                ▲            next round              │
 //!                                                                ├────────────────────────────────────┤
 //!                                                                │                                    ▼ stop rule
-//!     Ended{AwaitOutcome} ◀── AwaitingReady ◀── Saving ◀── AwaitingAck ◀── Sending ◀── FinalDirtyLog ◀── Pausing
+//!   Ended{AwaitOutcome} ◀── AwaitingReady ◀── Saving ◀── (AwaitingAck) ◀── Sending ◀── FinalDirtyLog ◀── Pausing
 //!
 //!  post-copy: … ─▶ Pausing ─▶ FinalDirtyLog ─▶ SendingMissingSet ─▶ AwaitingAck ─▶ Saving ─▶ AwaitingReady ─▶ PostCopy ─▶ Ended{AwaitOutcome}
 //!                                                                                            └── answers page requests ──┘
 //!  any ─▶ Ended{FailedRunning} before the pause, Ended{FailedPaused} after it
 //! ```
+//!
+//! If the target supports it, the last round is not acknowledged: the state is saved while the last pages are on their
+//! way, and follows them, which saves the blackout a round trip.
 //!
 //! Once a switchover would be allowed, and again while only the disks delay it, the disks are flushed while the guest
 //! runs, and another round follows.
@@ -38,6 +41,7 @@
 //! connection that may hang.
 
 mod progress;
+mod state_transfer;
 
 use std::time::Duration;
 
@@ -45,9 +49,8 @@ use drover_proto::v1::MigrationPhase;
 use drover_proto::{ApiError, Code};
 
 use crate::bandwidth;
-use crate::codec::{Cancel, HelloAck, Message, PageAnswer, Ready, RoundEnd, StateFrame, bad_frame};
+use crate::codec::{Cancel, HelloAck, Message, PageAnswer, Ready, RoundEnd, bad_frame};
 use crate::convergence::{self, Decision, FLUSHES_MAX, Flush, Sample, Trend};
-use crate::digest::{Totals, digest};
 use crate::handshake::{self, Negotiated, feature};
 use crate::meter::Meter;
 use crate::pages::{PAGE_SIZE, PageSet};
@@ -104,6 +107,8 @@ pub struct SourceProtocol {
     queue: PageQueue,
     /// A page may be put off in the first round as well.
     allows_late_pages: bool,
+    /// See [`feature::EARLY_STATE`].
+    allows_early_state: bool,
     peeked_at: Duration,
     peek_interval: Duration,
     round: u32,
@@ -147,7 +152,6 @@ struct Blackout {
     flush: Duration,
     paused_at: Duration,
     last_pages: Duration,
-    last_pages_at: Duration,
 }
 
 impl SourceProtocol {
@@ -157,6 +161,7 @@ impl SourceProtocol {
         Self {
             queue: PageQueue::full(pages_to_send, config.drop_deferred),
             allows_late_pages: false,
+            allows_early_state: false,
             peeked_at: Duration::ZERO,
             peek_interval: PEEK_INTERVAL_MIN,
             own_state_time: config.costs.state,
@@ -298,6 +303,15 @@ impl SourceProtocol {
     pub fn sample(&self, now: Duration) -> Sample {
         let [round_trip, fetch_time] = [self.round_trip, self.fetch_time].map(Option::unwrap_or_default);
         let costs = self.config.costs.with_fetch_time(fetch_time);
+        // The stop rule counts two round trips, and one of them is the wait for the last acknowledgement.
+        let (round_trip, costs) = if self.allows_early_state {
+            (round_trip / 2, costs)
+        } else {
+            (
+                round_trip,
+                costs.without_round_trip(round_trip, self.own_state_time),
+            )
+        };
         Sample {
             round: self.round,
             elapsed: now.saturating_sub(self.connected_at),
@@ -308,7 +322,7 @@ impl SourceProtocol {
             dirty_rate: self.dirty_rate,
             bandwidth: self.meter.estimate(self.config.intent.bandwidth),
             round_trip,
-            costs: costs.without_round_trip(round_trip, self.own_state_time),
+            costs,
             extra_rounds: self.extra_rounds,
             flushes: self.flushes,
             throttle: self.throttle,
@@ -330,6 +344,7 @@ impl SourceProtocol {
     fn on_hello_ack(&mut self, agreed: Negotiated, ack: HelloAck) -> Vec<Action> {
         self.streams = agreed.streams;
         self.allows_late_pages = agreed.features & feature::LATE_PAGES != 0;
+        self.allows_early_state = agreed.features & feature::EARLY_STATE != 0;
         let can_post_copy = agreed.features & feature::POST_COPY != 0 && agreed.streams > 0;
         if self.config.intent.post_copy && !can_post_copy {
             let why = match (agreed.streams, ack.post_copy_unavailable) {
@@ -392,6 +407,7 @@ impl SourceProtocol {
         let runs = self.queue.take(JOB_PAGES);
         if runs.is_empty() {
             debug_assert_eq!(self.queue.left_in_round(), 0, "a round ends when nothing is due");
+            actions.extend(self.padding());
             if self.streams == 0 {
                 return self.end_round(now, actions);
             }
@@ -445,17 +461,23 @@ impl SourceProtocol {
     }
 
     fn end_round(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        if self.sends_state_early() {
+            return actions.extend(self.save(now));
+        }
         self.state = State::AwaitingAck;
         self.asked_at = now;
-        actions.push(Action::Send(Message::RoundEnd(RoundEnd {
+        actions.extend([self.round_end(), Action::Receive]);
+    }
+
+    fn round_end(&self) -> Action {
+        Action::Send(Message::RoundEnd(RoundEnd {
             round: self.round,
             pages: self.round_sent.pages,
             zero_pages: self.round_sent.zero_pages,
             last: self.has_paused(),
             post_copy: self.post_copy,
             missing: self.missing.count(),
-        })));
-        actions.push(Action::Receive);
+        }))
     }
 
     fn count(&mut self, sent: Sent) {
@@ -518,21 +540,13 @@ impl SourceProtocol {
     fn on_round_acknowledged(&mut self, now: Duration) -> Vec<Action> {
         self.measure_round_trip(now);
         self.in_round = false;
-        if let Some(blackout) = &mut self.blackout {
-            blackout.last_pages = now.saturating_sub(blackout.paused_at);
-            blackout.last_pages_at = now;
-            let mut actions = vec![Action::PausePoint("source.after_last_pages")];
-            if self.post_copy {
-                actions.push(Action::StartPostCopy);
-            }
-            actions.push(Action::Save);
-            self.state = State::Saving;
-            return actions;
+        if self.has_paused() {
+            return self.save(now);
         }
-        self.meter.round(
-            self.round_sent.effective_bytes(),
-            now.saturating_sub(self.round_began),
-        );
+        // The stop rule counts the round trip by itself. Half of the time is kept in case the round trip is overstated.
+        let took = now.saturating_sub(self.round_began);
+        let waited = self.round_trip.unwrap_or_default().min(took / 2);
+        self.meter.round(self.round_sent.effective_bytes(), took - waited);
         self.asked_at = now;
         self.transition(
             State::FetchingDirty,
@@ -670,38 +684,6 @@ impl SourceProtocol {
         actions
     }
 
-    fn on_saved(&mut self, state: Vec<u8>, took: Duration) -> Vec<Action> {
-        let totals = Totals {
-            rounds: self.round,
-            pages: self.sent.pages,
-            zero_pages: self.sent.zero_pages,
-        };
-        self.digest = digest(&state, totals);
-        let blackout = self.blackout.unwrap_or_default();
-        let frame = Message::State(StateFrame {
-            state,
-            digest: self.digest.to_vec(),
-            rounds: totals.rounds,
-            pages: totals.pages,
-            zero_pages: totals.zero_pages,
-            pause_us: micros(blackout.pause),
-            last_pages_us: micros(blackout.last_pages),
-            save_us: micros(took),
-            before_blackout_us: micros(blackout.before),
-            tracker: self.config.tracker.clone(),
-            throttle_percent: self.throttle_max,
-            flush_us: micros(blackout.flush),
-        });
-        self.transition(
-            State::AwaitingReady,
-            [
-                Action::Send(frame),
-                Action::PausePoint("source.after_state"),
-                Action::Receive,
-            ],
-        )
-    }
-
     fn on_ready(&mut self, now: Duration, ready: &Ready) -> Vec<Action> {
         let (reported, sent) = (
             (ready.pages, ready.zero_pages),
@@ -773,8 +755,4 @@ impl SourceProtocol {
         actions.push(Action::End(end));
         actions
     }
-}
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

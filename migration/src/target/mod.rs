@@ -5,12 +5,12 @@
 //! | part | from | until | by |
 //! | --- | --- | --- | --- |
 //! | `pause` | the call that stops the vCPUs | none executes | source |
-//! | `last_pages` | none executes | the target's acknowledgement of the final set arrived | source |
+//! | `last_pages` | none executes | the final set was complete at the target | both |
 //! | `state` | the final set was complete at the target | the state is restored: Ready | target |
 //! | `commit` | Ready | the grant for the new epoch arrived | the target's VMM |
 //! | `resume` | that grant | the vCPUs run | the target's VMM |
 //!
-//! `last_pages` and `state` overlap by the latency of the acknowledgement, so the sum may be too large by that
+//! `last_pages` contains a whole round trip although the pages travel one way, so the sum may be too large by one
 //! latency and is never too small.
 
 mod coverage;
@@ -18,6 +18,7 @@ mod events;
 mod post_copy;
 mod protocol;
 mod streams;
+mod switchover_times;
 
 use std::collections::VecDeque;
 use std::thread::{self, Scope};
@@ -214,7 +215,8 @@ where
     fn wait_for_round(&self, frame: &Frame<'_>) -> Result<(), StreamError> {
         match frame {
             Frame::Message(Message::RoundEnd(_)) => {
-                let control_channel = &self.control_channel;
+                let (control_channel, now) = (&self.control_channel, self.streams.origin.elapsed());
+                self.streams.protocol().round_end_arrived(now);
                 self.streams
                     .wait_for_streams(|silent| control_channel.is_lost_after(silent))
             }

@@ -37,6 +37,7 @@ use crate::pages::{PAGE_SIZE, PageSet};
 use crate::post_copy::{self, FaultAction, MissingPages};
 use crate::target::coverage::Coverage;
 use crate::target::events::{Action, Event, ReadyVm, StreamAuth};
+use crate::target::switchover_times::SwitchoverTimes;
 
 /// Interval of progress reports inside a round.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,8 +80,7 @@ pub struct TargetProtocol {
     bytes: u64,
     began_at: Duration,
     reported_at: Duration,
-    last_pages_at: Duration,
-    state_received_at: Duration,
+    times: SwitchoverTimes,
     done: Option<ReadyVm>,
     digest: [u8; 32],
     /// What the source declared missing so far.
@@ -114,8 +114,7 @@ impl TargetProtocol {
             bytes: 0,
             began_at: Duration::ZERO,
             reported_at: Duration::ZERO,
-            last_pages_at: Duration::ZERO,
-            state_received_at: Duration::ZERO,
+            times: SwitchoverTimes::default(),
             done: None,
             digest: [0; 32],
             missing: None,
@@ -225,9 +224,11 @@ impl TargetProtocol {
             {
                 Ok(Vec::new())
             }
-            (State::AwaitingDevices, Frame::Message(Message::State(frame))) => {
-                self.state_received_at = now;
-                self.check_state(frame)
+            (State::AwaitingDevices, Frame::Message(Message::State(frame))) => self.check_state(now, frame),
+            (State::Receiving, Frame::Message(Message::Padding(_)))
+                if self.has_feature(feature::EARLY_STATE) =>
+            {
+                Ok(Vec::new())
             }
             (state, frame) => Err(bad_frame(format!(
                 "the source sent {:?} while the target was {state:?}",
@@ -328,9 +329,15 @@ impl TargetProtocol {
         self.missing_pages.as_ref()
     }
 
-    /// When the last pages were there, and when the state was: the source saved it in between.
+    /// The earliest and the latest instant at which the source saved the state.
     pub fn saved_between(&self) -> (Duration, Duration) {
-        (self.last_pages_at, self.state_received_at)
+        self.times.saved_between()
+    }
+
+    /// The end of a round has arrived on the control channel. It is passed to [`TargetProtocol::handle`] once
+    /// [`TargetProtocol::streams_have_ended`].
+    pub fn round_end_arrived(&mut self, now: Duration) {
+        self.times.round_end_arrived(now);
     }
 
     /// After the end: what was still missing, if there was a post-copy.
@@ -420,7 +427,7 @@ impl TargetProtocol {
         self.missing_pages = Some(MissingPages::new(now, missing));
         self.state = State::AwaitingDevices;
         self.streams_ended = 0;
-        self.last_pages_at = now;
+        self.times.last_pages_written(now, false);
         let ack = Action::Send(Message::RoundAck(RoundAck { round: self.round }));
         vec![ack, Action::PausePoint("target.after_last_pages")]
     }
@@ -624,9 +631,13 @@ impl TargetProtocol {
         let ack = Action::Send(Message::RoundAck(RoundAck { round: end.round }));
         if end.last {
             self.state = State::AwaitingDevices;
-            self.last_pages_at = now;
-            return Ok(vec![ack, Action::PausePoint("target.after_last_pages")]);
+            let is_early = self.has_feature(feature::EARLY_STATE);
+            self.times.last_pages_written(now, is_early);
+            let mut actions = Vec::from_iter((!is_early).then_some(ack));
+            actions.push(Action::PausePoint("target.after_last_pages"));
+            return Ok(actions);
         }
+        self.times.acknowledged(now);
         self.round += 1;
         self.streams_ended = 0;
         (self.round_pages, self.round_zero_pages) = (0, 0);
@@ -637,7 +648,8 @@ impl TargetProtocol {
         ])
     }
 
-    fn check_state<'a>(&mut self, frame: StateFrame) -> Result<Vec<Action<'a>>, ApiError> {
+    fn check_state<'a>(&mut self, now: Duration, frame: StateFrame) -> Result<Vec<Action<'a>>, ApiError> {
+        let last_pages = self.times.state_arrived(now, &frame);
         let announced = Totals {
             rounds: frame.rounds,
             pages: frame.pages,
@@ -675,7 +687,7 @@ impl TargetProtocol {
                 encoding: Some(self.encoding),
                 blackout_us: Some(Blackout {
                     pause: frame.pause_us,
-                    last_pages: frame.last_pages_us,
+                    last_pages,
                     flush: frame.flush_us,
                     ..Blackout::default()
                 }),
@@ -700,7 +712,7 @@ impl TargetProtocol {
         };
         done.ready_at = now;
         if let Some(blackout) = &mut done.receipt.blackout_us {
-            let state = now.saturating_sub(self.last_pages_at).as_micros();
+            let state = now.saturating_sub(self.times.last_pages_at()).as_micros();
             blackout.state = u64::try_from(state).unwrap_or(u64::MAX);
         }
         let ready = Message::Ready(Ready {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use drover_migration::codec::{HelloAck, Message, RoundAck};
+use drover_migration::codec::{HelloAck, Kind, Message, RoundAck};
 use drover_migration::convergence::Costs;
-use drover_migration::handshake::VERSIONS;
+use drover_migration::handshake::{TOKEN_BYTES, VERSIONS, feature};
 use drover_migration::source::{Action, Event, Outcome, Sent, SourceProtocol};
 use drover_migration::vm::{PAGE_SIZE, PageSet};
 use drover_proto::Code;
@@ -91,4 +91,74 @@ fn the_round_trip_within_a_measured_state_time_counts_once() {
         paused_after(protocol(options), 42, &[0]),
         Err(Code::NoConvergence)
     );
+}
+
+/// The kinds of the messages that the source sends before each wait for an answer, up to Ready, to a target with
+/// `features` over a link with this round trip.
+fn flights(features: u32, round_trip: Duration) -> Vec<Vec<Kind>> {
+    let mut params = source_params(1, false);
+    params.options.streams = 2;
+    let costs = Costs {
+        state_bytes: 20 << 10,
+        ..Costs::default()
+    };
+    let mut protocol = SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs));
+    let (mut now, mut event, mut flights) = (Duration::ZERO, Event::Connected, vec![Vec::new()]);
+    loop {
+        let mut actions = protocol.handle(now, event);
+        let last = actions.pop().unwrap();
+        let flight = flights.last_mut().unwrap();
+        flight.extend(actions.iter().filter_map(|action| match action {
+            Action::Send(message) => Some(message.kind()),
+            _ => None,
+        }));
+        let took = Duration::ZERO;
+        event = match last {
+            Action::Receive if flight.contains(&Kind::State) => return flights,
+            Action::Receive => {
+                flights.push(Vec::new());
+                now += round_trip;
+                Event::Received(match protocol.sample(now).round {
+                    0 => Message::HelloAck(HelloAck {
+                        version: *VERSIONS.end(),
+                        streams: 2,
+                        token: vec![7; TOKEN_BYTES],
+                        features,
+                        ..HelloAck::default()
+                    }),
+                    round => Message::RoundAck(RoundAck { round }),
+                })
+            }
+            Action::OpenStreams { .. } => Event::StreamsOpen,
+            Action::StartLog => Event::LogStarted,
+            Action::SendBatch { .. } => Event::BatchSent(Sent::default()),
+            Action::EndStreams { .. } => Event::StreamsEnded(Sent::default()),
+            Action::FetchDirty => Event::DirtyFetched(PageSet::empty(PAGES)),
+            Action::Pause => Event::Paused { took, flush: took },
+            Action::Save => Event::Saved { state: vec![1], took },
+            action => panic!("unexpected {action:?}"),
+        };
+    }
+}
+
+#[test]
+fn the_state_waits_for_the_last_acknowledgement_only_with_an_older_target() {
+    use Kind::{Hello, RoundEnd, State};
+    let short = Duration::from_micros(100);
+    assert_eq!(
+        flights(feature::EARLY_STATE, short),
+        [vec![Hello], vec![RoundEnd], vec![RoundEnd, State]]
+    );
+    assert_eq!(flights(0, short), [[Hello], [RoundEnd], [RoundEnd], [State]]);
+}
+
+#[test]
+fn a_long_link_carries_padding_of_the_size_of_the_state_before_the_pause() {
+    use Kind::{Padding, RoundEnd, State};
+    let long = Duration::from_millis(20);
+    assert_eq!(
+        flights(feature::EARLY_STATE, long)[1..],
+        [vec![Padding, Padding, Padding, RoundEnd], vec![RoundEnd, State]]
+    );
+    assert!(!flights(0, long).concat().contains(&Padding));
 }
