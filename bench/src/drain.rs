@@ -9,7 +9,8 @@ use drover_chaos_cluster::cluster::{HOSTS, host_name};
 use drover_chaos_cluster::{Cluster, Console, Settings, await_some};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Command, CreateVm, DrainPhase, HostCapacity, HostSpec, Image, MigrationPhase, OnStuck, PlaceVm, VmSpec,
+    Blackout, Command, CreateVm, DrainPhase, HostCapacity, HostSpec, Image, MigrationPhase, OnStuck, PlaceVm,
+    VmSpec,
 };
 use drover_state::State;
 use serde::Serialize;
@@ -17,6 +18,7 @@ use serde::Serialize;
 use crate::many::{millis, to_error, vm_name};
 use crate::options::ClusterOptions;
 use crate::prefault::touch_memory;
+use crate::{blackout_parts, table};
 
 /// VMs of the host that is emptied.
 const VMS: usize = 10;
@@ -46,7 +48,7 @@ struct Report {
 }
 
 /// One host that was emptied twice.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct Run {
     one_by_one_ms: u64,
     drain_ms: u64,
@@ -56,6 +58,8 @@ struct Run {
     guest_gap_ms: f64,
     /// The longest blackout in the receipts; the rest of a gap is time in which the guest got no processor.
     blackout_ms: f64,
+    /// The parts of that blackout.
+    blackout_us: serde_json::Value,
 }
 
 /// Measures, prints the figures, and writes the JSON.
@@ -83,6 +87,8 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         report.runs.push(run);
     }
     println!("{report:#?}");
+    let longest = report.runs.iter().map(|run| (run.blackout_ms, &run.blackout_us));
+    println!("{}", table::longest_blackouts(longest));
     arguments.cluster.write_figures(&report)
 }
 
@@ -135,16 +141,15 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         let since = console.reports[heard..].iter().map(|report| report.gap_us);
         gap_us = since.fold(gap_us, u64::max);
     }
-    let mut blackout_us = 0;
+    let mut longest = Blackout::default();
     for vm in (0..VMS).map(vm_name) {
         let last = cluster.client.vm(&vm).map_err(to_error)?.last_migration;
         let receipt = cluster.client.await_end(&last).receipt.unwrap_or_default();
-        eprintln!(
-            "{vm}: {} rounds, {:?}",
-            receipt.rounds,
-            receipt.blackout_us.unwrap_or_default()
-        );
-        blackout_us = blackout_us.max(receipt.blackout_us.unwrap_or_default().total);
+        let blackout = receipt.blackout_us.unwrap_or_default();
+        eprintln!("{vm}: {} rounds, {blackout:?}", receipt.rounds);
+        if blackout.total > longest.total {
+            longest = blackout;
+        }
     }
     cluster.client.open_host(&home, true).map_err(to_error)?;
     Ok(Run {
@@ -153,7 +158,8 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         ratio: drain.as_secs_f64() / one_by_one.as_secs_f64(),
         #[allow(clippy::cast_precision_loss, reason = "microseconds of a gap")]
         guest_gap_ms: gap_us as f64 / 1000.0,
-        blackout_ms: Duration::from_micros(blackout_us).as_secs_f64() * 1000.0,
+        blackout_ms: Duration::from_micros(longest.total).as_secs_f64() * 1000.0,
+        blackout_us: blackout_parts::json(&longest),
     })
 }
 

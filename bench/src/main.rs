@@ -19,6 +19,7 @@
 
 mod api;
 mod beside;
+mod blackout_parts;
 mod chart;
 mod configuration;
 mod copy;

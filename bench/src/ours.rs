@@ -426,11 +426,9 @@ pub fn blackout_ms(receipt: &Receipt) -> f64 {
 
 /// The receipt's other figures, as they stand in the API.
 pub fn details(receipt: &Receipt) -> serde_json::Value {
-    let parts = receipt.blackout_us.unwrap_or_default();
     serde_json::json!({
         "pages": receipt.pages, "zero_pages": receipt.zero_pages, "tracker": receipt.tracker, "streams": receipt.streams,
         "plaintext": receipt.plaintext, "throttle_percent": receipt.throttle_percent,
-        "blackout_us": {"pause": parts.pause, "flush": parts.flush, "last_pages": parts.last_pages, "state": parts.state,
-                        "commit": parts.commit, "resume": parts.resume},
+        "blackout_us": crate::blackout_parts::json(&receipt.blackout_us.unwrap_or_default()),
     })
 }

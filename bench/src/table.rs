@@ -3,6 +3,7 @@
 use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
 
+use crate::blackout_parts;
 use crate::report::{Report, SCALING};
 use crate::result::{Measures, Run, Side};
 use crate::summary::Summary;
@@ -21,9 +22,6 @@ const COLUMNS: [&str; 11] = [
     "extra MiB",
     "cancel ms",
 ];
-
-/// The parts of a blackout in a receipt.
-const BLACKOUT_PARTS: [&str; 5] = ["pause", "last_pages", "state", "commit", "resume"];
 
 /// The table of the workloads, the figures that span them, and the tail.
 pub fn render(report: &Report) -> String {
@@ -148,17 +146,16 @@ fn tail(tail: &Tail) -> String {
     let mut table = with_header(
         ["migration", "rounds", "blackout ms"]
             .into_iter()
-            .chain(BLACKOUT_PARTS),
+            .chain(blackout_parts::COLUMNS.map(|(heading, _)| heading)),
     );
     let typical = tail.typical.iter().map(|entry| (entry, " (typical)"));
     for (entry, remark) in typical.chain(tail.slowest.iter().map(|entry| (entry, ""))) {
-        let part_ms = |part: &str| Some(entry.receipt["blackout_us"][part].as_f64()? / 1000.0);
         let mut cells = vec![
             format!("{}{remark}", entry.number),
             entry.rounds.to_string(),
             figure(Some(entry.blackout_ms), 1),
         ];
-        cells.extend(BLACKOUT_PARTS.map(|part| figure(part_ms(part), 1)));
+        cells.extend(blackout_parts::millis(&entry.receipt["blackout_us"]).map(|ms| figure(ms, 1)));
         table.add_row(cells);
     }
     format!(
@@ -171,6 +168,18 @@ fn tail(tail: &Tail) -> String {
         blackout.p99 / blackout.median,
         blackout.max
     )
+}
+
+/// A row for each drain, with its longest blackout in milliseconds and the parts of that.
+pub fn longest_blackouts<'a>(drains: impl Iterator<Item = (f64, &'a serde_json::Value)>) -> String {
+    let parts = blackout_parts::COLUMNS.map(|(heading, _)| heading);
+    let mut table = with_header(["drain", "longest blackout ms"].into_iter().chain(parts));
+    for (index, (blackout_ms, parts)) in drains.enumerate() {
+        let mut cells = vec![(index + 1).to_string(), figure(Some(blackout_ms), 1)];
+        cells.extend(blackout_parts::millis(parts).map(|ms| figure(ms, 1)));
+        table.add_row(cells);
+    }
+    table.to_string()
 }
 
 fn figure(value: Option<f64>, digits: usize) -> String {

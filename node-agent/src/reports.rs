@@ -4,7 +4,7 @@
 //! The end of a VMM is not reported here: [`crate::reconcile`] knows whether it was desired. The pause for a hand-over is not
 //! reported either, because that would add a log write to the blackout.
 
-use drover_proto::v1::{MigrationPhase, Reason, Receipt, VmState, VmmInfo, VmmState};
+use drover_proto::v1::{CommitParts, MigrationPhase, Reason, Receipt, VmState, VmmInfo, VmmState};
 use drover_proto::{ApiError, Code};
 
 use crate::vmm_id::VmmId;
@@ -138,6 +138,17 @@ impl Reported {
             lease_revision,
             seq: info.seq,
         })
+    }
+}
+
+/// Adds the times that the leader measured to the VMM's receipt. The rest of the commit counts as delivery.
+pub(crate) fn add_commit_parts(receipt: &mut Receipt, measured: CommitParts) {
+    if let Some(blackout) = &mut receipt.blackout_us {
+        let on_leader = measured.queue.saturating_add(measured.log);
+        blackout.commit_parts = Some(CommitParts {
+            delivery: blackout.commit.saturating_sub(on_leader),
+            ..measured
+        });
     }
 }
 

@@ -53,7 +53,7 @@ use crate::host::background::within;
 use crate::host::store::{is_restored, note_granted, was_granted};
 use crate::machine::Exit;
 use crate::pause::pause_point;
-use crate::reports::{Report, Reported};
+use crate::reports::{Report, Reported, add_commit_parts};
 use crate::snapshots;
 use crate::vmm_handle::{Liveness, VmmHandle, call_vmm, wait_for_info};
 
@@ -360,6 +360,9 @@ async fn commit_when_ready<F: Future<Output = ()>>(
         let (sent_ns, answer) = commit(context, vmm, migration).await;
         pause_point("agent.after_commit").await;
         if answer.committed {
+            if let Some(parts) = answer.parts {
+                vmm.commit_parts.get_or_init(|| parts);
+            }
             vmm.epoch_confirmed.send_replace(true);
             let until_ns = deadline_ns(sent_ns, answer.lease_ms);
             // A lease is safe under any policy, so this grant needs no revision.
@@ -482,7 +485,13 @@ async fn send(context: &Context, vmm: &VmmHandle, report: &Report) -> Result<(),
             };
             report_migration(context, request, REPORT_TIMEOUT).await
         }
-        Report::Receipt { migration, receipt } => {
+        Report::Receipt {
+            migration,
+            mut receipt,
+        } => {
+            if let Some(parts) = vmm.commit_parts.get() {
+                add_commit_parts(&mut receipt, *parts);
+            }
             let request = ReportMigrationRequest {
                 migration,
                 epoch: vmm.id.epoch,

@@ -1,13 +1,13 @@
 //! Access to one VMM: its client, and what the agent knows of it.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use drover_pki::Link;
-use drover_proto::v1::VmmInfo;
 use drover_proto::v1::vmm_client::VmmClient;
+use drover_proto::v1::{CommitParts, VmmInfo};
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::timeout;
@@ -55,6 +55,8 @@ pub struct VmmHandle {
     pub reporting: Mutex<()>,
     /// Set once the file `granted` was written if the VMM needs it, or that was given up.
     pub(crate) grant_noted: OnceCell<()>,
+    /// The times that the leader measured for the commit of an incoming VMM.
+    pub(crate) commit_parts: OnceLock<CommitParts>,
     /// The id and start time of an adopted VMM's process, once they were needed.
     pub(crate) adopted_process: OnceCell<(u32, u64)>,
     /// Whether the VMM answers its grants.
@@ -87,6 +89,7 @@ impl VmmHandle {
             exited: AtomicBool::new(false),
             reporting: Mutex::new(()),
             grant_noted: OnceCell::new(),
+            commit_parts: OnceLock::new(),
             adopted_process: OnceCell::new(),
             liveness: watch::Sender::new(Liveness::Unknown),
             shown_unresponsive: watch::Sender::new(None),

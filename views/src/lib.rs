@@ -50,8 +50,8 @@ pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use load::{HostLoadView, LoadHistoryView, LoadMinuteView, LoadView, VmLoadView};
 pub use migration::{
-    BlackoutView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView, MovedDiskView, PostCopyView,
-    ProgressView, ReceiptView, StreamView,
+    BlackoutView, CommitPartsView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView,
+    MovedDiskView, PostCopyView, ProgressView, ReceiptView, StreamView,
 };
 pub use migration_policy::MigrationPolicyView;
 pub use network::{NetworkKind, NetworkView};

@@ -131,6 +131,32 @@ pub struct BlackoutView {
     pub total: u64,
     /// Part of `pause` spent flushing the guest's last disk writes, in microseconds.
     pub flush: u64,
+    /// The parts of `commit`. Null if they were not measured.
+    pub commit_parts: Option<CommitPartsView>,
+}
+
+/// The parts of a blackout's commit. `queue`, `log` and `delivery` add up to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct CommitPartsView {
+    /// Time that the hand-over waited on the leader for a log entry, in microseconds.
+    pub queue: u64,
+    /// Time to sync, replicate and apply the entry, in microseconds.
+    pub log: u64,
+    /// Part of `log` spent waiting for the leader's disk, in microseconds.
+    pub leader_sync: u64,
+    /// Remaining time, from the target's VMM through its agent to the leader and back, in microseconds.
+    pub delivery: u64,
+}
+
+impl From<v1::CommitParts> for CommitPartsView {
+    fn from(parts: v1::CommitParts) -> Self {
+        Self {
+            queue: parts.queue,
+            log: parts.log,
+            leader_sync: parts.leader_sync,
+            delivery: parts.delivery,
+        }
+    }
 }
 
 /// A volume that changes its pool in a migration.
@@ -281,6 +307,7 @@ impl From<v1::Receipt> for ReceiptView {
                 resume: blackout.resume,
                 total: blackout.total,
                 flush: blackout.flush,
+                commit_parts: blackout.commit_parts.map(CommitPartsView::from),
             },
             pages: receipt.pages,
             zero_pages: receipt.zero_pages,
@@ -428,6 +455,12 @@ mod tests {
                     resume: 500,
                     total: 9_600,
                     flush: 40,
+                    commit_parts: Some(v1::CommitParts {
+                        queue: 100,
+                        log: 2_700,
+                        leader_sync: 1_100,
+                        delivery: 1_200,
+                    }),
                 }),
                 ..Default::default()
             }),
@@ -462,7 +495,8 @@ mod tests {
         assert_eq!(json["receipt"]["throttle_percent"], 76);
         assert_eq!(
             json["receipt"]["blackout_us"],
-            json!({"pause": 100, "last_pages": 2000, "state": 3000, "commit": 4000, "resume": 500, "total": 9600, "flush": 40})
+            json!({"pause": 100, "last_pages": 2000, "state": 3000, "commit": 4000, "resume": 500, "total": 9600, "flush": 40,
+                   "commit_parts": {"queue": 100, "log": 2700, "leader_sync": 1100, "delivery": 1200}})
         );
         assert_eq!(json["reason"], json!(null));
     }

@@ -40,6 +40,10 @@ struct Writes {
     pending: Vec<Instant>,
     /// The start and the duration of the last finished write.
     last: Option<(Instant, Duration)>,
+    /// The total duration of the finished writes that openraft's core waited for.
+    core_waited: Duration,
+    /// The start of the write that it waits for now.
+    core_waits_since: Option<Instant>,
 }
 
 impl Writes {
@@ -74,7 +78,14 @@ impl Disk {
     /// Starts a write and waits until it is durable, without blocking the worker.
     pub(crate) async fn durable(&self, write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
         self.core_waits.send_replace(true);
+        let begun = Instant::now();
+        self.writes().core_waits_since = Some(begun);
         let written = self.durable_in_background(write).await;
+        {
+            let mut writes = self.writes();
+            writes.core_waits_since = None;
+            writes.core_waited += begun.elapsed();
+        }
         self.core_waits.send_replace(false);
         written
     }
@@ -95,6 +106,15 @@ impl Disk {
                 problem: "the store was closed".to_owned(),
             })
         })
+    }
+
+    /// The total time for which openraft's core has waited for writes so far.
+    pub(crate) fn core_waited(&self) -> Duration {
+        let writes = self.writes();
+        writes.core_waited
+            + writes
+                .core_waits_since
+                .map_or(Duration::ZERO, |begun| begun.elapsed())
     }
 
     /// The age of the oldest pending write.
@@ -156,6 +176,7 @@ mod tests {
             let writes = Writes {
                 pending: pending.iter().map(|begun| start + ms(*begun)).collect(),
                 last: Some((start + ms(begun), ms(took))),
+                ..Writes::default()
             };
             writes.outpaces(ms(4_000), start + ms(10_000))
         };

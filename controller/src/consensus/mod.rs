@@ -33,6 +33,7 @@ mod newcomer;
 mod own_address;
 mod peer;
 mod peer_calls;
+mod proposal_queue;
 mod proposer;
 mod read_index;
 mod resign;
@@ -63,6 +64,7 @@ pub(crate) use self::fatal_error::is_transient;
 pub(crate) use self::formation::{Formation, name_formation};
 pub(crate) use self::levels::is_held;
 pub use self::peer::Peer;
+pub(crate) use self::proposer::Timed;
 pub use self::service::RaftService;
 pub(crate) use self::service::only_controllers;
 pub(crate) use self::wire::NOT_A_MEMBER;
@@ -395,7 +397,15 @@ impl Consensus {
     /// `no_leader` if this member does not lead (the message names the leader), or if no majority answers in time: then
     /// the outcome is unknown, and the same `request_id` may be sent again. `protocol_version` if a member is too old
     /// for the command, or the feature level is held below it. Otherwise the refusal of `apply`.
-    pub async fn propose(&self, mut command: v1::Command) -> Result<v1::CommandResponse, ApiError> {
+    pub async fn propose(&self, command: v1::Command) -> Result<v1::CommandResponse, ApiError> {
+        Ok(self.propose_timed(command).await?.0)
+    }
+
+    /// [`Self::propose`] that also returns how long the command took in the queue and in the log.
+    ///
+    /// # Errors
+    /// Like [`Self::propose`].
+    pub(crate) async fn propose_timed(&self, mut command: v1::Command) -> Result<Timed, ApiError> {
         let level = command.kind.as_ref().map_or(0, level_of);
         if level > self.read(State::feature_level) {
             self.read(|state| levels::check_not_held(state, level))?;
@@ -404,7 +414,7 @@ impl Consensus {
         }
         command.feature_level = level;
         self.inner.resignation.refuse_while_resigning()?;
-        self.inner.proposer.propose(command).await
+        self.inner.proposer.propose_timed(command).await
     }
 
     /// [`Self::propose`] for the leader's own decisions.

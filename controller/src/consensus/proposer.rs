@@ -7,6 +7,8 @@
 //!               ├── entry 2 ──┤ │        entries are being written share the next one.
 //!                             ├─┴ entry 3 ──┤
 //! ```
+//!
+//! Hand-overs go first: see [`super::proposal_queue`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +21,10 @@ use openraft::error::ClientWriteError;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use super::peer::not_leader;
+use super::proposal_queue::{InFlight, Lane, ProposalQueue};
 use super::state_machine::Shared;
 use super::types::{Proposal, Raft};
 use crate::pieces::pieces;
@@ -29,21 +33,55 @@ use crate::pieces::pieces;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Commands that wait for an entry; further callers block.
 const WAITING_MAX: usize = 4096;
-/// While this member writes one entry to disk, the previous one is on its way to the others. More would only wait in
-/// openraft.
-const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// A proposal that is not committed in time has an unknown outcome.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Outcome = Result<v1::CommandResponse, ApiError>;
+/// A command's response, and the times that this member measured for it.
+pub(crate) type Timed = (v1::CommandResponse, Option<v1::CommitParts>);
+
+/// The channel for a command's outcome, and for the times of its entry if it got one.
+type Reply = oneshot::Sender<(Outcome, Option<EntryTimes>)>;
+
+/// The times of one entry.
+#[derive(Clone, Copy, Debug)]
+struct EntryTimes {
+    /// When it was passed to openraft.
+    passed_at: Instant,
+    /// From then until its outcome.
+    log: Duration,
+    /// The part of `log` in which openraft waited for this member's disk.
+    sync: Duration,
+}
+
+impl EntryTimes {
+    fn parts(self, proposed_at: Instant) -> v1::CommitParts {
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        v1::CommitParts {
+            queue: micros(self.passed_at.saturating_duration_since(proposed_at)),
+            log: micros(self.log),
+            leader_sync: micros(self.sync.min(self.log)),
+            delivery: 0,
+        }
+    }
+}
 
 /// A command and the channel for its response.
 #[derive(Debug)]
 struct Waiting {
     command: v1::Command,
-    answer: oneshot::Sender<Outcome>,
+    answer: Reply,
     /// It gets no entry: see [`Proposer::flush`].
     is_flush: bool,
+}
+
+impl Waiting {
+    fn lane(&self) -> Lane {
+        match self.command.kind {
+            Some(Kind::CommitHandover(_)) => Lane::HandOver,
+            _ => Lane::Routine,
+        }
+    }
 }
 
 /// The handle of the task that writes entries.
@@ -68,6 +106,11 @@ impl Proposer {
 
     /// See [`super::Consensus::propose`].
     pub(crate) async fn propose(&self, command: v1::Command) -> Outcome {
+        Ok(self.propose_timed(command).await?.0)
+    }
+
+    /// See [`super::Consensus::propose_timed`].
+    pub(crate) async fn propose_timed(&self, command: v1::Command) -> Result<Timed, ApiError> {
         let bytes = command.encoded_len();
         if bytes > ENTRY_BYTES_MAX {
             let message = format!("the request has {bytes} bytes, at most {ENTRY_BYTES_MAX} are allowed");
@@ -76,7 +119,8 @@ impl Proposer {
         self.enqueue(Some(command)).await
     }
 
-    async fn enqueue(&self, command: Option<v1::Command>) -> Outcome {
+    async fn enqueue(&self, command: Option<v1::Command>) -> Result<Timed, ApiError> {
+        let proposed_at = Instant::now();
         let stopped = || ApiError::new(Code::NoLeader, "this controller is shutting down");
         let (answer, answered) = oneshot::channel();
         let written = async {
@@ -86,15 +130,18 @@ impl Proposer {
                 answer,
             };
             self.waiting.send(waiting).await.map_err(|_| stopped())?;
-            answered.await.map_err(|_| stopped())?
+            answered.await.map_err(|_| stopped())
         };
-        in_time(&self.shared, written)
-            .await
-            .and_then(drover_state::into_result)
+        let (outcome, times) = in_time(&self.shared, written).await?;
+        let response = drover_state::into_result(outcome?)?;
+        Ok((response, times.map(|times| times.parts(proposed_at))))
     }
 }
 
-async fn in_time(shared: &Shared, written: impl Future<Output = Outcome>) -> Outcome {
+async fn in_time<T>(
+    shared: &Shared,
+    written: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
     shared.disk.timeout(PROPOSE_TIMEOUT, written).await.unwrap_or_else(|_| {
         let message = format!(
             "no majority of the controllers answered within {} s, so the outcome is unknown; repeat the request with the same id",
@@ -105,50 +152,89 @@ async fn in_time(shared: &Shared, written: impl Future<Output = Outcome>) -> Out
 }
 
 async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Shared>) {
-    let (mut entries, mut waiting) = (JoinSet::new(), Vec::new());
+    let (mut hand_overs, mut routine) = (JoinSet::new(), JoinSet::new());
+    let (mut queue, mut arrived) = (ProposalQueue::new(), Vec::<Waiting>::new());
     let (mut earlier, mut vote) = (JoinSet::new(), shared.vote.get());
-    let waits_forever = drover_failpoints::seeded_bug("proposals-wait-forever");
     loop {
+        let in_flight = InFlight {
+            hand_overs: hand_overs.len(),
+            routine: routine.len(),
+        };
+        if let Some((lane, waiting)) = queue.take(in_flight, Instant::now()) {
+            let entries = match lane {
+                Lane::HandOver => &mut hand_overs,
+                Lane::Routine => &mut routine,
+            };
+            write(waiting, &raft, &shared, entries).await;
+            continue;
+        }
+        let (held_until, room) = (queue.held_until(in_flight), WAITING_MAX - queue.len());
         tokio::select! {
-            Some(_) = entries.join_next() => {}
+            Some(_) = hand_overs.join_next() => {}
+            Some(_) = routine.join_next() => {}
             Some(_) = earlier.join_next() => {}
+            () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
             // Entries of an earlier leadership may get no answer, and must not delay the next one until they time out.
-            new = shared.vote.until(move |known| *known != vote), if entries.len() >= ENTRIES_IN_FLIGHT_MAX && !waits_forever => {
+            new = shared.vote.until(move |known| *known != vote), if in_flight.fills_a_lane() && !waits_forever() => {
                 vote = new;
-                let mut unanswered = std::mem::take(&mut entries);
-                earlier.spawn(async move { while unanswered.join_next().await.is_some() {} });
+                for mut unanswered in [std::mem::take(&mut hand_overs), std::mem::take(&mut routine)] {
+                    earlier.spawn(async move { while unanswered.join_next().await.is_some() {} });
+                }
             }
-            came = commands.recv_many(&mut waiting, WAITING_MAX), if entries.len() < ENTRIES_IN_FLIGHT_MAX => {
+            came = commands.recv_many(&mut arrived, room), if room > 0 => {
                 if came == 0 {
                     return;
                 }
-                // Skip callers that have timed out: they were told that the outcome is unknown.
-                waiting.retain(|one| !one.answer.is_closed());
-                let flushes = waiting.extract_if(.., |one| one.is_flush).map(|one| one.answer).collect::<Vec<_>>();
-                let shares = shared.read(State::feature_level) >= BATCHES;
-                for together in entries_of(std::mem::take(&mut waiting), shares) {
-                    // In order, so that timestamps in the log never go back.
-                    let (command, answers) = entry(together, shared.time.stamp());
-                    match raft.client_write_ff(Proposal(command)).await {
-                        Ok(written) => {
-                            let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
-                            let shared = shared.clone();
-                            entries.spawn(async move {
-                                if waits_forever {
-                                    return send_answers(answers, written.await);
-                                }
-                                // openraft never answers for an entry that a snapshot replaces, and its place must be freed.
-                                send_answers(answers, in_time(&shared, written).await);
-                            });
-                        }
-                        Err(error) => send_answers(answers, Err(stopped(&error))),
-                    }
-                }
-                for flush in flushes {
-                    let _ = flush.send(Ok(v1::CommandResponse::default()));
+                let now = Instant::now();
+                for one in arrived.drain(..) {
+                    queue.push(one.lane(), one, now);
                 }
             }
         }
+    }
+}
+
+/// Seeded bug: an entry without an answer keeps its place.
+fn waits_forever() -> bool {
+    drover_failpoints::seeded_bug("proposals-wait-forever")
+}
+
+/// Passes commands to openraft. `entries` gets a task for each entry, which answers the callers.
+async fn write(mut waiting: Vec<Waiting>, raft: &Raft, shared: &Arc<Shared>, entries: &mut JoinSet<()>) {
+    // Skip callers that have timed out: they were told that the outcome is unknown.
+    waiting.retain(|one| !one.answer.is_closed());
+    let flushes = waiting
+        .extract_if(.., |one| one.is_flush)
+        .map(|one| one.answer)
+        .collect::<Vec<_>>();
+    let shares = shared.read(State::feature_level) >= BATCHES;
+    for together in entries_of(waiting, shares) {
+        // In order, so that timestamps in the log never go back.
+        let (command, answers) = entry(together, shared.time.stamp());
+        let (passed_at, waited_before) = (Instant::now(), shared.disk.core_waited());
+        match raft.client_write_ff(Proposal(command)).await {
+            Ok(written) => {
+                let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
+                let shared = shared.clone();
+                entries.spawn(async move {
+                    // openraft never answers for an entry that a snapshot replaces, and its place must be freed.
+                    let outcome = match waits_forever() {
+                        true => written.await,
+                        false => in_time(&shared, written).await,
+                    };
+                    let times = EntryTimes {
+                        passed_at,
+                        log: passed_at.elapsed(),
+                        sync: shared.disk.core_waited().saturating_sub(waited_before),
+                    };
+                    send_answers(answers, outcome, Some(times));
+                });
+            }
+            Err(error) => send_answers(answers, Err(stopped(&error)), None),
+        }
+    }
+    for flush in flushes {
+        let _ = flush.send((Ok(v1::CommandResponse::default()), None));
     }
 }
 
@@ -160,7 +246,7 @@ fn entries_of(waiting: Vec<Waiting>, shares: bool) -> Vec<Vec<Waiting>> {
 }
 
 /// The command for the log, and the channels for its responses.
-fn entry(waiting: Vec<Waiting>, now_ms: u64) -> (v1::Command, Vec<oneshot::Sender<Outcome>>) {
+fn entry(waiting: Vec<Waiting>, now_ms: u64) -> (v1::Command, Vec<Reply>) {
     let (mut commands, mut answers) = (Vec::new(), Vec::new());
     for one in waiting {
         commands.push(v1::Command {
@@ -199,16 +285,16 @@ fn outcome(written: Written) -> Outcome {
 }
 
 /// Sends each caller its response, or the common error. Callers that are gone need none.
-fn send_answers(answers: Vec<oneshot::Sender<Outcome>>, outcome: Outcome) {
+fn send_answers(answers: Vec<Reply>, outcome: Outcome, times: Option<EntryTimes>) {
     match outcome {
         Ok(written) if answers.len() > 1 => {
             for (answer, response) in answers.into_iter().zip(written.answers) {
-                let _ = answer.send(Ok(response));
+                let _ = answer.send((Ok(response), times));
             }
         }
         outcome => {
             for answer in answers {
-                let _ = answer.send(outcome.clone());
+                let _ = answer.send((outcome.clone(), times));
             }
         }
     }

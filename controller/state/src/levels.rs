@@ -162,6 +162,9 @@ pub const ROUTE_TIMES: u32 = 3;
 /// Migration policies of the cluster and of VMs. Drains and evacuations throttle.
 pub const MIGRATION_POLICIES: u32 = 3;
 
+/// Receipts contain the parts of the commit.
+pub const COMMIT_PARTS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

@@ -144,6 +144,11 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
     for _ in 0..2 {
         let outcome = host2.commit_handover(commit.clone()).await.unwrap().into_inner();
         assert_eq!((outcome.committed, outcome.lease_ms), (true, PATIENT_MS));
+        let parts = outcome.parts.unwrap();
+        assert!(
+            0 < parts.leader_sync && parts.leader_sync <= parts.log,
+            "{parts:?}"
+        );
     }
     assert!(granted(&beat(&mut host1, "host1").await).is_empty());
     assert_eq!(granted(&beat(&mut host2, "host2").await), [("vm1", 2)]);

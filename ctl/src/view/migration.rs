@@ -184,8 +184,16 @@ impl Detailed for MigrationView {
                 ("  last pages", micros(blackout.last_pages)),
                 ("  state", micros(blackout.state)),
                 ("  commit", micros(blackout.commit)),
-                ("  resume", micros(blackout.resume)),
             ]);
+            if let Some(parts) = blackout.commit_parts {
+                fields.extend([
+                    ("    queue", micros(parts.queue)),
+                    ("    log", micros(parts.log)),
+                    ("      leader sync", micros(parts.leader_sync)),
+                    ("    delivery", micros(parts.delivery)),
+                ]);
+            }
+            fields.push(("  resume", micros(blackout.resume)));
             if let Some(post_copy) = &receipt.post_copy {
                 fields.push(("post-copy", post_copy_line(post_copy)));
             }
@@ -227,6 +235,12 @@ mod tests {
                     resume: 500,
                     total: 9_600,
                     flush: 40,
+                    commit_parts: Some(v1::CommitParts {
+                        queue: 100,
+                        log: 2_700,
+                        leader_sync: 1_100,
+                        delivery: 1_200,
+                    }),
                 }),
                 ..Default::default()
             }),
@@ -245,6 +259,8 @@ mod tests {
         };
         assert_eq!(value("blackout"), Some("9.6 ms"));
         assert_eq!(value("  commit"), Some("4.0 ms"));
+        assert_eq!(value("    log"), Some("2.7 ms"));
+        assert_eq!(value("    delivery"), Some("1.2 ms"));
         assert_eq!(value("total"), Some("812 ms"));
         assert_eq!(value("streams"), Some("encrypted"));
         assert_eq!(value("throttle"), Some("none"));

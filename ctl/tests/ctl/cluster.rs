@@ -42,6 +42,7 @@ pub fn done() -> v1::Migration {
         resume: 50,
         total: 12_345,
         flush: 5,
+        commit_parts: None,
     };
     let receipt = v1::Receipt {
         total_ms: 812,

@@ -330,6 +330,12 @@ impl Fleet for FakeFleet {
             committed,
             reason,
             lease_ms,
+            parts: Some(CommitParts {
+                queue: 100,
+                log: 3_000,
+                leader_sync: 1_000,
+                delivery: 0,
+            }),
         }))
     }
 

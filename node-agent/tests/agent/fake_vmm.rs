@@ -186,6 +186,10 @@ impl Fake {
             "receipt" => {
                 let receipt = Receipt {
                     rounds: 7,
+                    blackout_us: Some(drover_proto::v1::Blackout {
+                        commit: 4_000,
+                        ..Default::default()
+                    }),
                     ..Receipt::default()
                 };
                 info.migration.get_or_insert_default().receipt = Some(receipt);

@@ -76,7 +76,13 @@ pub async fn a_target_prepares_commits_and_runs_by_the_commits_lease() {
         Call::Migration(report) => report.receipt.clone(),
         _ => None,
     };
-    assert_eq!(world.fleet.until("the receipt", receipt).await.rounds, 7);
+    let receipt = world.fleet.until("the receipt", receipt).await;
+    assert_eq!(receipt.rounds, 7);
+    let parts = receipt.blackout_us.unwrap().commit_parts.unwrap();
+    assert_eq!(
+        (parts.queue, parts.log, parts.leader_sync, parts.delivery),
+        (100, 3_000, 1_000, 900)
+    );
     world.fleet.until_vm(VmState::Running, 2).await;
     let progress = |call: &Call| match call {
         Call::Migration(report) => report.progress.clone().filter(|progress| progress.round > 0),

@@ -381,6 +381,7 @@ export const finished: Migration = {
       resume: 700,
       total: 19_500,
       flush: 400,
+      commit_parts: { queue: 100, log: 5200, leader_sync: 2100, delivery: 2300 },
     },
     pages: 1_150_000,
     zero_pages: 220_000,

@@ -58,6 +58,8 @@ fn assert_receipt(migration: &Migration) {
         blackout.total > 0 && parts <= blackout.total + 1000,
         "the parts exceed the whole: {blackout:?}"
     );
+    let commit = blackout.commit_parts.expect("a receipt splits the commit");
+    assert_eq!(commit.queue + commit.log + commit.delivery, blackout.commit);
     assert!(blackout.total / 1000 <= receipt.total_ms, "{receipt:?}");
 }
 

@@ -418,7 +418,8 @@ async fn commit_handover(
     reach("controller.before_commit_propose").await;
     let (vm, epoch) = (request.vm.clone(), request.epoch);
     let host = request.host.clone();
-    let response = call.propose("", Kind::CommitHandover(request)).await?;
+    let command = call.command("", Some(Kind::CommitHandover(request)))?;
+    let (response, parts) = call.api.consensus.propose_timed(command).await?;
     reach("controller.after_commit").await;
     if !response.current {
         let reason = response.migration.and_then(|migration| migration.reason);
@@ -426,6 +427,7 @@ async fn commit_handover(
             committed: false,
             reason,
             lease_ms: 0,
+            parts: None,
         });
     }
     call.check_still_leading()?;
@@ -443,6 +445,7 @@ async fn commit_handover(
         committed: true,
         reason: None,
         lease_ms,
+        parts,
     })
 }
 

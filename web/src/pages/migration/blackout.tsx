@@ -1,5 +1,7 @@
 // How long the guest did not run, in parts, beside what was expected.
 
+import { Fragment } from "preact";
+
 import type { Blackout, Forecast } from "../../api/types";
 import { micros, percent } from "../../lib/format";
 import { Panel } from "../../parts/panel";
@@ -11,6 +13,32 @@ const PARTS = [
   ["commit", "Commit", "committing the hand-over on the controllers"],
   ["resume", "Resume", "starting the vCPUs on the target"],
 ] as const;
+
+const COMMIT_PARTS = [
+  ["queue", "Queue", "waiting on the leader for a log entry"],
+  ["log", "Log", "syncing and replicating the entry"],
+  ["delivery", "Delivery", "from the target to the leader and back"],
+] as const;
+
+function CommitRows({ blackout }: { blackout: Blackout }) {
+  const parts = blackout.commit_parts;
+  if (!parts) return null;
+  return (
+    <>
+      {COMMIT_PARTS.map(([key, name, meaning]) => (
+        <tr key={key} class="part-of-commit">
+          <th class="nowrap">{name}</th>
+          <td class="number">{micros(parts[key])}</td>
+          <td class="number wide">{percent(parts[key], blackout.total)} %</td>
+          <td class="muted">
+            {meaning}
+            {key === "log" && `, with ${micros(parts.leader_sync)} for the leader's disk`}
+          </td>
+        </tr>
+      ))}
+    </>
+  );
+}
 
 export function BlackoutPanel({ blackout, forecast }: { blackout: Blackout; forecast: Forecast | null }) {
   const colour = (index: number) => ({ background: `var(--series-${index + 1})` });
@@ -30,15 +58,18 @@ export function BlackoutPanel({ blackout, forecast }: { blackout: Blackout; fore
         <table>
           <tbody>
             {PARTS.map(([key, name, meaning], index) => (
-              <tr key={key}>
-                <th class="nowrap">
-                  <span class="swatch" style={colour(index)} />
-                  {name}
-                </th>
-                <td class="number">{micros(blackout[key])}</td>
-                <td class="number wide">{percent(blackout[key], blackout.total)} %</td>
-                <td class="muted">{meaning}</td>
-              </tr>
+              <Fragment key={key}>
+                <tr>
+                  <th class="nowrap">
+                    <span class="swatch" style={colour(index)} />
+                    {name}
+                  </th>
+                  <td class="number">{micros(blackout[key])}</td>
+                  <td class="number wide">{percent(blackout[key], blackout.total)} %</td>
+                  <td class="muted">{meaning}</td>
+                </tr>
+                {key === "commit" && <CommitRows blackout={blackout} />}
+              </Fragment>
             ))}
           </tbody>
         </table>

@@ -1,0 +1,139 @@
+//! Decides which waiting commands are written next. Pure.
+//!
+//! A guest is paused while its hand-over is written, so hand-overs have entries of their own and overtake other commands.
+//! Those are also held while a hand-over is in flight: openraft handles no acknowledgement while it syncs a later entry.
+//!
+//! Overtaking is safe because no waiting command has been answered, so any order of them could have occurred anyway.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Entries in flight in each lane. While this member writes one entry to disk, the previous one is on its way to the others.
+/// More would only wait in openraft.
+const ENTRIES_IN_FLIGHT_MAX: usize = 2;
+/// Longest time for which hand-overs hold another command, so that a series of them cannot starve it.
+const HOLD_MAX: Duration = Duration::from_millis(50);
+
+/// The kind of a command or an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lane {
+    HandOver,
+    Routine,
+}
+
+/// The number of entries in flight in each lane.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct InFlight {
+    pub(super) hand_overs: usize,
+    pub(super) routine: usize,
+}
+
+impl InFlight {
+    pub(super) fn fills_a_lane(self) -> bool {
+        self.hand_overs.max(self.routine) >= ENTRIES_IN_FLIGHT_MAX
+    }
+}
+
+/// The commands that wait for an entry.
+pub(super) struct ProposalQueue<T> {
+    hand_overs: Vec<T>,
+    routine: Vec<T>,
+    /// The arrival of the oldest routine command.
+    routine_since: Option<Instant>,
+}
+
+impl<T> ProposalQueue<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            hand_overs: Vec::new(),
+            routine: Vec::new(),
+            routine_since: None,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.hand_overs.len() + self.routine.len()
+    }
+
+    pub(super) fn push(&mut self, lane: Lane, command: T, now: Instant) {
+        match lane {
+            Lane::HandOver => self.hand_overs.push(command),
+            Lane::Routine => {
+                self.routine.push(command);
+                self.routine_since.get_or_insert(now);
+            }
+        }
+    }
+
+    /// The commands to write now, and the lane of their entries. No command leaves before an earlier hand-over.
+    pub(super) fn take(&mut self, in_flight: InFlight, now: Instant) -> Option<(Lane, Vec<T>)> {
+        if !self.hand_overs.is_empty() && in_flight.hand_overs < ENTRIES_IN_FLIGHT_MAX {
+            return Some((Lane::HandOver, std::mem::take(&mut self.hand_overs)));
+        }
+        let held_until = self.held_until(in_flight)?;
+        if in_flight.hand_overs > 0 && now < held_until {
+            return None;
+        }
+        self.routine_since = None;
+        let mut commands = std::mem::take(&mut self.hand_overs);
+        commands.append(&mut self.routine);
+        Some((Lane::Routine, commands))
+    }
+
+    /// When the routine commands leave even if hand-overs are in flight. `None` if there are none, or their lane is full.
+    pub(super) fn held_until(&self, in_flight: InFlight) -> Option<Instant> {
+        let since = self.routine_since?;
+        (in_flight.routine < ENTRIES_IN_FLIGHT_MAX).then_some(since + HOLD_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Lane::{HandOver, Routine};
+    use super::*;
+
+    fn in_flight(hand_overs: usize, routine: usize) -> InFlight {
+        InFlight { hand_overs, routine }
+    }
+
+    /// A routine command, and a hand-over behind it.
+    fn queue(now: Instant) -> ProposalQueue<&'static str> {
+        let mut queue = ProposalQueue::new();
+        queue.push(Routine, "report", now);
+        queue.push(HandOver, "commit", now);
+        queue
+    }
+
+    #[test]
+    fn a_hand_over_does_not_wait_for_routine_entries() {
+        let now = Instant::now();
+        let mut queue = queue(now);
+        assert_eq!(queue.take(in_flight(0, 2), now), Some((HandOver, vec!["commit"])));
+        assert_eq!(queue.take(in_flight(0, 2), now + HOLD_MAX), None);
+        assert_eq!(queue.held_until(in_flight(0, 2)), None);
+    }
+
+    #[test]
+    fn routine_commands_are_held_until_the_hand_over_is_answered() {
+        let now = Instant::now();
+        let mut queue = queue(now);
+        assert_eq!(queue.take(in_flight(0, 0), now), Some((HandOver, vec!["commit"])));
+        assert_eq!(queue.take(in_flight(1, 0), now), None);
+        assert_eq!(queue.take(in_flight(0, 0), now), Some((Routine, vec!["report"])));
+        assert_eq!(queue.take(in_flight(0, 0), now + HOLD_MAX), None);
+    }
+
+    #[test]
+    fn the_hold_expires_and_waiting_hand_overs_stay_ahead() {
+        let now = Instant::now();
+        let mut queue = queue(now);
+        queue.push(Routine, "later", now + HOLD_MAX / 2);
+        assert_eq!(queue.take(in_flight(2, 0), now + HOLD_MAX / 2), None);
+        assert_eq!(queue.held_until(in_flight(2, 0)), Some(now + HOLD_MAX));
+        assert_eq!(
+            queue.take(in_flight(2, 0), now + HOLD_MAX),
+            Some((Routine, vec!["commit", "report", "later"]))
+        );
+    }
+}
