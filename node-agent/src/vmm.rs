@@ -14,7 +14,7 @@
 //!
 //! The parts share only the newest info and whether the epoch is confirmed, so nothing delays the path from READY to the
 //! grant. A heartbeat grants by VM and epoch. The agent forwards such a grant only to the VMM that owns the epoch: it booted
-//! for it, or its hand-over is committed. Before an incoming VMM gets its first grant, the file `granted` records that for
+//! for it, or its hand-over is committed. While an incoming VMM gets its first grant, the file `granted` records that for
 //! later agents (see [`crate::host::store`]).
 
 mod boot;
@@ -80,7 +80,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const BLACKOUT_REPORT_DELAY: Duration = Duration::from_millis(50);
 /// Time limit of a progress report; after that it is outdated.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a guest waits for the file `granted`.
+/// How long the agent waits for the file `granted`.
 const NOTE_GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The feature level from which controllers accept reports of hung VMMs (`drover_state::levels::UNRESPONSIVE_VMMS`).
 const UNRESPONSIVE_VMMS_LEVEL: u32 = 3;
@@ -307,8 +307,13 @@ async fn probe(context: &Context, vmm: &VmmHandle) {
 }
 
 async fn grant(vmm: &VmmHandle, request: GrantRequest) -> Result<VmmInfo, ApiError> {
-    vmm.grant_noted.get_or_init(|| note_first_grant(vmm)).await;
+    let noted = vmm.grant_noted.get_or_init(|| note_first_grant(vmm));
     let lease_end_ns = request.deadline_boottime_ns;
+    if vmm.id.migration().is_some() {
+        // The guest is paused, and creating a file can wait for the file system's journal.
+        return tokio::join!(noted, send_grant(vmm, request, lease_end_ns)).1;
+    }
+    noted.await;
     send_grant(vmm, request, lease_end_ns).await
 }
 

@@ -20,8 +20,9 @@
 //! Only one VMM may ever run for an epoch of a VM. The desired state says which one, and this folder keeps the host from
 //! starting a second one: once a VMM may have run for an epoch, no other is started for it. A booting VMM may have run as
 //! soon as its marker exists, an incoming one as soon as `granted` exists. The target of an aborted migration has no
-//! `granted` and blocks nothing. `granted` is not synced, because the guest is paused meanwhile. It must survive agent and
-//! VMM, but not a reboot of the host, after which the controllers end all its epochs.
+//! `granted` and blocks nothing. `granted` is not synced: it must survive agent and VMM, but not a reboot of the host, after
+//! which the controllers end all its epochs. An incoming guest does not wait for it. If it is missing, the log still names the
+//! migration that owns the epoch, and the marker `started` prevents a second VMM for that migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -425,7 +426,7 @@ pub fn is_restored(folder: &Path) -> bool {
     folder.join(RESTORED).exists()
 }
 
-/// Records, before its first lease is forwarded, that the incoming or restored VMM in `folder` may run.
+/// Records, with its first lease, that the incoming or restored VMM in `folder` may run.
 pub fn note_granted(folder: &Path) -> io::Result<()> {
     OpenOptions::new()
         .write(true)
