@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::panic::resume_unwind;
+use std::thread;
 use std::time::Duration;
 
 use drover_failpoints::pause_point;
@@ -29,6 +31,26 @@ pub struct DiskReceiver<'a, S> {
 fn unusable(slot: u32, error: &io::Error) -> ApiError {
     let message = format!("the copy of the disk in slot {slot} cannot be written: {error}; check its pool");
     ApiError::new(Code::DiskUnusable, message)
+}
+
+/// Flushes the disks in parallel, because the guest is paused during the last flush.
+pub(super) fn flush_all(disks: &[(u32, &dyn TargetDisk)]) -> Result<(), ApiError> {
+    let Some((&(slot, disk), others)) = disks.split_first() else {
+        return Ok(());
+    };
+    let flush = || disk.flush().map_err(|error| unusable(slot, &error));
+    if others.is_empty() {
+        return flush();
+    }
+    thread::scope(|scope| {
+        let helper = thread::Builder::new().name("disk-flush".to_owned());
+        let helper = helper.spawn_scoped(scope, || flush_all(others));
+        flush()?;
+        match helper {
+            Ok(helper) => helper.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            Err(_) => flush_all(others),
+        }
+    })
 }
 
 impl<'a, S: Stream> DiskReceiver<'a, S> {
@@ -116,10 +138,9 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             match body_of(self.stream.receive_without_idle_timeout(&mut self.frame)?.0)? {
                 DiskBody::Extents(batch) => batch.extents.iter().try_for_each(|extent| self.write(extent))?,
                 DiskBody::Flush(flush) => {
-                    for slot in std::mem::take(&mut self.unflushed) {
-                        let flushed = self.disk(slot, 0)?.flush();
-                        flushed.map_err(|error| unusable(slot, &error))?;
-                    }
+                    let slots = std::mem::take(&mut self.unflushed);
+                    let unflushed = self.disks.iter().filter(|(slot, _)| slots.contains(slot));
+                    flush_all(&unflushed.copied().collect::<Vec<_>>())?;
                     return Ok(flush.last);
                 }
                 _ => return Err(bad_frame("a message of the disk connection is out of order").into()),

@@ -1,6 +1,6 @@
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -291,4 +291,41 @@ fn a_guest_waits_for_a_target_that_hangs_only_until_the_mirror_has_stalled() {
     let [sent, received] = mirror_with((&from, &to, &mirror), || (), after_pass);
     assert_eq!(sent.unwrap_err().code, Code::Stalled);
     received.unwrap_err();
+}
+
+#[test]
+fn the_copies_are_flushed_in_parallel() {
+    /// Stands for three disks, whose flushes finish only when all have begun.
+    #[derive(Default)]
+    struct Waiting(Mutex<u32>, Condvar);
+    impl TargetDisk for Waiting {
+        fn bytes(&self) -> u64 {
+            0
+        }
+        fn free_bytes(&self) -> Option<u64> {
+            None
+        }
+        fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+            Ok(())
+        }
+        fn zero(&self, _: u64, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+        fn flush(&self) -> io::Result<()> {
+            let mut begun = self.0.lock().unwrap();
+            *begun += 1;
+            self.1.notify_all();
+            let waited = self
+                .1
+                .wait_timeout_while(begun, Duration::from_secs(60), |begun| *begun < 3);
+            match waited.unwrap().1.timed_out() {
+                true => Err(io::ErrorKind::TimedOut.into()),
+                false => Ok(()),
+            }
+        }
+    }
+    let waiting = Waiting::default();
+    let disks = [1, 2, 3].map(|slot| (slot, &waiting as &dyn TargetDisk));
+    assert_eq!(receiver::flush_all(&disks), Ok(()));
+    assert_eq!(*waiting.0.lock().unwrap(), 3);
 }

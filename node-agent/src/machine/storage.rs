@@ -276,7 +276,9 @@ impl Storage for LinuxStorage {
 
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
         let (pool, volume) = (self.backend_of(volume)?, volume.clone());
-        blocking(move || pool.complete_mirror(&volume)).await
+        // With the agent's priority, because the guest is paused.
+        let completed = spawn_blocking(move || pool.complete_mirror(&volume)).await;
+        completed.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
     }
 
     async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {

@@ -3,6 +3,7 @@
 
 use drover_proto::ApiError;
 use drover_proto::v1::{VmDesired, VmRole, Volume};
+use futures_util::future::join_all;
 
 use crate::context::Context;
 use crate::pause::pause_point;
@@ -35,13 +36,23 @@ pub(super) async fn store_copies(context: &Context, migration: &str) -> Result<u
             .flat_map(received_volumes)
             .collect()
     };
-    let mut stored = 0;
-    for volume in &volumes {
-        context.storage.complete_mirror(volume).await?;
-        pause_point("agent.disk_stored").await;
-        stored += 1;
-    }
-    Ok(stored)
+    let stores: Vec<_> = volumes.iter().map(|volume| store_copy(context, volume)).collect();
+    count_stored(stores).await
+}
+
+async fn store_copy(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+    context.storage.complete_mirror(volume).await?;
+    pause_point("agent.disk_stored").await;
+    Ok(())
+}
+
+/// Stores in parallel, because the guest is paused. After a failure it still waits for the others, so that none of them
+/// overlaps the next attempt.
+async fn count_stored(stores: Vec<impl Future<Output = Result<(), ApiError>>>) -> Result<u32, ApiError> {
+    let results = join_all(stores).await;
+    results
+        .into_iter()
+        .try_fold(0, |count, stored| stored.map(|()| count + 1))
 }
 
 /// Removes incomplete copies after their VMM has ended. The controllers order that too, but another host may have executed
@@ -51,5 +62,34 @@ pub(super) async fn discard_copies(context: &Context, volumes: &[Volume]) {
         if let Err(fault) = context.storage.discard_mirror(volume).await {
             tracing::warn!("cannot remove an incomplete copy: {fault}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use drover_proto::Code;
+    use tokio::sync::Barrier;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Each store finishes only when all have begun.
+    async fn store_together(results: Vec<Result<(), ApiError>>) -> Result<u32, ApiError> {
+        let all_begun = &Barrier::new(results.len());
+        let stores = results.into_iter().map(|result| async move {
+            all_begun.wait().await;
+            result
+        });
+        let stored = timeout(Duration::from_secs(60), count_stored(stores.collect())).await;
+        stored.expect("the copies are stored in parallel")
+    }
+
+    #[tokio::test]
+    async fn copies_are_stored_in_parallel_and_one_failure_fails_all() {
+        assert_eq!(store_together(vec![Ok(()); 3]).await, Ok(3));
+        let full = ApiError::new(Code::DiskUnusable, "the pool is full");
+        assert_eq!(store_together(vec![Ok(()), Err(full.clone())]).await, Err(full));
     }
 }

@@ -21,6 +21,7 @@ use drover_proto::{ApiError, Code};
 use tracing::error;
 use vmm_sys_util::eventfd::EventFd;
 
+use super::parallel;
 use crate::time::boottime_ns;
 
 /// A resource that the VM holds only while it may run.
@@ -45,6 +46,35 @@ pub trait LeasedResource: Send + Sync {
     fn set_paused(&self, _paused: bool) {}
     /// Releases it.
     fn release(&self);
+    /// Whether its calls may wait for storage. Such resources are called in parallel.
+    fn waits_for_storage(&self) -> bool {
+        false
+    }
+}
+
+/// Calls all resources, with a thread for each one that waits for storage. Returns the results in their order.
+fn call_all<R: Send + 'static>(
+    resources: Vec<Arc<dyn LeasedResource>>,
+    call: fn(&Arc<dyn LeasedResource>) -> R,
+) -> Vec<R> {
+    let threads = resources.iter().filter(|one| one.waits_for_storage()).count();
+    parallel::map(resources, threads, call)
+}
+
+/// Acquires all resources, or none.
+fn acquire_all(resources: Vec<Arc<dyn LeasedResource>>) -> Result<(), ApiError> {
+    let results = call_all(resources.clone(), |resource| resource.acquire());
+    let Some(fault) = results.iter().find_map(|result| result.clone().err()) else {
+        return Ok(());
+    };
+    let acquired = resources
+        .into_iter()
+        .zip(results)
+        .filter(|(_, result)| result.is_ok());
+    call_all(acquired.map(|(resource, _)| resource).collect(), |resource| {
+        resource.release()
+    });
+    Err(fault)
 }
 
 #[derive(Default)]
@@ -152,6 +182,11 @@ impl IoGate {
         self.resources.lock().expect("no holder of this lock panics")
     }
 
+    /// A copy of the list, so that its lock is not held while storage answers.
+    fn all_resources(&self) -> Vec<Arc<dyn LeasedResource>> {
+        self.resources().clone()
+    }
+
     fn wake_events(&self) -> MutexGuard<'_, BTreeMap<usize, Vec<EventFd>>> {
         self.wake_events.lock().expect("no holder of this lock panics")
     }
@@ -220,13 +255,7 @@ impl IoGate {
     pub fn open(&self, deadline_ns: u64) -> Result<(), ApiError> {
         let mut state = self.state();
         if !state.acquired {
-            let resources = self.resources();
-            for (index, resource) in resources.iter().enumerate() {
-                if let Err(fault) = resource.acquire() {
-                    resources[..index].iter().for_each(|resource| resource.release());
-                    return Err(fault);
-                }
-            }
+            acquire_all(self.all_resources())?;
             state.acquired = true;
         } else if !state.open {
             self.resources()
@@ -266,15 +295,13 @@ impl IoGate {
 
     /// Whether all resources could be acquired now; for a gate that was never open.
     pub fn check_available(&self) -> Result<(), ApiError> {
-        let resources: Vec<_> = self.resources().clone();
-        resources
-            .iter()
-            .try_for_each(|resource| resource.check_available())
+        let results = call_all(self.all_resources(), |resource| resource.check_available());
+        results.into_iter().collect()
     }
 
     fn release_if_idle(&self, state: &mut State) {
         if state.acquired && !state.open && !state.handing_over && state.in_progress == 0 {
-            self.resources().iter().for_each(|resource| resource.release());
+            call_all(self.all_resources(), |resource| resource.release());
             state.acquired = false;
         }
     }
@@ -328,8 +355,8 @@ impl IoGate {
             // Also for a VM that was paused before, whose locks are released already. Without the state's lock: an
             // abort must not wait for the disk, and `handing_over` keeps the resources acquired.
             drop(state);
-            let resources: Vec<_> = self.resources().clone();
-            resources.iter().try_for_each(|resource| resource.sync())?;
+            let results = call_all(self.all_resources(), |resource| resource.sync());
+            results.into_iter().collect::<Result<(), _>>()?;
             state = self.state();
         }
         self.resources()
@@ -365,9 +392,8 @@ impl IoGate {
 
     /// Flushes previous writes while the VM may continue. The hand-over will find an error again.
     pub fn sync_early(&self) {
-        let resources: Vec<_> = self.resources().clone();
-        for resource in resources {
-            if let Err(fault) = resource.sync() {
+        for result in call_all(self.all_resources(), |resource| resource.sync()) {
+            if let Err(fault) = result {
                 tracing::debug!(%fault, "the disks cannot be flushed before the hand-over");
             }
         }
@@ -577,5 +603,71 @@ mod tests {
         assert!(gate.begin().is_none());
         gate.open(u64::MAX).unwrap();
         event.read().unwrap();
+    }
+
+    const DISKS: usize = 3;
+
+    /// Stands for [`DISKS`] disks, whose calls finish only when all of them have been called.
+    #[derive(Default)]
+    struct WaitingDisks {
+        calls: Mutex<usize>,
+        called: Condvar,
+    }
+
+    impl WaitingDisks {
+        fn call(&self) -> Result<(), ApiError> {
+            let mut calls = self.calls.lock().unwrap();
+            *calls += 1;
+            let all = (*calls).next_multiple_of(DISKS);
+            self.called.notify_all();
+            let waited = self
+                .called
+                .wait_timeout_while(calls, Duration::from_secs(60), |calls| *calls < all);
+            assert!(!waited.unwrap().1.timed_out(), "the disks are called one by one");
+            Ok(())
+        }
+    }
+
+    impl LeasedResource for WaitingDisks {
+        fn acquire(&self) -> Result<(), ApiError> {
+            self.call()
+        }
+        fn check_available(&self) -> Result<(), ApiError> {
+            self.call()
+        }
+        fn sync(&self) -> Result<(), ApiError> {
+            self.call()
+        }
+        fn release(&self) {
+            self.call().unwrap();
+        }
+        fn waits_for_storage(&self) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn disks_are_checked_locked_flushed_and_released_in_parallel() {
+        let ((gate, lock), disks) = (gate(), Arc::new(WaitingDisks::default()));
+        (0..DISKS).for_each(|_| gate.add_resource(disks.clone()));
+        gate.check_available().unwrap();
+        gate.open(u64::MAX).unwrap();
+        gate.sync_early();
+        gate.close(true);
+        gate.drain_io(SOON, true).unwrap();
+        assert_eq!(*disks.calls.lock().unwrap(), 5 * DISKS);
+        assert_eq!(lock.held.load(Ordering::SeqCst), 0);
+    }
+
+    #[test]
+    fn disks_behind_an_unavailable_resource_are_released_again() {
+        let (gate, disks) = (IoGate::default(), Arc::new(WaitingDisks::default()));
+        gate.add_resource(Arc::new(Lock {
+            fails: true,
+            ..Lock::default()
+        }));
+        (0..DISKS).for_each(|_| gate.add_resource(disks.clone()));
+        assert_eq!(gate.open(u64::MAX).unwrap_err().code, Code::DiskUnusable);
+        assert_eq!(*disks.calls.lock().unwrap(), 2 * DISKS);
     }
 }

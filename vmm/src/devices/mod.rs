@@ -20,6 +20,7 @@ pub mod device_manager;
 pub mod event_fds;
 pub mod gate;
 mod guest_log;
+pub(crate) mod parallel;
 pub mod pci;
 pub mod saved;
 pub mod screen;

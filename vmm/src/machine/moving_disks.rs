@@ -17,6 +17,7 @@ use drover_proto::{ApiError, Code};
 
 use super::Machine;
 use crate::devices::gate::{IoGate, LeasedResource, LimitHolder};
+use crate::devices::parallel;
 use crate::devices::virtio::blk::disk::Disk;
 use crate::flusher::Flusher;
 use crate::vm::Vm;
@@ -151,7 +152,8 @@ pub(super) fn receive<S: Stream, T>(
     };
     let copy_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let on_complete = |bytes| {
-        disks.iter().for_each(|(_, disk)| disk.release());
+        let on_nbd = disks.iter().filter(|(_, disk)| disk.is_on_nbd()).count();
+        parallel::map(disks.clone(), on_nbd, |(_, disk)| disk.release());
         received.0.get_or_init(|| Some(DiskReceipt { bytes, copy_ms }));
     };
     let stop = |result: &Result<T, ApiError>| {

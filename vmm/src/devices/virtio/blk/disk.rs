@@ -428,4 +428,9 @@ impl LeasedResource for Disk {
     fn release(&self) {
         self.backend.release();
     }
+
+    /// A read-only disk is neither flushed nor fenced.
+    fn waits_for_storage(&self) -> bool {
+        !self.read_only
+    }
 }
