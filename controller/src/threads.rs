@@ -64,9 +64,13 @@ pub fn dedicate() -> io::Result<[Runtime; 4]> {
 /// Gives the calling thread a third of the processor time of others, if they compete.
 #[allow(unsafe_code)]
 fn lower_priority() {
-    const NICE: i32 = 5;
-    // SAFETY: it has no preconditions. It fails only if the priority is lower already.
-    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
+    const NICE_STEP: i32 = 5;
+    // SAFETY: they have no preconditions. After a failure the thread keeps its priority.
+    unsafe {
+        // Relative to the main thread, because this one may have been started by a thread that was lowered already.
+        let main = libc::getpriority(libc::PRIO_PROCESS, std::process::id());
+        libc::setpriority(libc::PRIO_PROCESS, 0, main + NICE_STEP);
+    }
 }
 
 /// Lets every other thread take the processor from the calling one at once. With only a lower priority, each of the many

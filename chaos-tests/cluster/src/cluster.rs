@@ -388,12 +388,16 @@ impl Cluster {
 
     fn launch(&self, mut command: Command, endpoint: usize) -> Result<Daemon> {
         self.network.endpoint(endpoint).namespace.adopt(&mut command)?;
-        Daemon::start(&self.spawner, command)
+        Daemon::start_with_priority(&self.spawner, command)
     }
 
     /// Starts a program in a host's network namespace; it cannot outlive the cluster.
-    pub fn start_at_host(&self, index: usize, command: Command) -> Result<Daemon> {
-        self.launch(command, CONTROLLERS + index)
+    pub fn start_at_host(&self, index: usize, mut command: Command) -> Result<Daemon> {
+        self.network
+            .endpoint(CONTROLLERS + index)
+            .namespace
+            .adopt(&mut command)?;
+        Daemon::start(&self.spawner, command)
     }
 
     /// Starts a program beside the bridge, where all hosts reach it; it cannot outlive the cluster either.

@@ -145,12 +145,25 @@ pub struct Daemon {
 
 impl Daemon {
     /// Starts `command` inside `spawner`'s namespace.
-    pub fn start(spawner: &Spawner, mut command: Command) -> Result<Self> {
+    pub fn start(spawner: &Spawner, command: Command) -> Result<Self> {
+        Self::start_in_session(spawner, command, || ())
+    }
+
+    /// The same for a controller or an agent, which gets the priority that its systemd unit would give it.
+    pub(crate) fn start_with_priority(spawner: &Spawner, command: Command) -> Result<Self> {
+        Self::start_in_session(spawner, command, drover_priority::raise)
+    }
+
+    fn start_in_session(spawner: &Spawner, mut command: Command, prepare: fn()) -> Result<Self> {
         // Many kernels share processors by session (sched(7), autogroup), and each VMM has its own. In the test's session all
         // daemons together would get as much as one guest.
-        // SAFETY: between fork and exec the closure makes one system call.
+        // SAFETY: between fork and exec the closure makes only async-signal-safe system calls.
         unsafe {
-            command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
+            command.pre_exec(move || {
+                nix::unistd::setsid()?;
+                prepare();
+                Ok(())
+            });
         }
         Ok(Self {
             child: spawner.spawn(command)?,

@@ -23,7 +23,7 @@ pub struct Log {
     from: u64,
 }
 
-/// Starts `program --config config` in a session of its own, its output appended to `log`.
+/// Starts `program --config config` in a session of its own and with the priority of an installed daemon, its output appended to `log`.
 pub fn detached(program: &Path, config: &Path, log: &Path) -> io::Result<(Child, Log)> {
     if fs::metadata(log).is_ok_and(|meta| meta.len() > LOG_BYTES_MAX) {
         fs::rename(log, log.with_extension("log.old"))?;
@@ -38,10 +38,14 @@ pub fn detached(program: &Path, config: &Path, log: &Path) -> io::Result<(Child,
         .stdin(Stdio::null())
         .stdout(file.try_clone()?)
         .stderr(file);
-    // SAFETY: between fork and exec only async-signal-safe functions may be called; setsid(2) is one
-    // (signal-safety(7)), and the closure neither allocates nor takes a lock.
+    // SAFETY: between fork and exec only async-signal-safe functions may be called (signal-safety(7)). The closure makes
+    // only such system calls, and neither allocates nor takes a lock.
     unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
+        command.pre_exec(|| {
+            nix::unistd::setsid()?;
+            drover_priority::raise();
+            Ok(())
+        });
     }
     Ok((
         command.spawn()?,

@@ -157,6 +157,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-oidc"),
             light("drover-ovf"),
             light("drover-pki"),
+            light("drover-priority"),
             light("drover-probe "),
             light("drover-proto"),
             light("drover-rbd"),

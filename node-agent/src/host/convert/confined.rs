@@ -184,7 +184,6 @@ impl Confinement {
             .args(job.args)
             .env_clear()
             .current_dir("/")
-            .process_group(0)
             .stdin(input)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
@@ -216,6 +215,8 @@ impl ChildLimits {
         // Another user could not change the score.
         reset_oom_score();
         priority::reset();
+        // A process group of its own, outside the scheduling group of the agent's session.
+        nix::unistd::setsid()?;
         // SAFETY: system calls with constants, own descriptors and pointers to locals.
         unsafe {
             if let Some(Ids { uid, gid }) = self.user {
