@@ -2,6 +2,7 @@
 //!
 //! Each check reads the host anew, so that it shows whether a remedy has worked.
 
+mod controller_disk;
 mod fencing;
 mod kernel;
 mod mounts;
@@ -184,13 +185,14 @@ impl LinuxInspector {
         let Ok(permit) = self.pool_threads.clone().try_acquire_owned() else {
             return failed("its storage has not answered earlier checks");
         };
-        let name = status.name.clone();
+        let (name, data_dir) = (status.name.clone(), self.config.data_dir.clone());
         let checked = spawn_blocking(move || {
             let _permit = permit;
             pools::check(&folder)?;
             let folder = folder.canonicalize().map_err(|error| pools::explained(&error))?;
             let mut checks = mounts::check(&name, &folder, &read);
             checks.extend(fencing::check(&name, &folder));
+            checks.extend(controller_disk::check(&name, &folder, &data_dir));
             Ok::<_, String>(checks)
         });
         match timeout(POOL_TIMEOUT, checked).await {
