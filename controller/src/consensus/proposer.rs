@@ -31,7 +31,7 @@ use crate::pieces::pieces;
 
 /// Largest entry, bytes. A message to a follower holds several.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Commands that wait for an entry; further callers block.
+/// Commands that wait for an entry in the queue, and again in the channel before it; further callers block.
 const WAITING_MAX: usize = 4096;
 /// A proposal that is not committed in time has an unknown outcome.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
