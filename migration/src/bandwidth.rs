@@ -35,6 +35,16 @@ impl TokenBucket {
         }
     }
 
+    /// The cap, in bytes a second.
+    pub fn rate(&self) -> u64 {
+        self.rate
+    }
+
+    /// Changes the cap for later bytes. Those that are accounted for keep their time, so a change allows no burst.
+    pub fn set_rate(&mut self, rate: u64) {
+        self.rate = rate.max(1);
+    }
+
     /// Accounts for `bytes` to be sent, and says how long to wait before they are. `now` never goes back.
     pub fn wait(&mut self, now: Duration, bytes: u64) -> Duration {
         let start = self.idle_at.max(now.saturating_sub(BURST));
@@ -69,6 +79,15 @@ mod tests {
         let now = Duration::from_secs(3600);
         let waits: Duration = (0..20).map(|_| bucket.wait(now, MIB)).max().unwrap();
         assert_eq!(waits, Duration::from_millis(1900) - BURST);
+    }
+
+    #[test]
+    fn a_new_rate_applies_after_the_bytes_that_already_wait() {
+        let mut bucket = TokenBucket::new(MIB);
+        assert_eq!(bucket.wait(Duration::ZERO, MIB), Duration::ZERO);
+        bucket.set_rate(10 * MIB);
+        assert_eq!(bucket.wait(Duration::ZERO, MIB), Duration::from_millis(1000));
+        assert_eq!(bucket.wait(Duration::ZERO, MIB), Duration::from_millis(1100));
     }
 
     #[test]

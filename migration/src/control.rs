@@ -1,5 +1,5 @@
-//! What the VMM's other threads can do with a running migration: cancel it, switch it to post-copy, receive its
-//! progress.
+//! What the VMM's other threads can do with a running migration: cancel it, switch it to post-copy, change its
+//! bandwidth limit, receive its progress.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -49,6 +49,16 @@ impl Control {
 
     pub(crate) fn post_copy_requested(&self) -> bool {
         self.post_copy.load(Ordering::Acquire)
+    }
+
+    /// Replaces the source's bandwidth limit, also before the engine has started. `rate`: bytes a second, or no limit.
+    pub fn set_bandwidth(&self, rate: Option<u64>) {
+        self.rate_limiter(rate).set_rate(rate);
+    }
+
+    /// The current limit of a source that has started.
+    pub(crate) fn bandwidth(&self) -> Option<u64> {
+        self.rate_limiter.get().and_then(RateLimiter::rate)
     }
 
     /// The limit that disks and memory share; the first call sets its `rate`, bytes a second.

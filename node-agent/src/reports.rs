@@ -290,6 +290,7 @@ mod tests {
             failure: Some(failure.clone()),
             receipt: None,
             post_copy: false,
+            bandwidth_mib_s: None,
         };
         let info = VmmInfo {
             migration: Some(migration),

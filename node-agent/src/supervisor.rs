@@ -200,6 +200,8 @@ impl Supervisor {
                 for record in self.vmms.values() {
                     let shown = vmm::run_of(&desired.vms, &record.vmm).map(|vm| vm.unresponsive);
                     record.vmm.shown_unresponsive.send_replace(shown);
+                    let bandwidth = vmm::desired_bandwidth(&desired.vms, &record.vmm);
+                    record.vmm.desired_bandwidth.send_replace(bandwidth);
                 }
                 let fills = fill_orders(&desired)
                     .map(|volume| content_of(volume).content_id)

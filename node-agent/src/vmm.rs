@@ -9,6 +9,7 @@
 //!        ├── watchdog: reports or kills it if it hangs
 //!        ├── READY → CommitHandover → Grant
 //!        ├── reports: address, state, receipt, failure
+//!        ├── keeps a migration's bandwidth limit current
 //!        └── progress, at most 4 times a second
 //! ```
 //!
@@ -17,6 +18,7 @@
 //! for it, or its hand-over is committed. While an incoming VMM gets its first grant, the file `granted` records that for
 //! later agents (see [`crate::host::store`]).
 
+mod bandwidth;
 mod boot;
 mod devices;
 mod lifetime;
@@ -38,6 +40,8 @@ use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::bandwidth::desired_bandwidth;
+use self::bandwidth::follow_bandwidth;
 pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
 use self::moving_disks::{discard_copies, received_volumes, store_copies};
@@ -126,6 +130,7 @@ pub async fn supervise(
             report(&context, &vmm),
             report_progress(&context, &vmm),
             refill_tun_fds(&context, &vmm),
+            follow_bandwidth(&vmm),
             reconnect_nbd(&context, &vmm),
             snapshots::report_progress(&context, &vmm),
         )

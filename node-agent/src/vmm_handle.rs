@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use drover_pki::Link;
 use drover_proto::v1::vmm_client::VmmClient;
-use drover_proto::v1::{CommitParts, VmmInfo};
+use drover_proto::v1::{CommitParts, SetBandwidthRequest, VmmInfo};
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::timeout;
@@ -63,6 +63,8 @@ pub struct VmmHandle {
     pub(crate) liveness: watch::Sender<Liveness>,
     /// Whether the cluster shows the VMM as unresponsive; `None` unless its run is desired.
     pub(crate) shown_unresponsive: watch::Sender<Option<bool>>,
+    /// The bandwidth limit of its outgoing migration in the desired state.
+    pub(crate) desired_bandwidth: watch::Sender<Option<SetBandwidthRequest>>,
 }
 
 impl VmmHandle {
@@ -93,6 +95,7 @@ impl VmmHandle {
             adopted_process: OnceCell::new(),
             liveness: watch::Sender::new(Liveness::Unknown),
             shown_unresponsive: watch::Sender::new(None),
+            desired_bandwidth: watch::Sender::new(None),
             id,
             folder,
         })

@@ -16,9 +16,9 @@ use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest, DestroyRequest,
     DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GrantRequest, OutcomeRequest,
     PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse,
-    ResizeDiskRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest,
-    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
-    WriteScreenRequest, WriteScreenResponse,
+    ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest,
+    SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest,
+    WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::net::{UnixListener, UnixStream};
@@ -131,6 +131,15 @@ impl Vmm for Service {
     ) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.blocking(move |machine| machine.switch_to_post_copy(&request.migration))
+            .await
+    }
+
+    async fn set_bandwidth(
+        &self,
+        request: Request<SetBandwidthRequest>,
+    ) -> Result<Response<VmmInfo>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |machine| machine.set_bandwidth(&request))
             .await
     }
 

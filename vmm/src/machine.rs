@@ -301,6 +301,7 @@ impl Machine {
             failure: migration.failure.clone().map(Reason::from),
             receipt: migration.receipt.clone(),
             post_copy: migration.post_copy,
+            bandwidth_mib_s: migration.bandwidth_mib_s,
         });
         let mut next = VmmInfo {
             seq: 0,

@@ -261,6 +261,7 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
                 if self.control.post_copy_requested() {
                     protocol.request_post_copy();
                 }
+                protocol.set_bandwidth(self.control.bandwidth());
                 actions = protocol.handle(self.origin.elapsed(), event).into();
             }
         }

@@ -209,6 +209,15 @@ impl SourceProtocol {
         self.post_copy_requested = true;
     }
 
+    /// Sets the bandwidth limit that the stop rule expects from now on, in bytes a second.
+    pub fn set_bandwidth(&mut self, rate: Option<u64>) {
+        if self.config.intent.bandwidth != rate {
+            self.config.intent.bandwidth = rate;
+            // Rounds at another rate do not show whether pre-copy converges at this one.
+            self.trend = Trend::default();
+        }
+    }
+
     /// One step. `now`: time since any fixed instant; it never goes back. After the end nothing is done any more.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match (self.state, event) {

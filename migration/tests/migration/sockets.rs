@@ -240,6 +240,19 @@ fn a_deadline_under_a_bandwidth_cap_ends_pre_copy_with_figures() {
 }
 
 #[test]
+fn a_bandwidth_limit_that_is_set_during_pre_copy_slows_the_pages_down() {
+    let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
+    let mut params = source_params();
+    params.options.deadline_ms = 500;
+    let control = Arc::new_cyclic(|own: &std::sync::Weak<Control>| {
+        let own = own.clone();
+        Control::new(move |_| own.upgrade().unwrap().set_bandwidth(Some(1 << 20)))
+    });
+    let (_, received) = migrate(&guest.vm, &target_vm, &params, &control);
+    assert_eq!(received.unwrap_err().code, Code::DeadlineExceeded);
+}
+
+#[test]
 fn a_target_that_dies_or_hangs_is_a_lost_connection_for_a_running_source() {
     for dies in [true, false] {
         let guest = Guest::start();

@@ -162,3 +162,26 @@ fn a_long_link_carries_padding_of_the_size_of_the_state_before_the_pause() {
     );
     assert!(!flights(0, long).concat().contains(&Padding));
 }
+
+#[test]
+fn the_stop_rule_follows_a_changed_bandwidth_limit() {
+    let with_limit = |bandwidth_mib_s, changed_to| {
+        let mut params = source_params(1, false);
+        params.options = MigrationOptions {
+            max_downtime_ms: 100,
+            streams: 1,
+            bandwidth_mib_s,
+            ..MigrationOptions::default()
+        };
+        let costs = Costs {
+            state_bytes: 1 << 20,
+            ..Costs::default()
+        };
+        let mut protocol = SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs));
+        protocol.set_bandwidth(changed_to);
+        paused_after(protocol, 1, &[0])
+    };
+    // At 1 MiB/s the state alone would take a second.
+    assert_eq!(with_limit(0, Some(1 << 20)), Err(Code::NoConvergence));
+    assert_eq!(with_limit(1, None), Ok(1));
+}

@@ -280,6 +280,7 @@ impl Vmm for Fake {
         let migration = VmmMigration {
             id: request.migration,
             outgoing: true,
+            bandwidth_mib_s: Some(request.options.unwrap_or_default().bandwidth_mib_s),
             ..VmmMigration::default()
         };
         Ok(Response::new(
@@ -305,6 +306,18 @@ impl Vmm for Fake {
     ) -> Result<Response<VmmInfo>, Status> {
         self.note(format!("switch_to_post_copy {}", request.into_inner().migration));
         Ok(Response::new(self.change(|_| {})))
+    }
+
+    async fn set_bandwidth(
+        &self,
+        request: Request<SetBandwidthRequest>,
+    ) -> Result<Response<VmmInfo>, Status> {
+        let limit = Some(request.into_inner().bandwidth_mib_s);
+        Ok(Response::new(self.change(|info| {
+            if let Some(migration) = &mut info.migration {
+                migration.bandwidth_mib_s = limit;
+            }
+        })))
     }
 
     async fn destroy(&self, _: Request<DestroyRequest>) -> Result<Response<VmmInfo>, Status> {

@@ -116,6 +116,7 @@ tests! {
     migration_tests::a_target_that_dies_aborts_its_migration,
     migration_tests::a_source_connects_pauses_and_resumes_by_the_abort_in_the_log,
     migration_tests::a_source_ends_when_the_hand_over_is_committed,
+    migration_tests::a_source_follows_its_bandwidth_limit_also_under_the_next_agent,
     migration_tests::a_source_that_ignores_the_commit_is_killed,
     migration_tests::a_vm_that_arrived_and_died_with_its_agent_is_never_booted,
     migration_tests::a_failure_of_either_side_is_proposed_as_an_abort_with_its_phase,

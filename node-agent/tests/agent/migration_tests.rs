@@ -302,3 +302,26 @@ pub async fn a_committed_target_runs_although_its_folder_cannot_be_written() {
     world.until_state(TARGET, VmmState::Running).await;
     assert!(!granted.exists());
 }
+
+pub async fn a_source_follows_its_bandwidth_limit_also_under_the_next_agent() {
+    let world = World::new().await;
+    for limits in [[100, 50], [25, 0]] {
+        let _agent = world.agent().await;
+        for bandwidth_mib_s in limits {
+            let mut limited = migration("m1", "host1", "host2", 2, MigrationPhase::PreCopy);
+            limited.options = Some(MigrationOptions {
+                bandwidth_mib_s,
+                ..MigrationOptions::default()
+            });
+            world.fleet.say(|script| {
+                script.desired = run(1, Some(limited));
+                script.grants = vec![("vm1".into(), 1)];
+            });
+            let has_limit = |info: &VmmInfo| {
+                let migration = info.migration.as_ref();
+                migration.is_some_and(|migration| migration.bandwidth_mib_s == Some(bandwidth_mib_s))
+            };
+            world.until_vmm("e1-start", "the limit", has_limit).await;
+        }
+    }
+}

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use drover_migration::Control;
 use drover_migration::target::Received;
-use drover_proto::v1::{GrantRequest, MigrationPhase, Progress, Receipt, StartOutgoingRequest, VmmInfo};
+use drover_proto::v1::{
+    GrantRequest, MigrationPhase, Progress, Receipt, SetBandwidthRequest, StartOutgoingRequest, VmmInfo,
+};
 use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
@@ -33,6 +35,8 @@ pub(super) struct Migration {
     pub(super) post_copy: bool,
     /// For a source: the target still fetches pages from it.
     pub(super) serving: bool,
+    /// For a source: its bandwidth limit in MiB/s, or 0.
+    pub(super) bandwidth_mib_s: Option<u64>,
 }
 
 impl Migration {
@@ -47,6 +51,7 @@ impl Migration {
             receipt: None,
             post_copy: false,
             serving: false,
+            bandwidth_mib_s: None,
         }
     }
 }
@@ -56,19 +61,39 @@ pub(super) fn migration_number(id: &str) -> Option<u64> {
     id.strip_prefix('m')?.parse().ok()
 }
 
+/// The outgoing migration `id`.
+fn source_of<'a>(core: &'a mut Core, id: &str) -> Result<&'a mut Migration, ApiError> {
+    let current = core.migration.as_mut().filter(|m| m.outgoing && m.id == id);
+    current.ok_or_else(|| {
+        let message = format!("this VMM is not the source of migration {id:?}");
+        ApiError::new(Code::MigrationNotFound, message).field("migration")
+    })
+}
+
 impl Machine {
     /// Switches the outgoing migration `id` to post-copy, if that is allowed and supported, and before its pause; a
     /// repeated call changes nothing.
     pub fn switch_to_post_copy(&self, id: &str) -> Result<VmmInfo, ApiError> {
         {
-            let core = self.core();
-            let current = core.migration.as_ref().filter(|m| m.outgoing && m.id == id);
-            let Some(migration) = current else {
-                let message = format!("this VMM is not the source of migration {id:?}");
-                return Err(ApiError::new(Code::MigrationNotFound, message).field("migration"));
-            };
+            let mut core = self.core();
+            let migration = source_of(&mut core, id)?;
             info!(migration = id, "switching to post-copy");
             migration.control.switch_to_post_copy();
+        }
+        Ok(self.info())
+    }
+
+    /// Replaces the bandwidth limit of an outgoing migration.
+    pub fn set_bandwidth(&self, request: &SetBandwidthRequest) -> Result<VmmInfo, ApiError> {
+        {
+            let (id, mib_s) = (request.migration.as_str(), request.bandwidth_mib_s);
+            let mut core = self.core();
+            let migration = source_of(&mut core, id)?;
+            info!(migration = id, mib_s, "changing the bandwidth limit");
+            let rate = (mib_s > 0).then(|| mib_s.saturating_mul(1 << 20));
+            migration.control.set_bandwidth(rate);
+            migration.bandwidth_mib_s = Some(mib_s);
+            self.publish(&core);
         }
         Ok(self.info())
     }
@@ -117,6 +142,7 @@ impl Machine {
             core.engine_busy = true;
             core.migration = Some(Migration {
                 flushes: outgoing::must_flush(&request),
+                bandwidth_mib_s: Some(request.options.unwrap_or_default().bandwidth_mib_s),
                 ..Migration::new(&request.migration, true, control.clone())
             });
             let machine = self.clone();

@@ -112,6 +112,18 @@ impl Migrations {
         Ok(())
     }
 
+    /// Replaces the bandwidth limit of the source of migration `id`; 0 is none.
+    pub fn set_bandwidth(&mut self, id: &str, mib_s: u64) -> Result<(), ApiError> {
+        self.source_of(id)?.report.bandwidth_mib_s = Some(mib_s);
+        Ok(())
+    }
+
+    /// The source's bandwidth limit, in bytes a second.
+    pub fn bandwidth(&self) -> Option<u64> {
+        let mib_s = self.current.as_ref()?.report.bandwidth_mib_s?;
+        (mib_s > 0).then_some(mib_s << 20)
+    }
+
     /// Sets the engine's progress.
     pub fn set_progress(&mut self, progress: Progress) {
         if let Some(migration) = &mut self.current {

@@ -10,9 +10,9 @@ use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse,
     DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GrantRequest,
     OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
-    ReadScreenResponse, ResizeDiskRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest,
-    SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest,
-    WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
+    ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest,
+    StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest,
+    WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
@@ -117,6 +117,15 @@ impl Vmm for Service {
     async fn switch_to_post_copy(&self, request: Request<SwitchToPostCopyRequest>) -> Answer<VmmInfo> {
         self.change(|core| core.migrations.switch_to_post_copy(&request.get_ref().migration))
             .await
+    }
+
+    async fn set_bandwidth(&self, request: Request<SetBandwidthRequest>) -> Answer<VmmInfo> {
+        let request = request.into_inner();
+        self.change(|core| {
+            core.migrations
+                .set_bandwidth(&request.migration, request.bandwidth_mib_s)
+        })
+        .await
     }
 
     async fn destroy(&self, request: Request<DestroyRequest>) -> Answer<VmmInfo> {

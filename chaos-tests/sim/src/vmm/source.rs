@@ -31,6 +31,8 @@ pub fn start(instance: &Arc<Instance>, request: StartOutgoingRequest) -> Result<
     if !instance.change(|core| core.begin_outgoing(&request.migration))? {
         return Ok(());
     }
+    let mib_s = request.options.unwrap_or_default().bandwidth_mib_s;
+    instance.change(|core| core.migrations.set_bandwidth(&request.migration, mib_s))?;
     let (engine, cancelled) = (instance.clone(), instance.core().migrations.cancel_flag());
     instance.spawn(async move {
         let sent = send(&engine, &request, cancelled).await;
@@ -156,6 +158,7 @@ impl Driver<'_> {
                 if current.is_some_and(|migration| migration.post_copy_requested) {
                     protocol.request_post_copy();
                 }
+                protocol.set_bandwidth(core.migrations.bandwidth());
                 actions = protocol.handle(origin.elapsed(), event).into();
             }
         }
