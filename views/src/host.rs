@@ -39,6 +39,9 @@ pub struct HostView {
     pub agent_addr: String,
     /// IP address at which the host receives migrations.
     pub migration_ip: String,
+    /// Bandwidth limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; null
+    /// if there is no limit.
+    pub migration_bandwidth_mib_s: Option<u64>,
     /// Version of the host's agent.
     pub version: String,
     /// VMM installed on the host; null if the agent could not query it.
@@ -148,6 +151,7 @@ impl From<v1::Host> for HostView {
             used_memory_mib: host.used_memory_mib,
             agent_addr: spec.agent_addr,
             migration_ip: spec.migration_ip,
+            migration_bandwidth_mib_s: some(host.migration_bandwidth_mib_s),
             version: spec.version,
             vmm: spec.vmm.map(VmmView::from),
             device_model: spec.device_model,

@@ -6,8 +6,8 @@ use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, GetHostRequest, Host,
-    ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest, SetHostLabelsRequest,
-    UncordonHostRequest,
+    ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest, SetHostBandwidthRequest,
+    SetHostLabelsRequest, UncordonHostRequest,
 };
 use drover_state::Revised;
 use drover_views::requests::{Drain, LabelChange};
@@ -28,6 +28,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(list_hosts))
         .routes(routes!(get_host, change_host, remove_host))
         .routes(routes!(check_host))
+        .routes(routes!(set_host_bandwidth))
         .routes(routes!(cordon_host))
         .routes(routes!(uncordon_host))
         .routes(routes!(drain_host))
@@ -108,6 +109,32 @@ async fn change_host(
     };
     let host = message(call.api.set_host_labels(call.with(request))).await?;
     Ok(tagged(&host.revision(), host.into()))
+}
+
+/// The bandwidth limit that the migrations of a host share.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct HostBandwidth {
+    /// Limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; 0 means no
+    /// limit.
+    bandwidth_mib_s: u64,
+}
+
+/// Set the migration bandwidth limit of a host
+///
+/// The limit also applies to migrations that have begun.
+#[utoipa::path(post, path = "/hosts/{host}/migration-bandwidth", request_body = HostBandwidth, responses((status = 200, body = HostView)))]
+async fn set_host_bandwidth(
+    call: Call,
+    At(name): At<String>,
+    Input(limit): Input<HostBandwidth>,
+) -> Answer<HostView> {
+    let request = SetHostBandwidthRequest {
+        request_id: call.id(),
+        name,
+        bandwidth_mib_s: limit.bandwidth_mib_s,
+    };
+    answer(call.api.set_host_bandwidth(call.with(request))).await
 }
 
 /// Remove a host that has no VMs from the cluster permanently

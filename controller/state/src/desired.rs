@@ -9,6 +9,7 @@ use drover_proto::v1::{
     CloudSeed, HostDesired, Migration, Network, Vm, VmDesired, VmRef, VmRole, VmSpec, VmState, Volume,
 };
 
+use crate::host_bandwidth::with_current_limit;
 use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
 use crate::vm_checks::is_unresponsive;
 use crate::{cloud, snapshots};
@@ -27,7 +28,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 spec: Some(spec_for_agent(state, vm, host)),
                 seed: seed_of(vm),
                 role: VmRole::Run.into(),
-                migration: migration_of_run(state, vm).cloned(),
+                migration: migration_of_run(state, vm).map(|migration| with_current_limit(state, migration)),
                 started_by_migration: arrival_migration(vm).to_owned(),
                 volumes: volumes_of(state, vm),
                 networks: networks_of(state, vm),
@@ -62,7 +63,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 spec: Some(spec_for_agent(state, vm, host)),
                 seed: seed_of(vm),
                 role: VmRole::PostCopySource.into(),
-                migration: Some(migration.clone()),
+                migration: Some(with_current_limit(state, migration)),
                 started_by_migration: String::new(),
                 volumes: volumes_of(state, vm),
                 networks: networks_of(state, vm),

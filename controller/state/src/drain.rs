@@ -1,7 +1,7 @@
 //! Drain dry run: makes the leader's decisions on a copy of the state. Also tells whether the policy allows the drain.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
     Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, PlannedMove, RestartPolicy, Vm,
@@ -11,6 +11,7 @@ use drover_proto::{ApiError, Code};
 use crate::admission::{assign_to, enforce, missing_capacity};
 use crate::affinity::are_together;
 use crate::fields::quoted;
+use crate::host_bandwidth::{host_limit, limit_alone};
 use crate::hosts::{drain_phase, host_name};
 use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
 use crate::local_pools::is_local;
@@ -95,12 +96,13 @@ pub fn leave_order<'a>(state: &'a State, host: &str) -> Vec<&'a Vm> {
 struct MigrationSpeed {
     ms: u64,
     memory_mib: u64,
+    sent_bytes: u64,
     blackout_us: u64,
 }
 
 impl MigrationSpeed {
     fn measured(state: &State) -> Option<Self> {
-        let (mut ms, mut memory_mib, mut blackouts) = (0, 0, Vec::new());
+        let (mut ms, mut memory_mib, mut sent_bytes, mut blackouts) = (0, 0, 0_u64, Vec::new());
         let moves = state
             .migrations()
             .rev()
@@ -114,6 +116,7 @@ impl MigrationSpeed {
             };
             ms += took_ms;
             memory_mib += spec_of(vm).memory_mib;
+            sent_bytes = sent_bytes.saturating_add(sent(migration).unwrap_or_default());
             blackouts.push(blackout_us);
         }
         blackouts.sort_unstable();
@@ -121,6 +124,7 @@ impl MigrationSpeed {
         Some(Self {
             ms,
             memory_mib: memory_mib.max(1),
+            sent_bytes,
             blackout_us,
         })
     }
@@ -131,12 +135,33 @@ fn copy_ms(bytes: u64) -> u64 {
     (bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S
 }
 
-/// The default time limit for moving these VMs, ms.
-pub(crate) fn default_limit_ms<'a>(state: &State, vms: impl Iterator<Item = &'a Vm>) -> u64 {
-    let disks = vms.flat_map(|vm| &spec_of(vm).disks);
+/// The time that a bandwidth limit needs for `bytes`, ms; 0 without a limit.
+fn limited_ms(bytes: u64, limit_mib_s: Option<u64>) -> u64 {
+    limit_mib_s.map_or(0, |mib_s| (bytes >> 20) * 1_000 / mib_s)
+}
+
+/// The default time limit for moving these VMs from or to `host`, ms.
+pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator<Item = &'a Vm>) -> u64 {
+    let specs: Vec<_> = vms.map(spec_of).collect();
+    let disks = specs.iter().flat_map(|spec| &spec.disks);
     let volumes = disks.filter_map(|disk| state.volume(&disk.volume));
     let local = volumes.filter(|volume| is_local(state, &volume.pool));
-    (DRAIN_MS + local.map(|volume| copy_ms(volume.size_bytes)).sum::<u64>()).min(DRAIN_MS_MAX)
+    let limit = host_limit(state, host);
+    let disks_ms = local.map(|volume| copy_ms(volume.size_bytes).max(limited_ms(volume.size_bytes, limit)));
+    let memory_ms = specs.iter().map(|spec| limited_ms(spec.memory_mib << 20, limit));
+    (DRAIN_MS + disks_ms.chain(memory_ms).sum::<u64>()).min(DRAIN_MS_MAX)
+}
+
+/// The bytes of memory that a migration sent.
+fn sent(migration: &Migration) -> Option<u64> {
+    Some(migration.receipt.as_ref()?.bytes)
+}
+
+/// The bytes of memory that a migration of the VM is expected to send: as many as its last one, or as recent ones for their size.
+fn expected_bytes(vm: &Vm, last: Option<&Migration>, speed: Option<&MigrationSpeed>) -> u64 {
+    let per_mib = speed.map_or(1 << 20, |speed| speed.sent_bytes / speed.memory_mib);
+    last.and_then(sent)
+        .unwrap_or(per_mib.saturating_mul(spec_of(vm).memory_mib))
 }
 
 /// Duration of a migration without its disks in ms, and the blackout in µs.
@@ -169,6 +194,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
         host: name.to_owned(),
         ..DrainPlan::default()
     };
+    let mut bytes_by_target: BTreeMap<String, u64> = BTreeMap::new();
     for vm in leave_order(state, name) {
         let spec = spec_of(vm);
         let asked = automatic_plan(state, &spec.name, String::new(), MigrationNeed::Required);
@@ -180,11 +206,10 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
         if let Some(refusal) = found.refusal() {
             planned.obstacle = Some(refusal.clone().into());
         } else {
-            let own = state
+            let last = state
                 .migration(&vm.last_migration)
-                .filter(|last| !last.is_upgrade())
-                .and_then(took);
-            let expected = own.or_else(|| {
+                .filter(|last| !last.is_upgrade());
+            let expected = last.and_then(took).or_else(|| {
                 let speed = speed.as_ref()?;
                 Some((
                     speed.ms.saturating_mul(spec.memory_mib) / speed.memory_mib,
@@ -201,14 +226,29 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             // The state does not know how much of a thin volume is used, nor how fast the pools are.
             plan.times_assumed |= planned.disk_bytes > 0;
             planned.expected_ms += copy_ms(planned.disk_bytes);
+            let bytes = expected_bytes(vm, last, speed.as_ref()).saturating_add(planned.disk_bytes);
+            planned.expected_ms = planned
+                .expected_ms
+                .max(limited_ms(bytes, limit_alone(state, &found)));
+            let arriving = bytes_by_target.entry(found.to.clone()).or_default();
+            *arriving = arriving.saturating_add(bytes);
             assign_to(&mut later, &spec.name, &found.to);
             planned.to = found.to;
         }
         plan.moves.push(planned);
     }
-    plan.expected_ms = total_ms(state, &plan);
+    plan.expected_ms = total_ms(state, &plan).max(host_limits_ms(state, name, &bytes_by_target));
     plan.no_spare = missing_capacity(&later);
     Ok(plan)
+}
+
+/// The shortest time in which the bandwidth limits of the source and of the targets let all bytes pass, ms.
+fn host_limits_ms(state: &State, source: &str, bytes_by_target: &BTreeMap<String, u64>) -> u64 {
+    let leaving = bytes_by_target.values().copied().fold(0, u64::saturating_add);
+    bytes_by_target
+        .iter()
+        .map(|(target, bytes)| limited_ms(*bytes, host_limit(state, target)))
+        .fold(limited_ms(leaving, host_limit(state, source)), u64::max)
 }
 
 /// Duration of all moves, as many at a time as the host and their targets allow.

@@ -37,6 +37,7 @@ pub mod evacuation;
 pub mod fencing;
 mod fields;
 mod gateways;
+pub mod host_bandwidth;
 mod host_only_flags;
 mod host_view;
 mod hosts;

@@ -74,6 +74,7 @@ impl Revised for Host {
         Self {
             labels: self.labels.clone(),
             cordon: self.cordon.as_ref().map(reason),
+            migration_bandwidth_mib_s: self.migration_bandwidth_mib_s,
             ..Self::default()
         }
         .encode_to_vec()

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use drover_proto::v1::{Snapshot, Vm, VmState, Volume};
 
+use crate::host_bandwidth::sources_sharing;
 use crate::index::{By, VmBy, footprint};
 use crate::peers::second_host;
 use crate::snapshots::awaits_removal;
@@ -142,6 +143,7 @@ impl Dependents<'_> {
             .filter_map(|number| state.migrations.get_key_value(number))
         {
             self.hosts([&*migration.from, &migration.to]);
+            self.hosts(sources_sharing(state, &migration.to));
             if second_host(migration) != other.migrations.get(number).and_then(second_host) {
                 self.peers_of(state.vm(&migration.vm));
             }
@@ -203,6 +205,7 @@ impl Dependents<'_> {
     fn changed_host(&mut self, name: &str, other: &State) {
         let state = self.state;
         self.hosts([name]);
+        self.hosts(sources_sharing(state, name));
         let [own, other] = [state, other].map(|state| {
             let host = state.host(name)?;
             host.spec

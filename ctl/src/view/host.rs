@@ -6,6 +6,13 @@ use super::cell::{dash, joined};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
+fn bandwidth_line(host: &HostView) -> String {
+    match host.migration_bandwidth_mib_s {
+        Some(mib_s) => format!("{mib_s} MiB/s for migrations in each direction"),
+        None => "unlimited".to_owned(),
+    }
+}
+
 fn bmc_line(host: &HostView) -> String {
     let problem = host.bmc_problem.as_ref();
     let problem = problem.map_or_else(String::new, |why| format!("; power-off failed: {}", why.line()));
@@ -92,6 +99,7 @@ impl Detailed for HostView {
             ),
             ("agent", self.agent_addr.clone()),
             ("migration ip", self.migration_ip.clone()),
+            ("bandwidth", bandwidth_line(self)),
             ("version", self.version.clone()),
             ("vmm", dash(self.vmm.as_ref().map(VmmView::line).as_deref())),
             ("device model", self.device_model.to_string()),

@@ -717,6 +717,15 @@ impl Controller for Service {
         answer(state, host)
     }
 
+    async fn set_host_bandwidth(&self, request: Request<v1::SetHostBandwidthRequest>) -> Answer<v1::Host> {
+        let request = request.into_inner();
+        let mut state = self.enter("set_host_bandwidth", &request.request_id)?;
+        let host = state.hosts.first_mut().expect("the test has a host");
+        host.migration_bandwidth_mib_s = request.bandwidth_mib_s;
+        let host = host.clone();
+        answer(state, host)
+    }
+
     async fn set_host_bmc(&self, request: Request<v1::SetHostBmcRequest>) -> Answer<v1::Host> {
         let request = request.into_inner();
         let mut state = self.enter("set_host_bmc", &request.request_id)?;

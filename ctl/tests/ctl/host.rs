@@ -240,3 +240,20 @@ fn a_hosts_bmc_is_named_with_who_may_use_it_and_taken_away_again() {
         "{ended:?}"
     );
 }
+
+#[test]
+fn a_hosts_migration_bandwidth_is_set_shown_and_removed() {
+    let fake = Fake::start();
+    fake.state().hosts = vec![host("host1")];
+    let set = fake
+        .run("host set host1 --migration-bandwidth 1G --label rack=a -o json")
+        .json();
+    assert_eq!(set["migration_bandwidth_mib_s"], 1024);
+    let shown = fake.run("host show host1");
+    assert!(shown.stdout.contains("1024 MiB/s for migrations"), "{shown:?}");
+    let removed = fake
+        .run("host set host1 --migration-bandwidth unlimited -o json")
+        .json();
+    assert!(removed["migration_bandwidth_mib_s"].is_null());
+    assert_eq!(removed["labels"], serde_json::json!(["rack=a"]));
+}

@@ -14,7 +14,7 @@ use drover_migration::source::{self, ConnectionKind, Outcome};
 use drover_migration::target::{self, Received, StreamAuth};
 use drover_migration::transport::{Listener, connect};
 use drover_pki::{CertificateDer, ClusterCa, Credentials, IdentityKind, host_dns, identity_of};
-use drover_proto::v1::{MigrationOptions, MigrationPhase};
+use drover_proto::v1::{Compression, MigrationOptions, MigrationPhase};
 use drover_proto::{ApiError, Code};
 
 use crate::common::cluster::{self, quiet};
@@ -244,6 +244,7 @@ fn a_bandwidth_limit_that_is_set_during_pre_copy_slows_the_pages_down() {
     let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
     let mut params = source_params();
     params.options.deadline_ms = 500;
+    params.options.set_compression(Compression::Off);
     let control = Arc::new_cyclic(|own: &std::sync::Weak<Control>| {
         let own = own.clone();
         Control::new(move |_| own.upgrade().unwrap().set_bandwidth(Some(1 << 20)))

@@ -13,7 +13,8 @@ use crate::OnStuck;
 pub struct Drain {
     /// Reason for the drain, shown as the reason of the host's cordon.
     pub reason: Option<String>,
-    /// Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes, and the time to copy local disks.
+    /// Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes, plus the time that local
+    /// disks and the host's bandwidth limit need.
     pub deadline_ms: Option<u64>,
     /// Action for a VM that cannot be migrated. Default: `fail`.
     pub on_stuck: Option<OnStuck>,

@@ -54,6 +54,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     used_memory_mib: 150 * 1024,
     agent_addr: "10.0.0.11:7100",
     migration_ip: "10.1.0.11",
+    migration_bandwidth_mib_s: null,
     version: "0.1.0",
     vmm: { version: "0.1.0", build: "a1b2c3d4" },
     device_model: 10,

@@ -183,6 +183,7 @@ pub const COMMANDS: &[Command] = &[
     command!("RestoreHost", 4, |of| RestoreHostRequest { name: of.host(|host| host.drain.is_some())?, none: chance(15) }),
     command!("ReleaseHost", 1, |of| ReleaseHostRequest { name: of.host(|host| host.quarantined_ms != 0)? }),
     command!("SetHostLabels", 1, |_| SetHostLabelsRequest { name: host_name(), set: vec![one_of(["rack=a", "rack=b"]).to_owned()] }),
+    command!("SetHostBandwidth", 2, |_| SetHostBandwidthRequest { name: host_name(), bandwidth_mib_s: one_of([0, 200, 2_000]) }),
     command!("SetHostBmc", 1, |_| let host = host_name();
         SetHostBmcRequest { url: bmc::url_of(&host), name: host, user: "root".to_owned(), password: "secret".to_owned() }),
     command!("RemoveHost", 1, |of| RemoveHostRequest { name: of.host(|_| true).filter(|_| of.0.hosts().count() > 4)? }),

@@ -14,6 +14,7 @@ use drover_proto::v1::{
     MigrationPhase, PlanMigration, PreflightCheck, Reason, Receipt,
 };
 use drover_proto::{ApiError, Code, check_free_space};
+use drover_state::host_bandwidth::share_if_planned;
 use drover_state::levels::{MIGRATION_POLICIES, VOLUME_MOVES};
 use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
@@ -85,7 +86,14 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
     call.linearize().await?;
     let plan = plan_of(call, &asked);
     let (found, link) = call.api.consensus.read(|state| {
-        let found = preflight(state, &plan)?.with_recent_times(state, call.api.consensus.now_ms(state));
+        let mut found = preflight(state, &plan)?.with_recent_times(state, call.api.consensus.now_ms(state));
+        if let Some(mib_s) = share_if_planned(state, &plan.vm, &found) {
+            found.options.bandwidth_mib_s = mib_s;
+            found.checks.push(drover_state::preflight::PreflightCheck {
+                check: "bandwidth",
+                outcome: Ok(format!("the limits of the hosts leave it {mib_s} MiB/s now")),
+            });
+        }
         let link = link_bandwidth(state, &found.from, &found.to, found.options.plaintext);
         Ok::<_, ApiError>((found, link))
     })?;

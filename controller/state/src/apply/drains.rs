@@ -99,7 +99,7 @@ impl Tx<'_> {
             );
             return Err(invalid("within_ms", message));
         }
-        let default_ms = default_limit_ms(self.state, leave_order(self.state, name).into_iter());
+        let default_ms = default_limit_ms(self.state, name, leave_order(self.state, name).into_iter());
         let host = self.known_host("name", name)?;
         if host.state() != HostState::Up {
             let what = "is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it";
@@ -184,7 +184,7 @@ impl Tx<'_> {
         let away = drains
             .flat_map(|drain| &drain.vms)
             .filter_map(|left| self.state.vm(&left.vm));
-        let limit_ms = default_limit_ms(self.state, away);
+        let limit_ms = default_limit_ms(self.state, name, away);
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
         if host.state() != HostState::Up {

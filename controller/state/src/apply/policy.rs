@@ -1,16 +1,17 @@
-//! Administrative settings: host labels, the policy, the certificate authority, and removing hosts.
+//! Administrative settings: host labels and bandwidth limits, the policy, the certificate authority, and removing hosts.
 
 use drover_proto::v1::{
     CommandResponse, Host, HostSpec, HostState, Policy, PolicyChange, RemoveHostRequest, SetAuthorityRequest,
-    SetHostLabelsRequest, SetPolicyRequest,
+    SetHostBandwidthRequest, SetHostLabelsRequest, SetPolicyRequest,
 };
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
 use crate::admission;
 use crate::dependents::check_host_unused;
+use crate::fields::check_range;
 use crate::labels::changed_labels;
-use crate::limits::REMOVED_HOSTS_MAX;
+use crate::limits::{BANDWIDTH_MIB_S_MAX, REMOVED_HOSTS_MAX};
 
 impl Tx<'_> {
     pub(super) fn set_host_labels(&mut self, asked: &SetHostLabelsRequest) -> Applied {
@@ -34,6 +35,21 @@ impl Tx<'_> {
         host.labels = labels;
         host.changed_ms = self.now_ms;
         self.host_event("host.labels", name, message);
+    }
+
+    pub(super) fn set_host_bandwidth(&mut self, asked: &SetHostBandwidthRequest) -> Applied {
+        let (now_ms, caller, name, mib_s) = (self.now_ms, self.caller, &asked.name, asked.bandwidth_mib_s);
+        check_range("bandwidth_mib_s", mib_s, 0..=BANDWIDTH_MIB_S_MAX)?;
+        let host = self.known_host("name", name)?;
+        if host.migration_bandwidth_mib_s != mib_s {
+            (host.migration_bandwidth_mib_s, host.changed_ms) = (mib_s, now_ms);
+            let message = match mib_s {
+                0 => format!("{caller} removed the migration bandwidth limit of {name}"),
+                _ => format!("{caller} limited the migrations of {name} to {mib_s} MiB/s"),
+            };
+            self.host_event("host.bandwidth", name, message);
+        }
+        Ok(self.host_response(name))
     }
 
     pub(super) fn set_policy(&mut self, asked: &SetPolicyRequest) -> Applied {

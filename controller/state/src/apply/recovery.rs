@@ -142,6 +142,7 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
             | Kind::CordonHost(_)
             | Kind::UncordonHost(_)
             | Kind::SetHostLabels(_)
+            | Kind::SetHostBandwidth(_)
             | Kind::SetPolicy(_)
             | Kind::AddController(_)
             | Kind::AdmitController(_)

@@ -21,6 +21,7 @@ mod exports;
 mod failed_starts;
 mod fencing;
 mod gateways;
+mod host_bandwidth;
 mod images;
 mod indexes;
 mod join_tokens;

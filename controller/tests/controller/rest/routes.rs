@@ -374,6 +374,13 @@ async fn hosts(program: &mut Program) {
     program.done("PATCH /hosts/{host}", &["host2"], labels).await;
     let host = program.read("GET /hosts/{host}", &["host2"]).await;
     assert_eq!(host["labels"], json!(["rack=a"]));
+    for (mib_s, shown) in [(500, json!(500)), (0, json!(null))] {
+        let limit = json!({"bandwidth_mib_s": mib_s});
+        let host = program
+            .done("POST /hosts/{host}/migration-bandwidth", &["host2"], limit)
+            .await;
+        assert_eq!(host["migration_bandwidth_mib_s"], shown);
+    }
     let bmc = serve_bmc().await;
     let host = program
         .done("POST /hosts/{host}/bmc", &["host2"], bmc.clone())

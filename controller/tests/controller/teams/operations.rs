@@ -55,7 +55,7 @@ impl Tour {
             SetAuthority IssueAdminCertificate RevokeCertificates ListRevocations SetPolicy PlanBalance
             UpdateSettings ShutdownCluster StartCluster
             ListHosts GetHost CheckHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
-            RestoreHost PlanDrain SetHostLabels SetHostBmc RemoveHost ListHostLoads GetHostLoad
+            RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }

@@ -17,7 +17,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::confirm::confirm;
 use crate::failure::{CliError, Result};
 use crate::setup;
-use crate::units::parse_duration;
+use crate::units::{parse_bandwidth_limit, parse_duration};
 use crate::wait::WAIT_DEFAULT;
 
 /// A BMC takes its time to answer.
@@ -59,7 +59,7 @@ pub enum HostCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Change the labels of a host, or the BMC that powers it off when it is lost
+    /// Change the labels of a host, its migration bandwidth, or the BMC that powers it off when it is lost
     Set(SetHostArgs),
     /// Remove a host permanently; its identity is no longer accepted
     Remove {
@@ -114,6 +114,10 @@ pub struct SetHostArgs {
     /// Remove the BMC
     #[arg(long, group = "change", conflicts_with = "bmc")]
     pub no_bmc: bool,
+    /// Bandwidth limit that all migrations from the host share, and all to it, in MiB per second or with a unit, e.g. 1.5G,
+    /// or unlimited
+    #[arg(long, value_parser = parse_bandwidth_limit, value_name = "SIZE", group = "change")]
+    pub migration_bandwidth: Option<u64>,
 }
 
 /// `ctl host …`
@@ -185,10 +189,22 @@ async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
 async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
     let name = &args.host;
     let sets_bmc = args.bmc.is_some() || args.no_bmc;
-    let host = match sets_bmc {
-        true => set_bmc(&session.client, args).await?,
-        false => set_labels(&session.client, args).await?,
-    };
+    let sets_labels = !args.labels.is_empty() || !args.remove.is_empty();
+    let mut host = v1::Host::default();
+    // First, because a cluster that is too old for the limit then changes nothing.
+    if let Some(bandwidth_mib_s) = args.migration_bandwidth {
+        let request = v1::SetHostBandwidthRequest {
+            request_id: String::new(),
+            name: name.clone(),
+            bandwidth_mib_s,
+        };
+        host = session.client.ask::<rpc::SetHostBandwidth>(request).await?;
+    }
+    if sets_bmc {
+        host = set_bmc(&session.client, args).await?;
+    } else if sets_labels {
+        host = set_labels(&session.client, args).await?;
+    }
     let host = HostView::from(host);
     let mut done = Vec::new();
     if sets_bmc {
@@ -197,7 +213,13 @@ async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
             Some(url) => format!("{name} is powered off by {url} when it is lost"),
         });
     }
-    if !args.labels.is_empty() || !args.remove.is_empty() {
+    if args.migration_bandwidth.is_some() {
+        done.push(match host.migration_bandwidth_mib_s {
+            None => format!("{name} has no migration bandwidth limit"),
+            Some(mib_s) => format!("the migrations of {name} share {mib_s} MiB/s in each direction"),
+        });
+    }
+    if sets_labels {
         done.push(match host.labels.as_slice() {
             [] => format!("{name} has no labels"),
             labels => format!("labels of {name}: {}", labels.join(", ")),

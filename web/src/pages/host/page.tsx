@@ -15,6 +15,7 @@ import { Facts, Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { Actions } from "./actions";
+import { BandwidthButton } from "./bandwidth";
 import { BmcPanel } from "./bmc";
 import { ChecksPanel } from "./checks";
 import { LabelsButton } from "./labels";
@@ -143,13 +144,15 @@ function VmsPanel({ host }: { host: string }) {
 }
 
 function NetworksPanel({ host }: { host: Host }) {
+  const limit = host.migration_bandwidth_mib_s;
   return (
-    <Panel title="Networks">
+    <Panel title="Networks" actions={<BandwidthButton host={host} />}>
       <Facts
         facts={[
           ["Bridges", host.networks.join(", ") || "none"],
           ["Tunnels", host.vxlan ?? "none"],
           ["Migration address", host.migration_ip],
+          ["Migration bandwidth", limit ? `${limit} MiB/s in each direction` : "no limit"],
           ["Agent", host.agent_addr],
         ]}
       />

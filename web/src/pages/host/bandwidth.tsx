@@ -1,0 +1,45 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch } from "../../api/live";
+import { forbidden } from "../../api/session";
+import type { Host } from "../../api/types";
+import { Button } from "../../parts/button";
+import { FormDialog } from "../../parts/dialog";
+import { TextField } from "../../parts/field";
+
+export function BandwidthButton({ host }: { host: Host }) {
+  const [isOpen, setOpen] = useState(false);
+  return (
+    <>
+      <Button little why={forbidden("admin")} onClick={() => setOpen(true)}>
+        Limit bandwidth
+      </Button>
+      {isOpen && <BandwidthDialog host={host} onClose={() => setOpen(false)} />}
+    </>
+  );
+}
+
+function BandwidthDialog({ host, onClose }: { host: Host; onClose: () => void }) {
+  const [text, setText] = useState(String(host.migration_bandwidth_mib_s ?? ""));
+  const submit = async () => {
+    await change("POST", "/hosts/{host}/migration-bandwidth", {
+      path: { host: host.name },
+      body: { bandwidth_mib_s: Number(text) },
+    });
+    touch(`host/${host.name}`);
+  };
+  return (
+    <FormDialog title={`Migration bandwidth of ${host.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+      <TextField
+        label="Bandwidth limit, MiB/s"
+        hint="All migrations that leave the host share this limit, and so do all that arrive. It also applies to running migrations"
+        type="number"
+        min={0}
+        placeholder="no limit"
+        value={text}
+        onValue={setText}
+      />
+    </FormDialog>
+  );
+}
