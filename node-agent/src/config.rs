@@ -56,6 +56,9 @@ pub struct Config {
     /// Use huge pages for guest memory if the kernel allows it.
     #[serde(default = "yes")]
     pub huge_pages: bool,
+    /// Keep each VM that fits into one NUMA node on that node.
+    #[serde(default = "yes")]
+    pub numa: bool,
     /// Accept VMs by post-copy if the kernel allows it.
     #[serde(default = "yes")]
     pub post_copy: bool,

@@ -4,6 +4,8 @@ use std::path::Path;
 
 use drover_proto::v1::HostCheck;
 
+use crate::host::numa::{Node, has_choice};
+
 const SHMEM_ENABLED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// `error`: why `/dev/kvm` cannot be used.
@@ -58,6 +60,30 @@ pub fn huge_pages(wanted: bool, may_mount: bool, read: &impl Fn(&str) -> String)
         ),
         Some(_) => HostCheck::ok("huge-pages", "guests get pages of 2 MiB"),
     }
+}
+
+/// Lists the nodes. `wanted`: by the agent's configuration. `has_policy`: the agent has a memory policy.
+pub(super) fn numa(wanted: bool, has_policy: bool, nodes: &[Node]) -> HostCheck {
+    let placement = if !has_choice(nodes) {
+        "VMs run on the only node with CPUs"
+    } else if !wanted {
+        "placement is switched off by numa in the agent's configuration"
+    } else if has_policy {
+        "VMs inherit the agent's memory policy"
+    } else {
+        "a VM that fits into one node stays there"
+    };
+    let describe = |node: &Node| {
+        format!(
+            "node {}: {} CPUs, {} MiB",
+            node.id,
+            node.cpus.len(),
+            node.memory_mib
+        )
+    };
+    let mut parts = vec![placement.to_owned()];
+    parts.extend(nodes.iter().map(describe));
+    HostCheck::ok("numa", parts.join("; "))
 }
 
 /// An agent that waits for swap misses its heartbeats, and a guest that does stands still.
@@ -157,6 +183,22 @@ pub(super) mod tests {
                 CheckResult::Ok
             );
         }
+    }
+
+    #[test]
+    fn the_numa_check_lists_the_nodes_and_says_whether_vms_are_placed() {
+        let nodes = [0, 1].map(|id| Node {
+            id,
+            cpus: [2 * id, 2 * id + 1].into(),
+            memory_mib: 512,
+        });
+        assert_eq!(
+            numa(true, false, &nodes).message,
+            "a VM that fits into one node stays there; node 0: 2 CPUs, 512 MiB; node 1: 2 CPUs, 512 MiB"
+        );
+        assert!(numa(false, false, &nodes).message.contains("switched off"));
+        assert!(numa(true, true, &nodes).message.contains("memory policy"));
+        assert!(numa(true, false, &nodes[..1]).message.contains("only node"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use crate::config::Config;
 use crate::context::Context;
 use crate::health;
-use crate::host::{capabilities, pools};
+use crate::host::{capabilities, numa, pools};
 use crate::machine::{Inspector, KvmQuery};
 use crate::network::firewall::{Firewall, Traffic};
 use crate::network::plan::Names;
@@ -209,6 +209,7 @@ impl Inspector for LinuxInspector {
         let mut checks = vec![
             kernel::kvm((self.kvm_caps)().err(), &read),
             self.huge_pages(),
+            kernel::numa(self.config.numa, numa::has_memory_policy(), &numa::host_nodes()),
             kernel::swap(&read),
             kernel::clock(),
         ];

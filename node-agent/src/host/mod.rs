@@ -11,6 +11,7 @@ pub mod convert;
 pub mod copy;
 pub mod image;
 pub mod image_store;
+pub(crate) mod numa;
 pub mod owner;
 pub mod pools;
 pub(crate) mod priority;

@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::cgroup::CgroupFiles;
+use super::numa::Binding;
 use super::priority;
 
 /// Longest path of a Unix socket: `sun_path` holds 108 bytes with the closing zero (unix(7)).
@@ -44,7 +45,17 @@ pub struct ExitedVmmLock(#[allow(dead_code, reason = "held, not read")] Flock<Fi
 
 /// Starts `program --config <folder>/config.json` in its own session and control groups. Its output goes to
 /// `<folder>/vmm.log`.
-pub fn spawn(program: &Path, folder: &Path, mut groups: CgroupFiles) -> io::Result<Child> {
+pub fn spawn(program: &Path, folder: &Path, groups: CgroupFiles) -> io::Result<Child> {
+    spawn_on(program, folder, groups, None)
+}
+
+/// Like [`spawn`], and keeps the process on a NUMA node.
+pub(crate) fn spawn_on(
+    program: &Path,
+    folder: &Path,
+    mut groups: CgroupFiles,
+    node: Option<Binding>,
+) -> io::Result<Child> {
     let log = OpenOptions::new()
         .create(true)
         .append(true)
@@ -63,6 +74,10 @@ pub fn spawn(program: &Path, folder: &Path, mut groups: CgroupFiles) -> io::Resu
     unsafe {
         command.pre_exec(move || {
             groups.join()?;
+            // After the groups: joining a cpuset can reset the affinity.
+            if let Some(node) = &node {
+                node.apply();
+            }
             reset_oom_score();
             priority::reset();
             // VMMs must not inherit the agent's right to change the host's networks (PR_CAP_AMBIENT(2const)).

@@ -23,6 +23,7 @@ use super::storage::blocking;
 use super::{Descriptors, Exit, Installed, Meter, Processes};
 use crate::config::Config;
 use crate::host::background::within;
+use crate::host::numa::{self, Placements, Size};
 use crate::host::process::{self, ExitedVmmLock};
 use crate::host::snapshots;
 use crate::inventory::installed::{InstalledVmm, VmmSupport, probe_nbd_export};
@@ -44,6 +45,7 @@ pub(super) struct LinuxProcesses {
     config: Config,
     sandbox: Sandbox,
     installed: Arc<InstalledVmm>,
+    placements: Placements,
     /// The unreaped children of this agent: their process ids, and their handles until a task waits for them.
     children: Mutex<BTreeMap<VmmId, (u32, Option<Child>)>>,
     _queries: JoinSet<()>,
@@ -60,6 +62,7 @@ impl LinuxProcesses {
             config: config.clone(),
             sandbox,
             installed,
+            placements: Placements::default(),
             children: Mutex::default(),
             _queries: queries,
         }
@@ -142,7 +145,17 @@ impl Processes for LinuxProcesses {
     fn start(&self, vmm: &VmmHandle, config: &VmmConfig) -> Result<(), ApiError> {
         let program = &self.config.vmm;
         let groups = self.sandbox.groups(&vmm.id, config.memory_mib)?;
-        let child = process::spawn(program, &vmm.folder, groups).map_err(|error| {
+        let nodes = match self.config.numa && !numa::has_memory_policy() {
+            true => numa::host_nodes(),
+            false => Vec::new(),
+        };
+        let size = Size {
+            vcpus: config.vcpus,
+            memory_mib: config.memory_mib,
+        };
+        let node = self.placements.place(&nodes, &vmm.id, &vmm.folder, size);
+        let child = process::spawn_on(program, &vmm.folder, groups, node).map_err(|error| {
+            self.placements.remove(&vmm.id);
             ApiError::new(Code::VmmStartFailed, format!("{}: {error}", program.display()))
         })?;
         tracing::info!(vmm = %vmm.id, pid = child.id(), "started");
@@ -155,11 +168,15 @@ impl Processes for LinuxProcesses {
         let lock = process::try_lock(&vmm.folder).unwrap_or_else(|error| {
             tracing::error!(vmm = %vmm.id, "cannot check its lock: {error}; assuming that it runs");
             None
-        })?;
+        });
+        if lock.is_none() {
+            self.placements.adopt(&vmm.id, &vmm.folder);
+            return None;
+        }
         Some(exit(
             process::last_error(&vmm.folder),
             "while no agent watched",
-            Some(lock),
+            lock,
         ))
     }
 
@@ -188,6 +205,7 @@ impl Processes for LinuxProcesses {
             },
         };
         self.sandbox.remove_groups(&vmm.id);
+        self.placements.remove(&vmm.id);
         let folder = vmm.folder.clone();
         let last_error = within(READ_TIMEOUT, move || process::last_error(&folder)).await;
         exit(last_error.flatten(), &how, lock)

@@ -73,6 +73,7 @@ impl World {
             cpus: Some(2),
             huge_pages: true,
             exports: true,
+            numa: true,
             post_copy: true,
             networks: NetworksConfig::default(),
             pools: [("default".to_owned(), pool)].into(),

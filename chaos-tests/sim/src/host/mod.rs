@@ -100,6 +100,7 @@ impl Host {
             pools,
             local_pool: None,
             exports: true,
+            numa: false,
             networks: NetworksConfig {
                 bridges: [(BRIDGE.to_owned(), BridgeConfig::default())].into(),
                 vxlan: None,
