@@ -30,7 +30,12 @@ function BandwidthDialog({ host, onClose }: { host: Host; onClose: () => void })
     touch(`host/${host.name}`);
   };
   return (
-    <FormDialog title={`Migration bandwidth of ${host.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Migration bandwidth of ${host.name}`}
+      submit="Save"
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="Bandwidth limit, MiB/s"
         hint="All migrations that leave the host share this limit, and so do all that arrive. It also applies to running migrations"
