@@ -5,6 +5,7 @@
 use drover_proto::{ApiError, Code};
 use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_irqchip, kvm_pit_config};
 use kvm_ioctls::VmFd;
+use tracing::debug;
 
 use crate::abi;
 use crate::save::{CHIP_IDS, SavedIrqchip};
@@ -21,6 +22,35 @@ pub fn create(vm: &VmFd) -> Result<(), ApiError> {
         ..Default::default()
     };
     vm.create_pit2(config).map_err(|error| failed("timer", error))
+}
+
+/// Lets the timer drop the ticks that the guest misses, instead of delivering them later. While it re-injects them, KVM
+/// disables AMD's AVIC for the whole VM. The setting is not part of the saved state.
+pub fn stop_reinjection(vm: &VmFd) {
+    if let Err(error) = reinjection::stop(vm) {
+        debug!(%error, "KVM keeps re-injecting the timer's ticks");
+    }
+}
+
+#[allow(unsafe_code, reason = "an ioctl that no crate wraps")]
+mod reinjection {
+    use std::io;
+
+    use kvm_bindings::{KVMIO, kvm_reinject_control};
+    use kvm_ioctls::VmFd;
+    use vmm_sys_util::ioctl::ioctl_with_ref;
+    use vmm_sys_util::ioctl_io_nr;
+
+    ioctl_io_nr!(KVM_REINJECT_CONTROL, KVMIO, 0x71);
+
+    pub fn stop(vm: &VmFd) -> io::Result<()> {
+        let off = kvm_reinject_control::default();
+        // SAFETY: the kernel only reads a `kvm_reinject_control`, which lives until the call returns.
+        match unsafe { ioctl_with_ref(vm, KVM_REINJECT_CONTROL(), &off) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
 }
 
 /// Reads their state; the vCPUs must be stopped.

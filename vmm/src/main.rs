@@ -15,8 +15,8 @@ use drover_vmm::DEVICE_MODEL;
 use drover_vmm::caps;
 use drover_vmm::config::{self, Config, SandboxConfig};
 use drover_vmm::control;
-use drover_vmm::cpu::features;
 use drover_vmm::cpu::host::HostCpu;
+use drover_vmm::cpu::{features, kvm_cpu};
 use drover_vmm::devices::virtio::blk::nbd;
 use drover_vmm::machine::Machine;
 use drover_vmm::opened::OpenedResources;
@@ -35,7 +35,7 @@ static ALLOCATOR: Wiping = Wiping;
 #[command(version = drover_vmm::version::text(), about = "Runs one Drover virtual machine; started by drover-agent")]
 struct Args {
     /// Configuration file of the VM (JSON)
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features", "cpu_extensions"])]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features", "cpu_extensions", "kvm_cpu"])]
     config: Option<PathBuf>,
     /// Check whether this host can be a post-copy target; print "ok" or the reason, and exit
     #[arg(long, conflicts_with = "config")]
@@ -56,6 +56,9 @@ struct Args {
     /// Print "ok" and the extensions beyond x86-64-v2 that this host offers for the CPU profile "cluster", and exit
     #[arg(long, conflicts_with_all = ["config", "post_copy", "sandbox", "export", "device_model", "cpu_features"])]
     cpu_extensions: bool,
+    /// Print "ok" and the TSC rate, the address width and all CPU features that KVM offers on this host, and exit
+    #[arg(long, exclusive = true)]
+    kvm_cpu: bool,
 }
 
 /// Locks the folder for the process's lifetime: the agent detects by this lock whether its VMM is alive. If it is
@@ -157,6 +160,20 @@ fn probe_nbd(uri: &str) -> Result<String, ApiError> {
     Ok(format!("ok {} {mode}", found.bytes))
 }
 
+/// The answer to one of the options that ask about the CPU.
+fn describe_cpu(args: &Args) -> Result<String, ApiError> {
+    let kvm = caps::kvm()?;
+    if args.kvm_cpu {
+        return Ok(kvm_cpu::query(&kvm)?.to_line());
+    }
+    let host = HostCpu::query(&kvm)?;
+    let names = match args.cpu_features {
+        true => host.optional_features(),
+        false => features::extensions(&host.cpuid),
+    };
+    Ok(format!("ok {}", names.join(" ")))
+}
+
 fn main() -> ExitCode {
     drover_vmm::version::init(drover_proto::program_version!());
     let args = Args::parse();
@@ -164,14 +181,10 @@ fn main() -> ExitCode {
         println!("{DEVICE_MODEL}");
         return ExitCode::SUCCESS;
     }
-    if args.cpu_features || args.cpu_extensions {
-        return match caps::kvm().and_then(|kvm| HostCpu::query(&kvm)) {
-            Ok(host) => {
-                let names = match args.cpu_features {
-                    true => host.optional_features(),
-                    false => features::extensions(&host.cpuid),
-                };
-                println!("ok {}", names.join(" "));
+    if args.cpu_features || args.cpu_extensions || args.kvm_cpu {
+        return match describe_cpu(&args) {
+            Ok(line) => {
+                println!("{line}");
                 ExitCode::SUCCESS
             }
             Err(fault) => {

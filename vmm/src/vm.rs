@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use drover_migration::convergence::{Costs, Flush};
 use drover_migration::vm::{Layout, PageSet};
+use drover_proto::cpu::{can_go_on, tsc_rates_match};
 use drover_proto::{ApiError, Code};
 use kvm_bindings::kvm_msr_entry;
 use kvm_ioctls::{Kvm, VmFd};
@@ -31,7 +32,7 @@ use crate::caps::{self, Caps};
 use crate::config::{Config, CpuProfile};
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
-use crate::cpu::{features, msrs, state, topology};
+use crate::cpu::{features, kvmclock, msrs, state, topology};
 use crate::devices::Devices;
 use crate::devices::acpi::{Acpi, Line, SCI_IRQ};
 use crate::devices::chipset::{Chipset, keyboard, rtc};
@@ -113,6 +114,8 @@ pub struct Vm {
     caps: Caps,
     msr_indices: Vec<u32>,
     host_cpu: HostCpu,
+    /// The rate of this host's TSC, kHz; 0 if KVM does not report it.
+    host_tsc_khz: u32,
     profile: CpuProfile,
     memory: Arc<Memory>,
     devices: Arc<Devices>,
@@ -192,6 +195,11 @@ impl Vm {
         let memory = Arc::new(memory()?);
         set_slots(&fd, &memory, false)?;
         irqchip::create(&fd)?;
+        let host_cpu = HostCpu::query(kvm)?;
+        // Firmware and the systems that it boots may count ticks. Intel's APICv works with re-injection.
+        if !shape.has_firmware && can_go_on(&features::vendor(&host_cpu.cpuid), "AuthenticAMD") {
+            irqchip::stop_reinjection(&fd);
+        }
         let eventfd = || EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
         let line = eventfd().map_err(|error| start_failed("eventfd", error))?;
         fd.register_irqfd(&line, IRQ)
@@ -201,6 +209,10 @@ impl Vm {
         let (announce, gone) = (clone()?, clone()?);
         let (fd, io) = (Arc::new(fd), Arc::<IoGate>::default());
         let (cells, gate) = (cells(&fd, shape.vcpus)?, Arc::new(Gate::new(announce)));
+        let host_tsc_khz = cells
+            .first()
+            .and_then(|cell| cell.fd().get_tsc_khz().ok())
+            .unwrap_or(0);
         let lost = {
             let (cells, gate) = (cells.clone(), gate.clone());
             // The watch thread pauses the vCPUs when it notices the guest's end.
@@ -223,7 +235,8 @@ impl Vm {
         let vm = Self {
             io,
             msr_indices,
-            host_cpu: HostCpu::query(kvm)?,
+            host_cpu,
+            host_tsc_khz,
             profile: shape.profile,
             cells,
             tracker: SharedTracker::new(fd.clone(), memory.clone(), Box::new(Bitmap::new(&caps))),
@@ -270,7 +283,7 @@ impl Vm {
     }
 
     /// Prepares the vCPUs for the kernel that was loaded at `entry`; without one they start at the firmware's reset vector.
-    /// `optional_features`: names of what the guest may see beyond its CPU profile, if this host has it.
+    /// `optional_features`: names of what the guest may see beyond its CPU profile, if this host has it, and its TSC.
     pub fn boot(
         &self,
         optional_features: &[String],
@@ -283,6 +296,7 @@ impl Vm {
             let fd = cell.fd();
             let cpuid = topology::for_vcpu(&guest.cpuid, cell.id);
             state::init(&fd, &cpuid, guest.arch_capabilities)?;
+            state::init_tsc(&fd, &self.caps, optional_features)?;
             *cell.cpuid() = cpuid;
             if let (0, Some(entry)) = (cell.id, entry) {
                 let reset = fd
@@ -486,7 +500,7 @@ impl Vm {
         }
         let mut vcpus = Vec::with_capacity(self.cells.len());
         // All clocks are read first and together: the TSC offsets belong to this instant.
-        let clock = state::save_clock(&self.fd)?;
+        let mut clock = state::save_clock(&self.fd)?;
         for cell in &self.cells {
             vcpus.push(state::save(
                 &cell.fd(),
@@ -494,6 +508,14 @@ impl Vm {
                 &self.msr_indices,
                 &cell.cpuid(),
             )?);
+        }
+        let is_scaled = |vcpu: &&SavedVcpu| !tsc_rates_match(vcpu.tsc_khz, self.host_tsc_khz);
+        if let Some(guest_ns) = vcpus
+            .iter()
+            .filter(is_scaled)
+            .find_map(|vcpu| kvmclock::guest_time_ns(vcpu, &self.memory))
+        {
+            clock.kvmclock_ns = kvmclock::bounded_ns(clock.kvmclock_ns, guest_ns);
         }
         self.save_rest(vcpus, clock)
     }

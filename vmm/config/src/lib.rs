@@ -94,7 +94,8 @@ pub struct Config {
     /// Which CPU features the guest sees.
     pub cpu_profile: CpuProfile,
     /// Names of features that a booting guest sees beyond its profile, as far as this host has them: all hosts of the
-    /// cluster do. `drover-vmm --cpu-features` and `--cpu-extensions` list those of a host; other names have no effect.
+    /// cluster do. `drover-vmm --cpu-features` and `--cpu-extensions` list those of a host. `tsc_khz=RATE` scales the guest's
+    /// TSC if this host can, and `variable_tsc` lets the rate change when the guest moves. Other names have no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub optional_cpu_features: Vec<String>,
     /// The control socket.

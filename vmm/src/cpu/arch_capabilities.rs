@@ -74,10 +74,14 @@ pub fn offered(register: u64) -> Vec<&'static str> {
     if register & IBRS_ALL.0 == 0 {
         return Vec::new();
     }
+    held(register)
+}
+
+/// The names of what a CPU with this register has. A guest of the profile `host` is told all of it.
+pub(super) fn held(register: u64) -> Vec<&'static str> {
+    let ibrs = (register & IBRS_ALL.0 != 0).then_some(IBRS_ALL.1);
     let held = BITS.iter().filter(|bit| bit.holds(register));
-    std::iter::once(IBRS_ALL.1)
-        .chain(held.map(|bit| bit.name))
-        .collect()
+    ibrs.into_iter().chain(held.map(|bit| bit.name)).collect()
 }
 
 /// The register of a guest that is shown `names`, as far as this host has them, and enhanced IBRS if `with_ibrs`. `None`:

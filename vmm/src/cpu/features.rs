@@ -45,6 +45,8 @@ use Kind::{Extension, Level, OnAmd, OnIntel, Optional};
 pub(super) type Feature = (Place, u32, &'static str, Kind);
 
 pub(super) const LEAF_1: u32 = 1;
+/// Power management.
+pub(super) const LEAF_POWER: u32 = 6;
 pub(super) const LEAF_7: u32 = 7;
 pub(super) const LEAF_XSAVE: u32 = 0xd;
 pub(super) const LEAF_KVM_FEATURES: u32 = 0x4000_0001;
@@ -56,6 +58,7 @@ pub(super) const LEAF_EXT_2: u32 = 0x8000_0021;
 
 pub(super) const LEAF_1_ECX: Place = (LEAF_1, 0, Ecx);
 const LEAF_1_EDX: Place = (LEAF_1, 0, Edx);
+const POWER_EAX: Place = (LEAF_POWER, 0, Eax);
 const LEAF_7_EBX: Place = (LEAF_7, 0, Ebx);
 const LEAF_7_ECX: Place = (LEAF_7, 0, Ecx);
 pub(super) const LEAF_7_EDX: Place = (LEAF_7, 0, Edx);
@@ -67,6 +70,31 @@ pub(super) const EXT_ECX: Place = (LEAF_EXT, 0, Ecx);
 const EXT_EDX: Place = (LEAF_EXT, 0, Edx);
 const SIZES_EBX: Place = (LEAF_SIZES, 0, Ebx);
 const EXT_2_EAX: Place = (LEAF_EXT_2, 0, Eax);
+const EXT_2_ECX: Place = (LEAF_EXT_2, 0, Ecx);
+
+/// The registers in which each bit is a feature, or a state component of XSAVE.
+pub(super) const FEATURE_REGISTERS: [Place; 17] = [
+    LEAF_1_ECX,
+    LEAF_1_EDX,
+    POWER_EAX,
+    LEAF_7_EBX,
+    LEAF_7_ECX,
+    LEAF_7_EDX,
+    LEAF_7_1_EAX,
+    (LEAF_7, 1, Edx),
+    LEAF_7_2_EDX,
+    (LEAF_XSAVE, 0, Eax),
+    XSAVE_1_EAX,
+    KVM_EAX,
+    EXT_ECX,
+    EXT_EDX,
+    SIZES_EBX,
+    EXT_2_EAX,
+    EXT_2_ECX,
+];
+
+/// Features that the guest or the VMM sets; not every KVM lists them.
+pub(super) const UNLISTED: [&str; 5] = ["osxsave", "htt", "tsc_deadline", "x2apic", "hypervisor"];
 
 pub(super) const FEATURES: &[Feature] = &[
     (LEAF_1_EDX, 0, "fpu", Level(1)),
@@ -117,10 +145,13 @@ pub(super) const FEATURES: &[Feature] = &[
     (EXT_EDX, 29, "lm", Level(1)),
     (LEAF_1_ECX, 17, "pcid", Optional),
     (LEAF_7_EBX, 10, "invpcid", Optional),
+    // The local APIC's timer also runs while the CPU is idle.
+    (POWER_EAX, 2, "arat", Optional),
     (LEAF_7_EDX, 10, "md_clear", OnIntel),
     // IBRS and IBPB.
     (LEAF_7_EDX, 26, "spec_ctrl", OnIntel),
     (LEAF_7_EDX, 27, "stibp", OnIntel),
+    (LEAF_7_EDX, 28, "flush_l1d", OnIntel),
     (LEAF_7_EDX, 31, "ssbd", OnIntel),
     (LEAF_7_2_EDX, 2, "rrsba_ctrl", OnIntel),
     (LEAF_7_2_EDX, 4, "bhi_ctrl", OnIntel),
@@ -136,6 +167,8 @@ pub(super) const FEATURES: &[Feature] = &[
     (EXT_2_EAX, 27, "sbpb", OnAmd),
     (EXT_2_EAX, 28, "ibpb_brtype", OnAmd),
     (EXT_2_EAX, 29, "srso_no", OnAmd),
+    (EXT_2_ECX, 1, "tsa_sq_no", OnAmd),
+    (EXT_2_ECX, 2, "tsa_l1_no", OnAmd),
     (KVM_EAX, 5, "kvm_steal_time", Optional),
     (KVM_EAX, 6, "kvm_pv_eoi", Optional),
     (KVM_EAX, 7, "kvm_pv_unhalt", Optional),
@@ -254,8 +287,6 @@ pub fn vendor(entries: &[kvm_cpuid_entry2]) -> String {
 /// Names of the features in `wanted` that this host's KVM does not support. Bits without a name here are not
 /// compared.
 pub fn missing(wanted: &[kvm_cpuid_entry2], supported: &[kvm_cpuid_entry2]) -> Vec<&'static str> {
-    // These are set by the guest or the VMM; KVM does not list them.
-    const UNLISTED: [&str; 5] = ["osxsave", "htt", "tsc_deadline", "x2apic", "hypervisor"];
     of(wanted)
         .filter(|(place, bit, name, _)| !has_bit(supported, *place, *bit) && !UNLISTED.contains(name))
         .map(|feature| feature.2)

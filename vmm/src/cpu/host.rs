@@ -1,12 +1,13 @@
 //! What this host's CPU and KVM offer to guests, and what a new guest is shown of it.
 
+use drover_proto::cpu::VARIABLE_TSC;
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::CpuProfile;
 use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, Msrs, kvm_cpuid_entry2};
 use kvm_ioctls::{Cap, Kvm};
 
 use super::arch_capabilities::{self, ARCH_CAPABILITIES, IBRS_ALL};
-use super::{features, msrs, profile};
+use super::{features, msrs, profile, tsc_rate};
 use crate::save::msr_entry;
 
 const BHI_CTRL: &str = "bhi_ctrl";
@@ -81,6 +82,9 @@ impl HostCpu {
         vcpus: u32,
     ) -> Result<GuestCpu, ApiError> {
         let mut cpuid = profile::guest_cpuid(profile, optional, &self.cpuid, vcpus)?;
+        if optional.iter().any(|name| name == VARIABLE_TSC) {
+            tsc_rate::make_variable(&mut cpuid);
+        }
         if profile == CpuProfile::Host {
             return Ok(GuestCpu {
                 cpuid,
@@ -117,7 +121,7 @@ fn needs_bhi_ctrl() -> bool {
 }
 
 /// The value of an MSR-based feature.
-fn feature_msr(kvm: &Kvm, index: u32) -> Option<u64> {
+pub(super) fn feature_msr(kvm: &Kvm, index: u32) -> Option<u64> {
     let mut msrs = Msrs::from_entries(&[msr_entry(index, 0)]).ok()?;
     let read = kvm.get_msrs(&mut msrs).ok()?;
     msrs.as_slice()[..read].first().map(|msr| msr.data)

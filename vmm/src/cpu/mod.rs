@@ -4,11 +4,14 @@ pub mod arch_capabilities;
 pub mod clock;
 pub mod features;
 pub mod host;
+pub mod kvm_cpu;
+pub mod kvmclock;
 mod lapic;
 pub mod msrs;
 pub mod profile;
 pub mod state;
 pub mod topology;
+mod tsc_rate;
 
 use drover_proto::{ApiError, Code};
 

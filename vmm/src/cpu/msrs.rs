@@ -16,6 +16,11 @@ use super::features::{EXT_ECX, LEAF_1_ECX, LEAF_7_EDX, Place, has_bit};
 use super::{kvm_fault, profile};
 use crate::save::{bad, msr_entry};
 
+pub(super) const MSR_TSC: u32 = 0x10;
+/// The address of a vCPU's kvmclock page, under its two numbers.
+pub(super) const MSR_KVM_SYSTEM_TIME: u32 = 0x12;
+pub(super) const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4b56_4d01;
+
 /// A bit of CPUID.
 type CpuidBit = (Place, u32);
 

@@ -19,7 +19,7 @@ use kvm_bindings::kvm_cpuid_entry2;
 use super::features::Register::{Eax, Ebx, Ecx, Edx};
 use super::features::{
     self, FEATURES, Feature, Kind, LEAF_1, LEAF_7, LEAF_7_EDX, LEAF_EXT, LEAF_EXT_2, LEAF_KVM_FEATURES,
-    LEAF_SIZES, LEAF_XSAVE, has_bit,
+    LEAF_POWER, LEAF_SIZES, LEAF_XSAVE, has_bit,
 };
 use super::topology::with_topology;
 
@@ -135,7 +135,7 @@ fn describes(entry: &kvm_cpuid_entry2, components: u32) -> bool {
 /// (`KVM_GET_NESTED_STATE`); CET, whose shadow stack pointer is in no MSR (`KVM_REG_GUEST_SSP`, offered since
 /// Linux 6.18); and AMX, whose tiles need a permission and a larger XSAVE area. Without that permission KVM before
 /// Linux 6.4 lists half of AMX, and a guest that enables it faults.
-fn without_unsaved(entry: &kvm_cpuid_entry2) -> Option<kvm_cpuid_entry2> {
+pub(super) fn without_unsaved(entry: &kvm_cpuid_entry2) -> Option<kvm_cpuid_entry2> {
     let mut entry = *entry;
     match (entry.function, entry.index) {
         (LEAF_1, _) => entry.ecx &= !VMX,
@@ -173,7 +173,9 @@ fn masked(entry: &kvm_cpuid_entry2, shown: &[&Feature]) -> Option<kvm_cpuid_entr
         (LEAF_XSAVE, _) if !has_xsave => return None,
         (LEAF_XSAVE, 0) => (entry.eax & components, entry.ebx, entry.ecx, 0),
         (LEAF_XSAVE, _) if describes(entry, components) => return Some(*entry),
-        (LEAF_7 | LEAF_XSAVE | LEAF_EXT_2, _) if bits(Eax) | bits(Edx) != 0 => (bits(Eax), 0, 0, bits(Edx)),
+        (LEAF_POWER | LEAF_7 | LEAF_XSAVE | LEAF_EXT_2, _) if bits(Eax) | bits(Ecx) | bits(Edx) != 0 => {
+            (bits(Eax), 0, bits(Ecx), bits(Edx))
+        }
         (LEAF_KVM_FEATURES, _) => (entry.eax & KVM_FEATURES | bits(Eax), entry.ebx, entry.ecx, 0),
         (LEAF_EXT, _) => (
             entry.eax,
@@ -181,7 +183,7 @@ fn masked(entry: &kvm_cpuid_entry2, shown: &[&Feature]) -> Option<kvm_cpuid_entr
             bits(Ecx),
             entry.edx & EXT_EDX_MIRROR | bits(Edx),
         ),
-        // Invariant TSC stays: migrations keep a guest's TSC correct.
+        // Invariant TSC stays, unless `tsc_rate` hides it: migrations keep a guest's TSC correct.
         (0x8000_0007, _) => (0, 0, 0, entry.edx & 1 << 8),
         (LEAF_SIZES, _) => (entry.eax, bits(Ebx), 0, 0),
         _ => return None,

@@ -17,10 +17,11 @@
 use std::cell::OnceCell;
 
 use drover_proto::ApiError;
-use drover_proto::cpu::can_go_on;
+use drover_proto::cpu::{FEATURES_NAMED_LATER, can_go_on, tsc_rates_match};
 use drover_vmm_config::CpuProfile;
 use kvm_bindings::{
-    CpuId, KVM_CLOCK_HOST_TSC, KVM_CLOCK_REALTIME, kvm_clock_data, kvm_cpuid_entry2, kvm_msr_entry,
+    CpuId, KVM_CLOCK_HOST_TSC, KVM_CLOCK_REALTIME, KVM_MP_STATE_HALTED, KVM_MP_STATE_RUNNABLE,
+    kvm_clock_data, kvm_cpuid_entry2, kvm_msr_entry,
 };
 use kvm_ioctls::{VcpuFd, VmFd};
 use tracing::{debug, warn};
@@ -28,19 +29,17 @@ use tracing::{debug, warn};
 use super::arch_capabilities::{self, ARCH_CAPABILITIES};
 use super::clock::{self, Away, Elapsed, Instant, TscReading};
 use super::host::HostCpu;
-use super::msrs::{self, MsrAccess};
-use super::{features, kvm_fault, lapic, profile};
+use super::msrs::{self, MSR_KVM_SYSTEM_TIME, MSR_TSC, MsrAccess};
+use super::{features, kvm_fault, lapic, profile, tsc_rate};
 use crate::caps::Caps;
 use crate::save::{SavedClock, SavedVcpu, bad, msr_entry};
 use crate::time::realtime_ns;
 
-const MSR_TSC: u32 = 0x10;
 /// Control-flow enforcement of user mode, and its bit for shadow stacks (Intel SDM volume 1, 17.2).
 const MSR_U_CET: u32 = 0x6a0;
 const SH_STK_EN: u64 = 1;
 /// The privilege level of user processes.
 const USER: u8 = 3;
-const MSR_KVM_SYSTEM_TIME: u32 = 0x12;
 /// From `MSR_KVM_SYSTEM_TIME_NEW` to `MSR_KVM_PV_EOI_EN`.
 const MSRS_KVM_NEW: std::ops::RangeInclusive<u32> = 0x4b56_4d01..=0x4b56_4d04;
 const MSR_TSC_DEADLINE: u32 = 0x6e0;
@@ -75,6 +74,23 @@ pub fn init(
     lapic::set_local_interrupts(&mut lapic);
     vcpu.set_lapic(&lapic)
         .map_err(|error| kvm_fault("set the local APIC", error))
+}
+
+/// Gives a vCPU that has not run the TSC rate that the `optional` features ask for, if this host can scale to it.
+pub fn init_tsc(vcpu: &VcpuFd, caps: &Caps, optional: &[String]) -> Result<(), ApiError> {
+    let host_khz = vcpu.get_tsc_khz().unwrap_or(0);
+    let Some(khz) =
+        tsc_rate::requested_khz(optional).filter(|khz| caps.tsc_control && !tsc_rates_match(*khz, host_khz))
+    else {
+        return Ok(());
+    };
+    vcpu.set_tsc_khz(khz)
+        .map_err(|error| kvm_fault("set the TSC rate", error))?;
+    // The offset is still the one for the host's rate. KVM gives equal offsets to all vCPUs whose TSC is set to 0.
+    match vcpu.write_msrs(&[msr_entry(MSR_TSC, 0)])? {
+        Some(_) => Err(kvm_fault("set the TSC", "refused")),
+        None => Ok(()),
+    }
 }
 
 /// Sets CPUID.
@@ -257,7 +273,15 @@ pub fn restore_clock(vm: &VmFd, caps: &Caps, saved: &SavedClock, away: Away) -> 
 /// Restores a vCPU.
 pub fn restore(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) -> Result<(), ApiError> {
     set_cpuid(vcpu, &saved.cpuid).map_err(|error| refused("CPUID", error))?;
-    vcpu.set_mp_state(saved.mp_state)
+    let host_khz = vcpu.get_tsc_khz().unwrap_or(0);
+    let changes_rate = tsc_rate::changes(&saved.cpuid, saved.tsc_khz, host_khz, caps.tsc_control)?;
+    let mut mp_state = saved.mp_state;
+    // KVM writes the new rate into a vCPU's kvmclock page only when that vCPU enters the guest, and Linux processes read
+    // the first vCPU's page on all of them. A guest tolerates an early end of `hlt`.
+    if changes_rate && mp_state.mp_state == KVM_MP_STATE_HALTED {
+        mp_state.mp_state = KVM_MP_STATE_RUNNABLE;
+    }
+    vcpu.set_mp_state(mp_state)
         .map_err(|error| refused("mp_state", error))?;
     vcpu.set_regs(&saved.regs)
         .map_err(|error| refused("registers", error))?;
@@ -293,23 +317,7 @@ pub fn restore(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) ->
         .map_err(|error| refused("events", error))
 }
 
-/// Rates that differ by less are treated as equal: KVM has the same tolerance (`tsc_tolerance_ppm`, its default).
-const TSC_TOLERANCE_PPM: u64 = 250;
-
-/// Refuses a running guest whose TSC would change its rate here. A rate of 0 is unknown.
-fn check_tsc_rate(saved_khz: u32, host_khz: u32, can_scale: bool) -> Result<(), ApiError> {
-    let apart = u64::from(saved_khz.abs_diff(host_khz)) * 1_000_000;
-    if can_scale || saved_khz == 0 || host_khz == 0 || apart <= u64::from(host_khz) * TSC_TOLERANCE_PPM {
-        return Ok(());
-    }
-    Err(bad(format!(
-        "the guest's TSC runs at {saved_khz} kHz, this host's at {host_khz} kHz, and its KVM cannot scale \
-         it: use a host with a TSC of {saved_khz} kHz, or with TSC scaling"
-    )))
-}
-
 fn restore_tsc(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) -> Result<(), ApiError> {
-    check_tsc_rate(saved.tsc_khz, vcpu.get_tsc_khz().unwrap_or(0), caps.tsc_control)?;
     if caps.tsc_control && saved.tsc_khz != 0 && vcpu.get_tsc_khz().ok() != Some(saved.tsc_khz) {
         vcpu.set_tsc_khz(saved.tsc_khz)
             .map_err(|error| refused("TSC rate", error))?;
@@ -370,6 +378,10 @@ pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> R
             ));
         }
         let mut missing = features::missing(&vcpu.cpuid, &host.cpuid);
+        // Earlier VMMs may have brought such a guest here without them, and it must remain able to leave that VMM.
+        if guests == CpuProfile::Host {
+            missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
+        }
         if profile::shows_arch_capabilities(&vcpu.cpuid) {
             let seen = vcpu.msrs.iter().find(|msr| msr.index == ARCH_CAPABILITIES);
             let seen = seen.map_or(0, |msr| msr.data);
@@ -456,21 +468,7 @@ mod offset {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::Code;
-
     use super::*;
-
-    #[test]
-    fn a_different_tsc_rate_is_refused_without_scaling() {
-        let fault = check_tsc_rate(2_000_000, 2_500_000, false).unwrap_err();
-        assert_eq!(fault.code, Code::BadState);
-        assert!(
-            fault.message.contains("2000000 kHz") && fault.message.contains("2500000 kHz"),
-            "{fault}"
-        );
-        assert!(check_tsc_rate(2_000_501, 2_000_000, false).is_err());
-        assert!(check_tsc_rate(1_999_499, 2_000_000, false).is_err());
-    }
 
     /// A vCPU of a guest that was told this by `IA32_ARCH_CAPABILITIES`.
     fn told(register: u64) -> SavedVcpu {
@@ -506,22 +504,5 @@ mod tests {
         check_cpuid(&guest, &newer, CpuProfile::Baseline).unwrap_err();
         check_cpuid(&guest, &newer, CpuProfile::Host).unwrap();
         check_cpuid(&[told(MDS_NO)], &newer, CpuProfile::Baseline).unwrap();
-    }
-
-    #[test]
-    fn a_similar_unknown_or_scalable_tsc_rate_is_accepted() {
-        for (saved, host, can_scale) in [
-            (2_000_500, 2_000_000, false),
-            (1_999_500, 2_000_000, false),
-            (0, 2_000_000, false),
-            (2_000_000, 0, false),
-            (2_000_000, 2_500_000, true),
-        ] {
-            assert_eq!(
-                check_tsc_rate(saved, host, can_scale),
-                Ok(()),
-                "{saved} on {host}"
-            );
-        }
     }
 }

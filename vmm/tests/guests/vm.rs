@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 
 use drover_migration::vm::PageSet;
 use drover_proto::Code;
+use drover_proto::cpu::{TSC_KHZ, VARIABLE_TSC};
+use drover_proto::v1::KvmCpu;
 use drover_vmm::boot;
 use drover_vmm::boot::start::Entry;
 use drover_vmm::caps;
 use drover_vmm::cpu::arch_capabilities::ARCH_CAPABILITIES;
 use drover_vmm::cpu::clock::Away;
-use drover_vmm::cpu::features;
 use drover_vmm::cpu::host::HostCpu;
+use drover_vmm::cpu::{features, kvmclock};
 use drover_vmm::save;
 use drover_vmm::time::{NS_PER_S, boottime_ns};
 use drover_vmm::vm::Vm;
@@ -414,6 +416,76 @@ fn a_guest_that_sees_all_optional_features_of_its_host_runs_and_takes_them_along
     assert_eq!(registers(&target.save().unwrap()), registers(&saved));
     target.resume(FOREVER);
     assert_intact(&await_console(target.console(), "later lines", has_seconds(3)));
+}
+
+/// What the program reports to its agent.
+fn reported_cpu() -> KvmCpu {
+    let answer = Command::new(env!("CARGO_BIN_EXE_drover-vmm"))
+        .arg("--kvm-cpu")
+        .output();
+    let answer = String::from_utf8(answer.unwrap().stdout).unwrap();
+    KvmCpu::from_line(answer.trim_end()).unwrap()
+}
+
+/// A paused probe that has booted with this optional feature.
+fn booted_with(feature: &str) -> Vm {
+    let vm = empty_vm(1);
+    let kernel = std::fs::read(common::probe()).unwrap();
+    let entry = boot::load_bytes(vm.memory(), &kernel, None, "own=16M", 1).unwrap();
+    vm.boot(&[feature.to_owned()], entry).unwrap();
+    vm.resume(FOREVER);
+    await_console(vm.console(), "boot", |text| text.contains("probe up"));
+    vm.pause();
+    vm
+}
+
+#[test]
+fn a_guest_with_a_variable_tsc_continues_at_another_rate() {
+    needs_kvm!();
+    let source = booted_with(VARIABLE_TSC);
+    let mut saved = source.save().unwrap();
+    let host = reported_cpu();
+    assert_eq!(saved.vcpus[0].tsc_khz, host.tsc_khz);
+    let other_khz = host.tsc_khz / 10 * 9;
+    saved.vcpus[0].tsc_khz = other_khz;
+    let target = empty_vm(1);
+    copy_memory(&source, &target);
+    target.restore(&saved, Away::Stored).unwrap();
+    let there = target.save().unwrap();
+    assert_eq!(there.vcpus[0].cpuid, saved.vcpus[0].cpuid);
+    assert_eq!(
+        there.vcpus[0].tsc_khz,
+        if host.tsc_scaling { other_khz } else { host.tsc_khz }
+    );
+    target.resume(FOREVER);
+    assert_intact(&await_console(target.console(), "first line", has_seconds(1)));
+}
+
+#[test]
+fn a_guest_boots_with_the_requested_tsc_rate_if_its_host_can_scale() {
+    needs_kvm!();
+    let host = reported_cpu();
+    let other_khz = host.tsc_khz / 10 * 9;
+    let source = booted_with(&format!("{TSC_KHZ}{other_khz}"));
+    let mut saved = source.save().unwrap();
+    assert_eq!(
+        saved.vcpus[0].tsc_khz,
+        if host.tsc_scaling { other_khz } else { host.tsc_khz }
+    );
+
+    // The guest's page was read correctly if its time lies between two of KVM's, up to rounding.
+    const ROUNDING_NS: u64 = 1_000_000;
+    let guest_ns = kvmclock::guest_time_ns(&saved.vcpus[0], source.memory()).unwrap();
+    let (before, after) = (saved.clock.kvmclock_ns, source.save().unwrap().clock.kvmclock_ns);
+    assert!(
+        before <= guest_ns + ROUNDING_NS && guest_ns <= after + ROUNDING_NS,
+        "{before}, {guest_ns}, {after}"
+    );
+
+    saved.vcpus[0].tsc_khz = other_khz;
+    let target = empty_vm(1);
+    copy_memory(&source, &target);
+    assert_eq!(target.restore(&saved, Away::Stored).is_ok(), host.tsc_scaling);
 }
 
 #[test]

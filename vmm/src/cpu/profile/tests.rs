@@ -216,6 +216,19 @@ fn each_vendor_has_its_own_controls_and_a_level_shows_those_that_the_cluster_nam
 }
 
 #[test]
+fn arat_flush_l1d_and_the_tsa_bits_are_shown_only_if_named() {
+    let guest = |vendor, names: &[&str]| {
+        guest_cpuid(CpuProfile::V2, &owned(names), &everything_of(vendor), 1).unwrap()
+    };
+    let intel = guest("GenuineIntel", &["arat", "flush_l1d"]);
+    assert_eq!((leaf(&intel, 6).eax, leaf(&intel, 6).ecx), (1 << 2, 0));
+    assert_eq!(leaf(&intel, 7).edx, 1 << 28);
+    let amd = guest("AuthenticAMD", &["tsa_l1_no", "tsa_sq_no"]);
+    assert_eq!(leaf(&amd, 0x8000_0021).ecx, 0b110);
+    assert!(find(&amd, 6, 0).is_none());
+}
+
+#[test]
 fn a_guest_does_not_move_to_a_host_without_a_feature_that_it_has_seen() {
     let guest = guest_cpuid(CpuProfile::V2, &owned(&["pcid", "aes"]), &everything(), 1).unwrap();
     assert_eq!(missing(&guest, &without("pcid")), ["pcid"]);
