@@ -82,6 +82,12 @@ pub struct HostView {
     /// Instruction set extensions of the host that guests see only with the CPU profile `cluster`, and only if all
     /// hosts have them.
     pub cpu_extensions: Vec<String>,
+    /// Rate of the host's time stamp counter (TSC), in kHz; null if not reported.
+    pub tsc_khz: Option<u32>,
+    /// Whether the host can run guests whose TSC has another rate; null if not reported.
+    pub tsc_scaling: Option<bool>,
+    /// Width of guests' physical addresses on the host, in bits; null if not reported.
+    pub address_bits: Option<u32>,
     /// URL of the BMC that powers the host off when it is lost; null if none is configured.
     pub bmc: Option<String>,
     /// Reason why the last power-off through the BMC failed; null if it did not fail.
@@ -171,6 +177,9 @@ impl From<v1::Host> for HostView {
             cpu_features: spec.cpu_features,
             optional_cpu_features: spec.optional_cpu_features,
             cpu_extensions: spec.cpu_extensions,
+            tsc_khz: spec.kvm_cpu.as_ref().and_then(|cpu| some(cpu.tsc_khz)),
+            tsc_scaling: spec.kvm_cpu.as_ref().map(|cpu| cpu.tsc_scaling),
+            address_bits: spec.kvm_cpu.as_ref().and_then(|cpu| some(cpu.address_bits)),
             bmc: host.bmc.as_ref().map(|bmc| bmc.url.clone()),
             bmc_check_problem: ReasonView::from_proto(
                 host.bmc.as_ref().and_then(|bmc| bmc.check_problem.clone()),

@@ -329,6 +329,7 @@ pub fn without_secrets(vm: &Vm) -> Vm {
     vm.seed = None;
     vm.spec_before_restore = None;
     vm.cpu_features.clear();
+    vm.run_cpu = None;
     vm
 }
 

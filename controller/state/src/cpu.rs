@@ -11,18 +11,22 @@
 //! take the guest over, also if it joined later; the next start chooses anew. The record of the profile `host` also has
 //! [flags that no guest sees](crate::host_only_flags), which are ignored when hosts are compared.
 //!
+//! Linux's names only approximate what KVM offers. Where hosts report [KVM's own view](crate::run_cpu), that is compared
+//! too, and replaces Linux's names for the profile `host`.
+//!
 //! A host that is down counts with its last report, because it may come back. One whose agent or VMM is too old to report
 //! optional features or extensions has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::cpu::{CLUSTER_PROFILE, VENDORS, can_go_on};
-use drover_proto::v1::{Host, HostSpec, Vm, VmSpec};
+use drover_proto::cpu::{CLUSTER_PROFILE, FEATURES_NAMED_LATER, VENDORS, can_go_on};
+use drover_proto::v1::{Host, HostSpec, KvmCpu, RunCpu, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::host_only_flags::is_host_only;
-use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, OPTIONAL_CPU_FEATURES};
+use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, KVM_CPUS, OPTIONAL_CPU_FEATURES};
 use crate::purpose::Purpose;
+use crate::run_cpu::{self, UnscaledRates};
 use crate::state::{State, host_of, spec_of};
 
 /// Features of the x86-64 psABI levels above the baseline, with all their names.
@@ -54,6 +58,8 @@ pub(crate) struct GuestCpu {
     pub features: Vec<String>,
     /// The optional features.
     pub optional: Vec<String>,
+    /// What it needs of KVM, if that is known.
+    pub run: Option<RunCpu>,
 }
 
 fn spec_of_host(host: Option<&Host>) -> Option<&HostSpec> {
@@ -73,6 +79,11 @@ fn optional_of(host: &Host) -> &[String] {
 /// The extensions of the host, sorted.
 fn extensions_of(host: &Host) -> &[String] {
     spec_of_host(Some(host)).map_or(&[], |spec| &spec.cpu_extensions)
+}
+
+/// The host's CPU as its KVM offers it. Hosts report it from [`KVM_CPUS`] on.
+fn kvm_cpu_of(host: Option<&Host>) -> Option<&KvmCpu> {
+    spec_of_host(host)?.kvm_cpu.as_ref()
 }
 
 /// Whether the host has this optional feature or extension.
@@ -143,11 +154,81 @@ fn akin<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = &'a Host> 
     let here = vendor(features_of(Some(host)));
     distinct_cpus(state)
         .into_iter()
-        .filter(move |other| match (here, vendor(features_of(Some(other)))) {
-            (Some(here), Some(there)) => can_go_on(here, there),
-            // An older agent does not say.
-            _ => true,
-        })
+        .filter(move |other| are_akin(here, vendor(features_of(Some(other)))))
+}
+
+/// Whether guests could move between CPUs of these vendors.
+fn are_akin(here: Option<&str>, there: Option<&str>) -> bool {
+    match (here, there) {
+        (Some(here), Some(there)) => can_go_on(here, there),
+        // An older agent does not say.
+        _ => true,
+    }
+}
+
+/// The TSC rates of the hosts without TSC scaling on which a guest that boots on `host` could ever run. `None`: there is no
+/// such host.
+pub fn unscaled_tsc_rates(state: &State, host: &Host) -> Option<UnscaledRates> {
+    let facts = state.hosts.totals();
+    let by_vendor = facts.unscaled_rates.get_or_init(|| {
+        let mut by_vendor: BTreeMap<Option<String>, UnscaledRates> = BTreeMap::new();
+        for host in state.hosts() {
+            let Some(khz) = kvm_cpu_of(Some(host)).and_then(run_cpu::unscaled_khz) else {
+                continue;
+            };
+            let own = UnscaledRates {
+                min_khz: khz,
+                max_khz: khz,
+            };
+            let name = vendor(features_of(Some(host))).map(str::to_owned);
+            let rates = by_vendor.entry(name).or_insert(own);
+            *rates = rates.join(own);
+        }
+        by_vendor
+    });
+    let here = vendor(features_of(Some(host)));
+    by_vendor
+        .iter()
+        .filter(|(there, _)| are_akin(here, there.as_deref()))
+        .map(|(_, rates)| *rates)
+        .reduce(UnscaledRates::join)
+}
+
+/// What a guest of this profile gets when it boots on a host with this CPU, at the host's TSC rate.
+fn booted_on(profile: &str, host: &KvmCpu) -> RunCpu {
+    // The profile `cluster` has those of level 3 among its extensions.
+    let is_of_v3 = |name: &str| LEVEL_V3_ADDED.iter().any(|names| names.contains(&name));
+    let is_shown = |name: &&String| matches!(profile, "host" | "x86-64-v3") || !is_of_v3(name.as_str());
+    RunCpu {
+        tsc_khz: host.tsc_khz,
+        variable_tsc: false,
+        level_features: host.level_features.iter().filter(is_shown).cloned().collect(),
+        other_features: match profile {
+            "host" => host.other_features.clone(),
+            _ => Vec::new(),
+        },
+    }
+}
+
+/// What the guest of a running VM needs of KVM. Without a record, its host tells that only if the guest booted there.
+fn run_cpu_of(state: &State, vm: &Vm) -> Option<RunCpu> {
+    let Some(host) = kvm_cpu_of(state.host(host_of(vm))) else {
+        return vm.run_cpu.clone();
+    };
+    let has_moved = vm
+        .placement
+        .as_ref()
+        .is_some_and(|placed| !placed.started_by_migration.is_empty());
+    let mut run = match &vm.run_cpu {
+        Some(recorded) => recorded.clone(),
+        None if has_moved || vm.restored != 0 => RunCpu::default(),
+        None => booted_on(&spec_of(vm).cpu_profile, host),
+    };
+    // Whatever rate the guest came with, this is the one that its VMM saves.
+    if let Some(khz) = run_cpu::unscaled_khz(host) {
+        run.tsc_khz = khz;
+    }
+    Some(run)
 }
 
 /// Those of `names` that all hosts akin to `host` have, sorted.
@@ -179,10 +260,19 @@ pub(crate) fn for_new_run(state: &State, vm: &Vm, host: &str) -> GuestCpu {
         return GuestCpu {
             features: snapshot.cpu_features.clone(),
             optional: snapshot.optional_cpu_features.clone(),
+            run: snapshot.run_cpu.clone(),
         };
     }
     let profile = &spec_of(vm).cpu_profile;
+    let run = kvm_cpu_of(Some(host)).map(|cpu| {
+        let mut run = booted_on(profile, cpu);
+        if let Some(rates) = unscaled_tsc_rates(state, host) {
+            run_cpu::choose_tsc(&mut run, profile, cpu, rates);
+        }
+        run
+    });
     GuestCpu {
+        run,
         features: visible_features(state, profile, features_of(Some(host))),
         optional: match profile.as_str() {
             // It sees everything.
@@ -209,6 +299,7 @@ pub(crate) fn of_run(state: &State, vm: &Vm) -> GuestCpu {
     GuestCpu {
         features,
         optional: vm.optional_cpu_features.clone(),
+        run: run_cpu_of(state, vm),
     }
 }
 
@@ -251,7 +342,22 @@ pub(crate) fn check_cpu(
         let message = format!("CPU from {here}, but the guest was started on one from {sees}");
         return Err(ApiError::new(Code::NoHostFits, message));
     }
-    check_profile(state, &spec.cpu_profile, seen, has)?;
+    let run = match purpose {
+        Purpose::Start => None,
+        Purpose::Restore { snapshot, .. } => state
+            .snapshot(snapshot)
+            .and_then(|snapshot| snapshot.run_cpu.clone()),
+        Purpose::Migrate { .. } => state.vm(&spec.name).and_then(|vm| run_cpu_of(state, vm)),
+    };
+    let run = run.unwrap_or_default();
+    let kvm_cpu = kvm_cpu_of(Some(host));
+    // Only the profile `host` records these features, and they say exactly what Linux's flags approximate.
+    if kvm_cpu.is_none() || run.other_features.is_empty() {
+        check_profile(state, &spec.cpu_profile, seen, has)?;
+    }
+    if let Some(kvm_cpu) = kvm_cpu {
+        check_kvm(state, spec, purpose, &run, kvm_cpu)?;
+    }
     // An older VMM has fewer names for what it shows with this profile, too. It checks the guest's features itself.
     if let Purpose::Migrate { from } = purpose
         && spec.cpu_profile == "host"
@@ -263,7 +369,42 @@ pub(crate) fn check_cpu(
         return Ok(());
     }
     let missing = optional.iter().filter(|name| !offers(host, name));
-    let missing: Vec<&str> = missing.map(String::as_str).collect();
+    let mut missing: Vec<&str> = missing.map(String::as_str).collect();
+    if spec.cpu_profile == "host" && state.feature_level() >= KVM_CPUS {
+        missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
+    }
+    refuse_missing(purpose, &missing)
+}
+
+/// Whether the host's KVM can run a guest that needs `run`.
+fn check_kvm(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    run: &RunCpu,
+    host: &KvmCpu,
+) -> Result<(), ApiError> {
+    check_profile(state, &spec.cpu_profile, &[], &host.level_features).map_err(|fault| {
+        let message = format!(
+            "{} (Linux lists them, but its KVM does not offer them); use the profile cluster",
+            fault.message
+        );
+        ApiError::new(fault.code, message)
+    })?;
+    if let Some(message) = run_cpu::address_obstacle(spec.memory_mib, host) {
+        return Err(ApiError::new(Code::NoHostFits, message));
+    }
+    if let Some(mut message) = run_cpu::tsc_obstacle(run, host) {
+        if matches!(purpose, Purpose::Migrate { .. }) {
+            message.push_str(", or stop and start the VM");
+        }
+        return Err(ApiError::new(Code::NoHostFits, message));
+    }
+    refuse_missing(purpose, &run_cpu::missing_features(run, host))
+}
+
+/// Refuses a host that lacks features that the guest has seen, if there are any.
+fn refuse_missing(purpose: Purpose<'_>, missing: &[&str]) -> Result<(), ApiError> {
     if missing.is_empty() {
         return Ok(());
     }

@@ -38,6 +38,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 restore: snapshots::restore_for_agent(state, vm),
                 device_model,
                 optional_cpu_features: vm.optional_cpu_features.clone(),
+                run_cpu: vm.run_cpu.as_ref().map(crate::run_cpu::tsc_only),
             });
         }
         if let Some(migration) = incoming(state, vm, host) {
@@ -53,6 +54,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 networks: networks_of(state, vm),
                 device_model,
                 optional_cpu_features: vm.optional_cpu_features.clone(),
+                run_cpu: vm.run_cpu.as_ref().map(crate::run_cpu::tsc_only),
                 ..VmDesired::default()
             });
         }

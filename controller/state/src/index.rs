@@ -166,6 +166,8 @@ pub(crate) struct HostFacts {
     pub(crate) device_model: OnceLock<u32>,
     /// The name of one host for each set of CPU features.
     pub(crate) cpu_kinds: OnceLock<Vec<String>>,
+    /// The TSC rates of the hosts without TSC scaling, for each CPU vendor.
+    pub(crate) unscaled_rates: OnceLock<BTreeMap<Option<String>, crate::run_cpu::UnscaledRates>>,
     pub(crate) addresses: OnceLock<BTreeMap<Ipv4Addr, String>>,
 }
 

@@ -156,6 +156,10 @@ pub const ADOPTED_STARTS: u32 = 3;
 /// Guests with the CPU profile `host` do not need those flags of their first host that they cannot see.
 pub const HOST_ONLY_FLAGS: u32 = 3;
 
+/// Hosts report their TSC rate, address width and KVM's CPU features, runs record them, and placement compares them. An
+/// upgrade is refused if the installed VMM has too low a device model.
+pub const KVM_CPUS: u32 = 3;
+
 /// A migration expects the times of recent ones between the same hosts, instead of those of the whole cluster.
 pub const ROUTE_TIMES: u32 = 3;
 
@@ -172,6 +176,13 @@ const LABELS_WITH_BMC: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::RegisterHost(spec) if spec.kvm_cpu.is_some() => KVM_CPUS,
+        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
+            KVM_CPUS
+        }
+        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
+            KVM_CPUS
+        }
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
         {

@@ -61,6 +61,7 @@ mod recent_times;
 mod references;
 mod request_keys;
 mod revision;
+mod run_cpu;
 mod serials;
 mod snapshots;
 pub mod start_queue;
@@ -83,7 +84,7 @@ pub use apply::{
 };
 pub use cloud::without_secrets;
 pub use collections::rows_visited;
-pub use cpu::cpu_features_lacking;
+pub use cpu::{cpu_features_lacking, unscaled_tsc_rates};
 pub use dependents::{check_image_unused, snapshot_reads};
 pub use desired::grants;
 pub use host_view::{HostView, desired};
@@ -95,6 +96,7 @@ pub use power::power;
 pub use recent_times::{commit_us, pause_us, state_us};
 pub use references::broken_references;
 pub use revision::{Revised, revision};
+pub use run_cpu::UnscaledRates;
 pub use snapshots::{labels_of_snapshot, snapshot_number, start_purpose};
 pub use state::{
     State, Usage, default_settings, epoch_of, host_of, is_committed, is_ended, migration_number, occupies,

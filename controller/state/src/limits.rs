@@ -87,6 +87,10 @@ pub const HOST_LIST_MAX: usize = 4_096;
 pub const OPTIONAL_CPU_FEATURES_MAX: usize = 64;
 /// Further CPU features that a host can show to guests of the profile `cluster`.
 pub const CPU_EXTENSIONS_MAX: usize = 128;
+/// CPU features of the levels that a host's KVM may report; there are some 50.
+pub const LEVEL_FEATURES_MAX: usize = 64;
+/// Its other CPU features: more than the registers of CPUID and the MSRs that they come from have bits.
+pub const OTHER_FEATURES_MAX: usize = 1_024;
 /// Earlier boots of a host that are remembered, to recognize delayed messages.
 pub const EARLIER_BOOTS_MAX: usize = 8;
 /// Bytes of any other text that a host reports.

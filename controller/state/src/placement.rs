@@ -506,7 +506,7 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
 }
 
 /// A host supports device models up to its own version, and the firmware that is installed on it.
-fn check_device_model(
+pub(crate) fn check_device_model(
     state: &State,
     spec: &VmSpec,
     purpose: Purpose<'_>,

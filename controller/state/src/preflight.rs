@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code};
 use crate::cluster_shutdown::check_not_shut_down;
 use crate::fields::quoted;
 use crate::hosts::has_pool;
-use crate::levels::QUARANTINED_TARGETS;
+use crate::levels::{KVM_CPUS, QUARANTINED_TARGETS};
 use crate::migration_policy::{options_of, requested_policy};
 use crate::moving_disks::{Selection, moving_disks};
 use crate::purpose::Purpose;
@@ -314,6 +314,17 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
             }
         },
     );
+    // The installed VMM may be older than the running one.
+    if state.feature_level() >= KVM_CPUS
+        && let Err(fault) =
+            placement::check_device_model(state, spec_of(vm), Purpose::Migrate { from: &from }, host)
+    {
+        let message = format!(
+            "the VMM installed on {from} cannot take {name}: {}",
+            fault.message
+        );
+        found.add("device_model", refused(fault.code, "vm", message));
+    }
 }
 
 /// A target was given: checks everything about it.

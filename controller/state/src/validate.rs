@@ -14,9 +14,10 @@ use crate::fields::{image_name, invalid, memory_mib, name, priority, quoted, vcp
 use crate::levels::CLUSTER_CPUS;
 use crate::limits::{
     BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, CPU_EXTENSIONS_MAX, DEADLINE_MS_MAX, DISKS_MAX,
-    HOST_FIRMWARE_MAX, HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, MAX_DOWNTIME_MS_MAX,
-    NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX, POOL_DEFAULT, POST_COPY_CHARS_MAX, SECTOR_BYTES,
-    SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX, VOLUME_BYTES_MAX, assignable_slots,
+    HOST_FIRMWARE_MAX, HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, LEVEL_FEATURES_MAX,
+    MAX_DOWNTIME_MS_MAX, NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX, OTHER_FEATURES_MAX, POOL_DEFAULT,
+    POST_COPY_CHARS_MAX, SECTOR_BYTES, SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX,
+    VOLUME_BYTES_MAX, assignable_slots,
 };
 use crate::migration_policy::check_policy;
 use crate::state::default_settings;
@@ -303,6 +304,18 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
         OPTIONAL_CPU_FEATURES_MAX,
     )?;
     spec.cpu_extensions = sorted_names("spec.cpu_extensions", &spec.cpu_extensions, CPU_EXTENSIONS_MAX)?;
+    if let Some(cpu) = &mut spec.kvm_cpu {
+        cpu.level_features = sorted_names(
+            "spec.kvm_cpu.level_features",
+            &cpu.level_features,
+            LEVEL_FEATURES_MAX,
+        )?;
+        cpu.other_features = sorted_names(
+            "spec.kvm_cpu.other_features",
+            &cpu.other_features,
+            OTHER_FEATURES_MAX,
+        )?;
+    }
     spec.firmware = sorted_names("spec.firmware", &spec.firmware, HOST_FIRMWARE_MAX)?;
     spec.kvm_caps.sort_unstable();
     spec.kvm_caps.dedup();

@@ -13,6 +13,19 @@ fn bandwidth_line(host: &HostView) -> String {
     }
 }
 
+fn tsc_line(host: &HostView) -> String {
+    let scaling = if host.tsc_scaling == Some(true) {
+        "with"
+    } else {
+        "without"
+    };
+    dash(
+        host.tsc_khz
+            .map(|khz| format!("{khz} kHz, {scaling} scaling"))
+            .as_deref(),
+    )
+}
+
 fn bmc_line(host: &HostView) -> String {
     let problem = host.bmc_problem.as_ref();
     let problem = problem.map_or_else(String::new, |why| format!("; power-off failed: {}", why.line()));
@@ -124,6 +137,11 @@ impl Detailed for HostView {
             ("cpu", self.cpu_features.join(" ")),
             ("cpu features", joined(&self.optional_cpu_features, " ")),
             ("cpu extensions", joined(&self.cpu_extensions, " ")),
+            ("tsc", tsc_line(self)),
+            (
+                "address bits",
+                dash(self.address_bits.map(|bits| bits.to_string()).as_deref()),
+            ),
             ("registered", instant(self.registered_ms)),
             ("changed", instant(self.changed_ms)),
         ]);

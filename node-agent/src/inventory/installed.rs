@@ -7,6 +7,7 @@
 //! - `--device-model`: the newest device model that it supports
 //! - `--cpu-features`: the CPU features that it can show to guests beyond their CPU profile
 //! - `--cpu-extensions`: the instructions that it can show to guests of the profile `cluster`
+//! - `--kvm-cpu`: the TSC's rate, the address width and all CPU features that KVM offers
 //! - `--post-copy`: whether it can receive a VM by post-copy, which depends on the kernel and the agent's user
 //! - `--export`: whether it supports disks on NBD exports
 //! - `--sandbox`: which parts of its sandbox work on this host
@@ -21,7 +22,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use drover_proto::nbd::Export;
-use drover_proto::v1::{LookAtExportResponse, VmmBuild};
+use drover_proto::v1::{KvmCpu, LookAtExportResponse, VmmBuild};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::DEVICE_MODEL_FIRST;
 use libc::SIGKILL;
@@ -44,8 +45,8 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Longest accepted version or build id, characters.
 const VERSION_CHARS_MAX: usize = 64;
-/// Longest part of an answer that is kept, characters.
-const ANSWER_CHARS_MAX: usize = 2_000;
+/// Longest part of an answer that is kept, characters. All CPU features take some 4,000.
+const ANSWER_CHARS_MAX: usize = 16_000;
 /// Without a value: whether NBD exports are supported. With a URI: size and mode of that export.
 const EXPORT: &str = "--export";
 /// The answer for a supported feature.
@@ -118,6 +119,7 @@ pub struct VmmSupport {
     device_model: Answer,
     cpu_features: Answer,
     cpu_extensions: Answer,
+    kvm_cpu: Answer,
     /// The state of its sandbox: `ok`, or the parts that do not work here.
     pub sandbox: Answer,
 }
@@ -132,6 +134,7 @@ impl VmmSupport {
             &self.device_model,
             &self.cpu_features,
             &self.cpu_extensions,
+            &self.kvm_cpu,
             &self.sandbox,
         ];
         all.into_iter().all(Answer::is_known)
@@ -172,6 +175,14 @@ impl VmmSupport {
     /// The same for the instructions that guests of the profile `cluster` see.
     pub fn cpu_extensions(&self) -> Vec<String> {
         self.cpu_extensions.names()
+    }
+
+    /// The CPU as KVM offers it; `None` until it has answered, or if it is too old.
+    pub fn kvm_cpu(&self) -> Option<KvmCpu> {
+        match &self.kvm_cpu {
+            Answer::Reported(text) => KvmCpu::from_line(text),
+            _ => None,
+        }
     }
 
     /// Whether enough is known to start a VMM.
@@ -245,6 +256,7 @@ impl InstalledVmm {
                     self.query_until_answered("--device-model", |support| &mut support.device_model),
                     self.query_until_answered("--cpu-features", |support| &mut support.cpu_features),
                     self.query_until_answered("--cpu-extensions", |support| &mut support.cpu_extensions),
+                    self.query_until_answered("--kvm-cpu", |support| &mut support.kvm_cpu),
                     self.query_until_answered("--post-copy", |support| &mut support.post_copy),
                     self.query_until_answered(EXPORT, |support| &mut support.exports),
                     self.query_until_answered(&self.sandbox_question, |support| &mut support.sandbox),

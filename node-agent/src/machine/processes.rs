@@ -100,6 +100,7 @@ impl LinuxProcesses {
             device_model: support.device_model(),
             optional_cpu_features: support.cpu_features(),
             cpu_extensions: support.cpu_extensions(),
+            kvm_cpu: support.kvm_cpu(),
             sandbox: self.sandbox.status(&support.sandbox),
             post_copy: unless_off(self.config.post_copy, "post_copy", support.post_copy()),
             exports: unless_off(self.config.exports, "exports", support.exports()),

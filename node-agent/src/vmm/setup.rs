@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::v1::{Balloon, BootMode, VmDesired, VmDisk, VmRole, VmSpec};
+use drover_proto::v1::{Balloon, BootMode, RunCpu, VmDesired, VmDisk, VmRole, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
     BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRMWARE, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig,
@@ -150,11 +150,17 @@ fn boots(desired: &VmDesired) -> bool {
     desired.role() == VmRole::Run && desired.restore.is_none()
 }
 
-/// The CPU features that a booting guest sees beyond its CPU profile, if the installed VMM can show them. Any other guest
-/// continues with those that it has.
+/// The CPU features that a booting guest sees beyond its CPU profile, if the installed VMM can show them, and its TSC. Any
+/// other guest continues with those that it has.
 fn shown_cpu_features(desired: &VmDesired, installed: &[String]) -> Vec<String> {
     let shown = desired.optional_cpu_features.iter().filter(|_| boots(desired));
-    shown.filter(|name| installed.contains(name)).cloned().collect()
+    let shown = shown.filter(|name| installed.contains(name)).cloned();
+    // A VMM that names no features may refuse the key. Any other ignores a name that it does not know.
+    let tsc = desired
+        .run_cpu
+        .iter()
+        .filter(|_| boots(desired) && !installed.is_empty());
+    shown.chain(tsc.map(RunCpu::tsc_feature)).collect()
 }
 
 /// The VMM's configuration, without what has to be prepared first; refuses values with which no VMM could start.
@@ -375,10 +381,17 @@ mod tests {
         let mut desired = VmDesired {
             role: VmRole::Run.into(),
             optional_cpu_features: owned(&["md_clear", "pcid"]),
+            run_cpu: Some(RunCpu {
+                tsc_khz: 2_400_000,
+                ..RunCpu::default()
+            }),
             ..VmDesired::default()
         };
         let installed = owned(&["pcid", "ssbd"]);
-        assert_eq!(shown_cpu_features(&desired, &installed), ["pcid"]);
+        assert_eq!(
+            shown_cpu_features(&desired, &installed),
+            ["pcid", "tsc_khz=2400000"]
+        );
         assert!(
             shown_cpu_features(&desired, &[]).is_empty(),
             "an older VMM refuses the key"

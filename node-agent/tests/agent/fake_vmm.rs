@@ -598,6 +598,11 @@ pub fn live() {
     if asked == "--cpu-extensions" {
         return println!("ok aes");
     }
+    if asked == "--kvm-cpu" {
+        return println!(
+            "ok tsc_khz=2400000 tsc_scaling=false address_bits=46 level_features=cx16 other_features="
+        );
+    }
     if asked == "--cpu-features" {
         println!("ok {}", CPU_FEATURES.join(" "));
         return;

@@ -65,6 +65,9 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     cpu_features: [],
     optional_cpu_features: [],
     cpu_extensions: [],
+    tsc_khz: 2_400_000,
+    tsc_scaling: true,
+    address_bits: 46,
     certificate_until_s: now / 1000 + 300 * 86_400,
     pools: ["default", "fast"],
     pool_status: [

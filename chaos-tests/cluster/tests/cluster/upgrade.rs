@@ -147,7 +147,7 @@ fn an_installed_vmm_that_is_no_good_costs_the_guest_nothing() {
     for (build, rest) in [("0bad", "exit 1"), ("0bae", "exec sleep 1000")] {
         let script = format!(
             "#!/bin/sh\n[ \"$1\" = --version ] && {{ echo drover-vmm 9.9.9 build {build}; exit; }}\n\
-             case $1 in --device-model | --cpu-features | --cpu-extensions) exit 2; esac\n{rest}\n"
+             case $1 in --device-model) echo 99; exit;; --cpu-features | --cpu-extensions) exit 2; esac\n{rest}\n"
         );
         install(&cluster, host, script.as_bytes());
         let ended = upgrade(&cluster);

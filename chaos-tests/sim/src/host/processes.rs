@@ -9,7 +9,7 @@ use drover_node_agent::vmm_handle::VmmHandle;
 use drover_pki::{Link, PendingAnswer, Transport};
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
-use drover_proto::v1::{HostSpec, LookAtExportResponse, VmmBuild};
+use drover_proto::v1::{HostSpec, KvmCpu, LookAtExportResponse, VmmBuild};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::{Config, DEVICE_MODEL};
 use tokio::sync::watch;
@@ -79,6 +79,14 @@ impl Processes for Vmms {
         spec.vmm = Some(build(*self.build.borrow()));
         spec.device_model = DEVICE_MODEL;
         spec.cpu_extensions = vec![CPU_EXTENSION.to_owned()];
+        // Hosts have different TSC rates, and can all take each other's guests.
+        spec.kvm_cpu = Some(KvmCpu {
+            tsc_khz: 2_000_000 + 100_000 * u32::from(spec.name.bytes().next_back().unwrap_or(0) % 4),
+            tsc_scaling: true,
+            address_bits: 46,
+            level_features: vec!["sse2".to_owned()],
+            other_features: Vec::new(),
+        });
         for feature in [&mut spec.sandbox, &mut spec.post_copy, &mut spec.exports] {
             "ok".clone_into(feature);
         }

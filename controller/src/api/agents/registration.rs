@@ -19,8 +19,8 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
-    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, MIGRATION_POLICIES, NETWORKS,
-    OPTIONAL_CPU_FEATURES,
+    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, KVM_CPUS, MIGRATION_POLICIES,
+    NETWORKS, OPTIONAL_CPU_FEATURES,
 };
 use prost::Message;
 
@@ -62,6 +62,9 @@ pub(crate) async fn register_host(
         }
         if state.feature_level() < CLUSTER_CPUS {
             spec.cpu_extensions.clear();
+        }
+        if state.feature_level() < KVM_CPUS {
+            spec.kvm_cpu = None;
         }
         if state.feature_level() < FIRMWARE {
             spec.firmware.clear();
@@ -223,12 +226,16 @@ async fn adopt(
 fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
+    desired.run_cpu.take_if(|_| level < KVM_CPUS);
     let source = desired
         .restore
         .as_mut()
         .and_then(|restore| restore.source.as_mut());
     let snapshots = desired.snapshot.iter_mut().chain(source);
-    let specs = snapshots.filter_map(|snapshot| snapshot.spec.as_mut());
+    let specs = snapshots.filter_map(|snapshot| {
+        snapshot.run_cpu.take_if(|_| level < KVM_CPUS);
+        snapshot.spec.as_mut()
+    });
     for spec in specs.chain(&mut desired.spec) {
         spec.autostart &= level >= AUTOSTART;
         spec.migration_policy.take_if(|_| level < MIGRATION_POLICIES);

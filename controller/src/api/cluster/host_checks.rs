@@ -14,7 +14,7 @@ use drover_proto::v1::{
     CheckHostRequest, Host, HostCheck, HostChecks, HostSpec, HostState, InspectHostRequest, ProbeHostRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, cpu_features_lacking};
+use drover_state::{State, cpu_features_lacking, unscaled_tsc_rates};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::{Response, Status};
@@ -108,8 +108,34 @@ fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
     };
     [vmm, sandbox(&spec.sandbox), post_copy, cpu, firmware(&spec)]
         .into_iter()
+        .chain(tsc(state, host))
         .chain(mtu)
         .collect()
+}
+
+/// `None`: the host does not report its TSC.
+fn tsc(state: &State, host: &Host) -> Option<HostCheck> {
+    let cpu = host
+        .spec
+        .as_ref()?
+        .kvm_cpu
+        .as_ref()
+        .filter(|cpu| cpu.tsc_khz != 0)?;
+    let scaling = if cpu.tsc_scaling { "with" } else { "without" };
+    let own = format!("{} kHz, {scaling} TSC scaling", cpu.tsc_khz);
+    Some(match unscaled_tsc_rates(state, host) {
+        Some(rates) if rates.differ() && !cpu.tsc_scaling => HostCheck::warning(
+            "tsc",
+            format!(
+                "{own}; such hosts have rates from {} to {} kHz, so new guests get no invariant TSC, and guests that have \
+                 one cannot migrate between these rates",
+                rates.min_khz, rates.max_khz
+            ),
+            "stop and start VMs that cannot migrate, and do not use the CPU profile host; or keep only one rate among the \
+             hosts without TSC scaling",
+        ),
+        _ => HostCheck::ok("tsc", own),
+    })
 }
 
 fn firmware(spec: &HostSpec) -> HostCheck {

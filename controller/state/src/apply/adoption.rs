@@ -15,11 +15,12 @@ use super::conflicts::{is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES};
+use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS};
 use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
 };
+use crate::run_cpu;
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
 use crate::vm_uuid::uuid_of;
 use crate::{cpu, validate};
@@ -216,6 +217,10 @@ impl Tx<'_> {
             false => OPTIONAL_CPU_FEATURES_MAX,
         };
         let shown = validate::sorted_names("runs", shown, most).unwrap_or_default();
+        let tsc = desired.and_then(|desired| desired.run_cpu.as_ref());
+        let tsc = tsc
+            .filter(|_| self.state.feature_level() >= KVM_CPUS)
+            .map(run_cpu::tsc_only);
         let backup = self.state.restored_backup;
         let is_late = self.state.recovery.is_none();
         let vm = self.vm_mut(&run.vm);
@@ -238,9 +243,10 @@ impl Tx<'_> {
             None => vm.epoch_floor = 0,
         }
         if !continues {
-            // Of an earlier run. The agent was told only the optional features.
+            // Of an earlier run. The agent was told only the optional features and the TSC.
             vm.cpu_features.clear();
             vm.optional_cpu_features = shown;
+            vm.run_cpu = tsc;
         }
         self.assume_without_lease(&run.vm);
         self.set_vm_state(&run.vm, VmState::Running, None);

@@ -241,8 +241,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::HostDown, format!("{to} is down")).field("host"));
         }
         // A run that began before this was recorded: only its first host still tells what the guest has seen.
-        let seen = (self.state.feature_level() >= OPTIONAL_CPU_FEATURES)
-            .then(|| cpu::of_run(self.state, vm).features);
+        let seen = (self.state.feature_level() >= OPTIONAL_CPU_FEATURES).then(|| cpu::of_run(self.state, vm));
         let now_ms = self.now_ms;
         let migration = self.migration_mut(&commit.migration);
         migration.set_phase(if commit.post_copy {
@@ -253,7 +252,7 @@ impl Tx<'_> {
         migration.changed_ms = now_ms;
         let vm = self.vm_mut(&name);
         if let Some(seen) = seen {
-            vm.cpu_features = seen;
+            (vm.cpu_features, vm.run_cpu) = (seen.features, seen.run);
         }
         vm.placement = Some(Placement {
             host: to.clone(),

@@ -61,6 +61,7 @@ impl Tx<'_> {
             device_model: needs.unwrap_or_else(|| host.map_or(0, |host| host.device_model)),
             cpu_features: seen.features,
             optional_cpu_features: seen.optional,
+            run_cpu: seen.run,
             spec: Some(spec),
             seed: vm.seed.clone(),
             ..Snapshot::default()

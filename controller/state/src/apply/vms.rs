@@ -247,6 +247,7 @@ impl Tx<'_> {
         let epoch = epoch_of(vm).max(std::mem::take(&mut vm.epoch_floor)) + 1;
         vm.seed = seed;
         (vm.cpu_features, vm.optional_cpu_features) = (seen.features, seen.optional);
+        vm.run_cpu = seen.run;
         vm.placement = Some(Placement {
             host: host.to_owned(),
             epoch,
@@ -537,6 +538,7 @@ impl Tx<'_> {
         vm.run_boot_once = 0;
         vm.cpu_features.clear();
         vm.optional_cpu_features.clear();
+        vm.run_cpu = None;
         vm.without_lease = false;
     }
 

@@ -4,9 +4,10 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    FailOverVm, HostSpec, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate, VmState,
+    FailOverVm, HostSpec, KvmCpu, RaiseFeatureLevel, RemoveHostRequest, RestartPolicy, SnapshotUpdate,
+    VmState,
 };
-use drover_state::levels::{FEATURE_LEVEL, HOST_ONLY_FLAGS, OPTIONAL_CPU_FEATURES, level_of};
+use drover_state::levels::{FEATURE_LEVEL, HOST_ONLY_FLAGS, KVM_CPUS, OPTIONAL_CPU_FEATURES, level_of};
 use drover_state::placement::explain;
 use drover_state::{State, cpu_features_lacking, desired};
 use proptest::prelude::*;
@@ -363,6 +364,146 @@ fn a_host_with_endless_features_is_refused() {
         let fault = c.apply(Kind::RegisterHost(spec)).unwrap_err();
         assert_eq!(fault.field, "spec.optional_cpu_features");
     }
+}
+
+fn kvm(tsc_khz: u32, tsc_scaling: bool) -> KvmCpu {
+    KvmCpu {
+        tsc_khz,
+        tsc_scaling,
+        address_bits: 46,
+        level_features: vec!["avx2".to_owned(), "popcnt".to_owned()],
+        other_features: vec!["1.0.ecx.25/aes".to_owned(), "7.0.ebx.11".to_owned()],
+    }
+}
+
+fn host_with(name: &str, cpu: KvmCpu) -> Kind {
+    Kind::RegisterHost(HostSpec {
+        cpu_features: vec![INTEL.to_owned(), "popcnt".to_owned()],
+        kvm_cpu: Some(cpu),
+        ..host_spec(name)
+    })
+}
+
+/// host1, host2 and host3 report these CPUs.
+fn report_cpus(c: &mut Cluster, cpus: [KvmCpu; 3]) {
+    for (name, cpu) in ["host1", "host2", "host3"].into_iter().zip(cpus) {
+        c.ok(host_with(name, cpu));
+    }
+}
+
+#[test]
+fn a_new_guest_gets_a_tsc_that_fits_all_hosts() {
+    let (slow, fast) = (2_000_000, 2_600_000);
+    for (cpus, feature) in [
+        ([(fast, true), (slow, true), (slow, true)], "tsc_khz=2600000"),
+        (
+            [(fast, true), (slow, false), (slow + 400, false)],
+            "tsc_khz=2000000",
+        ),
+        (
+            [(slow, false), (fast, true), (slow - 400, false)],
+            "tsc_khz=2000000",
+        ),
+        ([(fast, true), (slow, false), (fast, false)], "variable_tsc"),
+        // Each of the others matches the first, but they do not match each other.
+        (
+            [(slow, false), (slow - 400, false), (slow + 400, false)],
+            "variable_tsc",
+        ),
+    ] {
+        let mut c = cluster([&[]; 3]);
+        report_cpus(&mut c, cpus.map(|(khz, scaling)| kvm(khz, scaling)));
+        c.ok(create("vm1"));
+        c.run("vm1", "host1");
+        let told = desired(&c.state, "host1").vms[0].run_cpu.clone().unwrap();
+        assert_eq!(told.tsc_feature(), feature, "{cpus:?}");
+        for to in ["host2", "host3", "host1"] {
+            moved(&mut c, "vm1", to);
+        }
+    }
+}
+
+#[test]
+fn a_fixed_tsc_rate_keeps_runs_and_snapshots_from_hosts_that_cannot_scale_to_it() {
+    let mut c = cluster([&[]; 3]);
+    // It boots before hosts report their rates.
+    c.ok(create("vm1"));
+    c.run("vm1", "host1");
+    report_cpus(
+        &mut c,
+        [kvm(2_000_000, false), kvm(2_600_000, true), kvm(2_600_000, false)],
+    );
+    moved(&mut c, "vm1", "host2");
+    c.ok(take("vm1", ""));
+    c.ok(news("host2", "s1", 2, SnapshotUpdate::Done));
+    c.ok(restore("vm1", "s1", "vm2"));
+    for vm in ["vm1", "vm2"] {
+        let why = obstacle(&c, vm, "host3");
+        assert!(
+            why.contains("TSC of 2600000 kHz") && why.contains("at 2000000 kHz"),
+            "{why}"
+        );
+    }
+    assert_eq!(c.refused(plan("vm1", "host3")), Code::NoHostFits);
+    assert_eq!(c.refused(place("vm2", "host3", 0)), Code::NoHostFits);
+    moved(&mut c, "vm1", "host1");
+    starts_again(&mut c, "vm1", "host1");
+    moved(&mut c, "vm1", "host3");
+}
+
+#[test]
+fn a_guest_that_moved_before_rates_were_reported_can_return() {
+    let mut c = cluster([&[]; 3]);
+    c.ok(create("vm1"));
+    c.run("vm1", "host1");
+    moved(&mut c, "vm1", "host2");
+    report_cpus(
+        &mut c,
+        [kvm(2_000_000, false), kvm(2_600_000, true), kvm(2_600_000, false)],
+    );
+    moved(&mut c, "vm1", "host1");
+    assert_eq!(c.refused(plan("vm1", "host3")), Code::NoHostFits);
+}
+
+#[test]
+fn features_that_linux_lists_but_kvm_lacks_are_missing() {
+    let mut c = cluster([&[]; 3]);
+    let full = kvm(2_000_000, true);
+    let poor = KvmCpu {
+        level_features: Vec::new(),
+        other_features: Vec::new(),
+        ..full.clone()
+    };
+    // Its VMM has other names for the same bits.
+    let renamed = KvmCpu {
+        other_features: vec!["1.0.ecx.25".to_owned(), "7.0.ebx.11/rtm".to_owned()],
+        ..full.clone()
+    };
+    report_cpus(&mut c, [full, poor, renamed]);
+    for (vm, profile, missing) in [
+        ("vm1", "baseline", "popcnt;"),
+        ("vm2", "host", "avx2, popcnt, aes, 7.0.ebx.11;"),
+    ] {
+        c.ok(create_as(vm, profile));
+        c.run(vm, "host1");
+        let why = obstacle(&c, vm, "host2");
+        assert!(why.contains(&format!("missing: {missing}")), "{why}");
+        moved(&mut c, vm, "host3");
+    }
+}
+
+#[test]
+fn a_host_must_be_able_to_address_all_memory() {
+    let mut c = cluster([&[]; 3]);
+    let narrow = KvmCpu {
+        address_bits: 30,
+        ..kvm(2_000_000, true)
+    };
+    assert_eq!(level_of(&host_with("host2", narrow.clone())), KVM_CPUS);
+    c.ok(host_with("host2", narrow));
+    c.ok(create("vm1"));
+    assert_eq!(c.refused(place("vm1", "host2", 0)), Code::NoHostFits);
+    assert!(obstacle(&c, "vm1", "host2").contains("addresses of 30 bits"));
 }
 
 /// A step of a random history: a host changes, or a VM starts or moves.

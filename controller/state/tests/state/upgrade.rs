@@ -4,9 +4,10 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceMigration, CommitHandoverRequest, MigrationOptions, MigrationPhase, PlanMigration, VmRole,
-    VmState, VmmBuild,
+    AdvanceMigration, CommitHandoverRequest, MigrationOptions, MigrationPhase, PlanMigration,
+    RaiseFeatureLevel, VmDevices, VmRole, VmState, VmmBuild,
 };
+use drover_state::levels::KVM_CPUS;
 use drover_state::preflight::preflight;
 use drover_state::{State, desired};
 
@@ -60,6 +61,22 @@ fn an_upgrade_goes_through_the_same_phases_and_moves_the_right_to_run_to_the_nex
     assert_eq!(c.phase(&id), MigrationPhase::Done);
     let restored = State::decode(&c.state.encode()).unwrap();
     assert_eq!(restored, c.state);
+}
+
+#[test]
+fn an_upgrade_to_a_lower_device_model_is_refused() {
+    let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: KVM_CPUS }));
+    let Kind::ReportVm(mut running) = report("host1", "vm1", 1, VmState::Running) else {
+        unreachable!()
+    };
+    running.devices = Some(VmDevices {
+        device_model: 11,
+        ..VmDevices::default()
+    });
+    c.ok(Kind::ReportVm(running));
+    let fault = c.apply(upgrade("vm1", "host1")).unwrap_err();
+    assert!(fault.message.contains("needs 11"), "{fault}");
 }
 
 #[test]

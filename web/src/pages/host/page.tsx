@@ -161,7 +161,8 @@ function NetworksPanel({ host }: { host: Host }) {
 }
 
 function SoftwarePanel({ host }: { host: Host }) {
-  const { certificate_until_s } = host;
+  const { certificate_until_s, tsc_khz } = host;
+  const scaling = host.tsc_scaling ? "with" : "without";
   return (
     <Panel title="Software">
       <Facts
@@ -169,6 +170,7 @@ function SoftwarePanel({ host }: { host: Host }) {
           ["Agent", host.version],
           ["VMM", host.vmm?.version ?? "unknown"],
           ["Device model", host.device_model],
+          ["TSC rate", tsc_khz !== null && `${tsc_khz} kHz, ${scaling} scaling`],
           ["Firmware", host.firmware.join(", ").toUpperCase() || "none; install ovmf and seabios"],
           ["Certificate expires", certificate_until_s !== null && <Ago ms={certificate_until_s * 1000} />],
         ]}
