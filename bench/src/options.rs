@@ -45,6 +45,7 @@ impl ClusterOptions {
             host_memory_mib: HOST_MEMORY_MIB,
             watched: false,
             sandbox: None,
+            as_root: false,
         }
     }
 

@@ -50,6 +50,13 @@ pub fn namespaces() -> Probe {
         .map_err(|error| format!("cannot create namespaces: {error}"))
 }
 
+pub fn user_namespaces() -> Probe {
+    root()?;
+    unshared(libc::CLONE_NEWUSER | libc::CLONE_NEWNET, ":")
+        .map(drop)
+        .map_err(|error| format!("cannot create a user namespace: {error}"))
+}
+
 pub fn private_network() -> Probe {
     let probed = match root() {
         Ok(()) => unshared(libc::CLONE_NEWNET, ":"),
@@ -92,6 +99,17 @@ pub fn huge_pages() -> Probe {
         return Ok(());
     }
     Err("the kernel has no transparent huge pages".to_owned())
+}
+
+pub fn shared_huge_pages() -> Probe {
+    const SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
+    huge_pages()?;
+    let choices = fs::read_to_string(SETTING).unwrap_or_default();
+    match choices.split(['[', ']']).nth(1) {
+        Some("never") => device(SETTING),
+        Some("deny") | None => Err(format!("{SETTING} denies huge pages")),
+        Some(_) => Ok(()),
+    }
 }
 
 pub fn landlock() -> Probe {

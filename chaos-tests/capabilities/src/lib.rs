@@ -49,6 +49,8 @@ capabilities! {
     Namespaces = "namespaces",
     /// A network namespace can be created, by root or inside a user namespace.
     PrivateNetwork = "private-network",
+    /// The process runs as root and may create user namespaces.
+    UserNamespaces = "user-namespaces",
     /// `/dev/kvm` can be opened.
     Kvm = "kvm",
     /// `/dev/net/tun` can be opened.
@@ -63,6 +65,8 @@ capabilities! {
     BridgeNetfilter = "bridge-netfilter",
     /// The kernel supports transparent huge pages.
     HugePages = "huge-pages",
+    /// Shared memory gets huge pages on request, or this process may enable that.
+    SharedHugePages = "shared-huge-pages",
     /// The kernel has Landlock.
     Landlock = "landlock",
     /// A process may lower its score for the out-of-memory killer.
@@ -147,6 +151,7 @@ impl Capability {
             Self::Root => kernel::root(),
             Self::Namespaces => kernel::namespaces(),
             Self::PrivateNetwork => kernel::private_network(),
+            Self::UserNamespaces => kernel::user_namespaces(),
             Self::Kvm => kernel::device("/dev/kvm"),
             Self::Tun => kernel::device("/dev/net/tun"),
             Self::Fuse => kernel::device("/dev/fuse"),
@@ -156,6 +161,7 @@ impl Capability {
             Self::Vlan => kernel::vlan(),
             Self::BridgeNetfilter => kernel::bridge_netfilter(),
             Self::HugePages => kernel::huge_pages(),
+            Self::SharedHugePages => kernel::shared_huge_pages(),
             Self::Landlock => kernel::landlock(),
             Self::OomProtection => kernel::oom_protection(),
             Self::ManyFiles => kernel::many_files(),

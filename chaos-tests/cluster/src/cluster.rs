@@ -20,8 +20,10 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::at_most_one_runner::AtMostOneRunner;
+use crate::huge_pages::HugePages;
 use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, assert_built, can_run_guests, sweep, target_dir};
 use crate::network::Network;
+use crate::privileges::{Privileges, needs_root, packaged_user};
 use crate::process::{Daemon, Spawner, find, kill_all};
 use crate::slowdown::slowdown;
 use crate::vmms::{VmmPoller, VmmSample};
@@ -101,6 +103,8 @@ pub struct Setup {
     pub watched: bool,
     /// The agents' setting `sandbox`; `None`: its default.
     pub sandbox: Option<&'static str>,
+    /// Whether the daemons run as root, instead of with the privileges of the packaged units.
+    pub as_root: bool,
 }
 
 impl Setup {
@@ -117,6 +121,7 @@ impl Setup {
             host_memory_mib: 2048,
             watched: true,
             sandbox,
+            as_root: false,
         }
     }
 }
@@ -159,6 +164,7 @@ pub struct Cluster {
     library_path: Option<OsString>,
     ca: ClusterCa,
     root: TempDir,
+    _huge_pages: Option<HugePages>,
 }
 
 /// The name of host number `index`.
@@ -201,6 +207,15 @@ impl Cluster {
         Self::of_or_skip(settings, HOSTS, Some(sandbox))
     }
 
+    /// The same with agents that run as root, which all layers of the sandbox need.
+    pub fn with_whole_sandbox_or_skip(settings: &Settings) -> Option<Self> {
+        let setup = || Setup {
+            as_root: true,
+            ..Setup::of_test(settings, HOSTS, Some("required"))
+        };
+        can_run_guests().then(|| Self::start(&setup()).expect("the cluster starts"))
+    }
+
     /// A cluster for a test that starts no VM. It needs no KVM.
     pub fn without_guests_or_skip(settings: &Settings) -> Option<Self> {
         if !require(&CLUSTER_NEEDS) {
@@ -238,7 +253,14 @@ impl Cluster {
             .map(controller_ip)
             .chain((0..setup.hosts).map(host_ip))
             .collect();
-        let network = Network::new(&ips)?;
+        let fallback = needs_root(binaries).inspect(|why| eprintln!("the daemons run as root: {why}"));
+        let user = (!setup.as_root && fallback.is_none()).then(packaged_user);
+        let huge_pages = (uses_kvm && user.is_some()).then(HugePages::enable).transpose();
+        let huge_pages = huge_pages.unwrap_or_else(|error| {
+            eprintln!("guests get no huge pages: {error:#}");
+            None
+        });
+        let network = Network::for_user(&ips, user)?;
         let spawner = Spawner::new()?;
         let ca = ClusterCa::create(CLUSTER_ID)?;
         let images = root.path().join("images");
@@ -307,6 +329,7 @@ impl Cluster {
             library_path: None,
             ca,
             root,
+            _huge_pages: huge_pages,
         };
         for index in 0..CONTROLLERS {
             cluster.start_controller(index);
@@ -345,7 +368,7 @@ impl Cluster {
     /// Starts a controller that is not running.
     pub fn start_controller(&mut self, index: usize) {
         let command = daemon_command(&self.binaries.join("drover-controller"), &self.controllers[index]);
-        self.controllers[index].daemon = Some(self.launch(command, index).expect("a controller starts"));
+        self.controllers[index].daemon = Some(self.launch(command, index, Privileges::controller()));
     }
 
     /// Starts an agent that is not running.
@@ -359,10 +382,7 @@ impl Cluster {
             command.env("DROVER_WITHOUT_KVM", "1");
         }
         command.envs(self.library_path.iter().map(|path| ("LD_LIBRARY_PATH", path)));
-        self.hosts[index].daemon = Some(
-            self.launch(command, CONTROLLERS + index)
-                .expect("an agent starts"),
-        );
+        self.hosts[index].daemon = Some(self.launch(command, CONTROLLERS + index, Privileges::agent()));
     }
 
     /// Starts the agent of a killed host with a new boot id.
@@ -386,17 +406,17 @@ impl Cluster {
         self.hosts[index].dir.join("data")
     }
 
-    fn launch(&self, mut command: Command, endpoint: usize) -> Result<Daemon> {
-        self.network.endpoint(endpoint).namespace.adopt(&mut command)?;
-        Daemon::start_with_priority(&self.spawner, command)
+    fn launch(&self, mut command: Command, endpoint: usize, privileges: Privileges) -> Daemon {
+        let namespace = &self.network.endpoint(endpoint).namespace;
+        let adopted = namespace.adopt_daemon(&mut command, privileges);
+        let started = adopted.and_then(|()| Daemon::start_with_priority(&self.spawner, command));
+        started.expect("a daemon starts")
     }
 
-    /// Starts a program in a host's network namespace; it cannot outlive the cluster.
+    /// Starts a program as root in a host's network namespace; it cannot outlive the cluster.
     pub fn start_at_host(&self, index: usize, mut command: Command) -> Result<Daemon> {
-        self.network
-            .endpoint(CONTROLLERS + index)
-            .namespace
-            .adopt(&mut command)?;
+        let namespace = &self.network.endpoint(CONTROLLERS + index).namespace;
+        namespace.adopt(&mut command)?;
         Daemon::start(&self.spawner, command)
     }
 
@@ -441,9 +461,7 @@ impl Cluster {
         fs::write(&config_file, config.to_string()).expect("a configuration can be written");
         let program = self.binaries.join("drover-agent");
         let command = command_of(&program, &config_file, &log, &host.points);
-        let daemon = self
-            .launch(command, CONTROLLERS + index)
-            .expect("an agent starts");
+        let daemon = self.launch(command, CONTROLLERS + index, Privileges::agent());
         (daemon, log)
     }
 
@@ -461,7 +479,7 @@ impl Cluster {
         command
             .args(["--leave", &seconds.to_string()])
             .env("DROVER_SYSTEMD_JOBS", jobs);
-        self.launch(command, index).expect("an agent starts")
+        self.launch(command, index, Privileges::leave())
     }
 
     /// Removes the data folder of a controller that does not run.

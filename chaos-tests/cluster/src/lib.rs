@@ -13,6 +13,7 @@
 //!
 //! The binaries are those of a chaos build (pause points, seeded bugs), which `cargo xtask test` puts into
 //! `<target>/chaos-bin`. A test fails if they are missing, and is skipped if the machine lacks a capability such as KVM.
+//! The daemons have the [`privileges`] of a packaged host.
 //! Clusters share no ports, folders or control groups, so several tests can run at the same time.
 //!
 //! Links can be cut and given a rate; they have no delay and no loss. It does not simulate: for that the parts have their
@@ -28,11 +29,13 @@ pub mod console;
 mod ctl;
 mod dice;
 pub mod failed;
+mod huge_pages;
 pub mod losses;
 pub mod machine;
 pub mod nbd;
 pub mod network;
 pub mod points;
+pub mod privileges;
 pub mod process;
 pub mod run_config;
 pub mod slowdown;

@@ -3,10 +3,10 @@
 //! A namespace is made by a thread that leaves its own and is kept by a file descriptor only: no name, no mount, so
 //! nothing can be left behind. `ip` gets it as `/proc/<this process>/fd/<n>`.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, AsRawFd};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -18,7 +18,8 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use crate::process::enter_namespace;
+use crate::privileges::Privileges;
+use crate::process::{enter_namespace, leave_namespaces};
 
 /// The address of the bridge, where tests run.
 pub const HUB_IP: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 1);
@@ -26,6 +27,8 @@ pub const HUB_IP: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 1);
 /// A network namespace, gone with the last process in it once this is dropped.
 pub struct Namespace {
     file: File,
+    /// The user namespace that owns it. `None`: the machine's own.
+    users: Option<File>,
 }
 
 impl Namespace {
@@ -36,9 +39,46 @@ impl Namespace {
             File::open("/proc/thread-self/ns/net").context("opening the new network namespace")
         });
         let file = made.join().expect("the thread only makes two system calls")?;
-        let namespace = Self { file };
+        let namespace = Self { file, users: None };
         namespace.ip("link set lo up")?;
         Ok(namespace)
+    }
+
+    /// A namespace that belongs to a new user namespace, in which root appears as `user`.
+    fn for_user(user: u32) -> Result<Self> {
+        // A process with several threads cannot create a user namespace. This one waits for its input.
+        let mut command = Command::new("cat");
+        command.stdin(Stdio::piped());
+        leave_namespaces(&mut command, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET);
+        let mut holder = command.spawn().context("making a user namespace")?;
+        let folder = format!("/proc/{}", holder.id());
+        let open = || -> std::io::Result<Self> {
+            for map in ["uid_map", "gid_map"] {
+                fs::write(format!("{folder}/{map}"), format!("{user} 0 1\n"))?;
+            }
+            Ok(Self {
+                file: File::open(format!("{folder}/ns/net"))?,
+                users: Some(File::open(format!("{folder}/ns/user"))?),
+            })
+        };
+        let opened = open();
+        holder.kill()?;
+        holder.wait()?;
+        let namespace = opened.context("mapping root into a user namespace")?;
+        namespace.ip("link set lo up")?;
+        Ok(namespace)
+    }
+
+    /// Lets `command` start inside the namespace with `privileges`, or as root if the namespace has no user.
+    pub(crate) fn adopt_daemon(&self, command: &mut Command, privileges: Privileges) -> Result<()> {
+        self.adopt(command)?;
+        if let Some(users) = &self.users {
+            privileges.apply(
+                command,
+                users.try_clone().context("copying a namespace's descriptor")?,
+            );
+        }
+        Ok(())
     }
 
     /// Moves the calling thread, and the threads it starts from now on, into the namespace.
@@ -146,6 +186,11 @@ impl Network {
     /// A bridge with one namespace for each of `ips`, and moves the calling thread to the bridge, so that it and the threads
     /// it starts reach all of them.
     pub fn new(ips: &[Ipv4Addr]) -> Result<Self> {
+        Self::for_user(ips, None)
+    }
+
+    /// Like [`Network::new`], for daemons that run as `user`. `None`: as root.
+    pub(crate) fn for_user(ips: &[Ipv4Addr], user: Option<u32>) -> Result<Self> {
         let hub = Namespace::new()?;
         hub.ip("link add br0 type bridge")?;
         hub.ip(&format!("addr add {HUB_IP}/24 dev br0"))?;
@@ -155,7 +200,7 @@ impl Network {
             endpoints: Vec::new(),
         };
         for (number, ip) in ips.iter().enumerate() {
-            let namespace = Namespace::new()?;
+            let namespace = user.map_or_else(Namespace::new, Namespace::for_user)?;
             let port = format!("port{number}");
             let inside = namespace.path();
             network.hub.ip(&format!(
@@ -220,8 +265,7 @@ impl Network {
     /// Bytes that an endpoint has sent, as the bridge counts them. Call it on a thread in the bridge's namespace.
     pub fn bytes_sent(&self, index: usize) -> Result<u64> {
         let port = &self.endpoints[index].port;
-        let table =
-            std::fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters")?;
+        let table = fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters")?;
         received_by(&table, port).with_context(|| format!("no counter of {port} in {table:?}"))
     }
 

@@ -33,6 +33,14 @@ pub fn enter_namespace(command: &mut Command, namespace: File) {
     }
 }
 
+/// Lets `command` start in new namespaces of these kinds.
+pub(crate) fn leave_namespaces(command: &mut Command, kinds: CloneFlags) {
+    // SAFETY: between fork and exec the closure makes one system call.
+    unsafe {
+        command.pre_exec(move || unshare(kinds).map_err(io::Error::from));
+    }
+}
+
 /// Lets `command` read the content of `file` as the kernel's boot id, in a mount namespace of its own.
 pub(crate) fn replace_boot_id(command: &mut Command, file: &Path) {
     let file = CString::new(file.as_os_str().as_bytes()).expect("a path has no NUL");

@@ -65,6 +65,7 @@ impl RunConfig {
             host_memory_mib: HOST_MEMORY_MIB,
             watched: true,
             sandbox: None,
+            as_root: false,
         }
     }
 }

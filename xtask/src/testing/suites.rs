@@ -212,6 +212,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("follow::"),
             cluster!("links::"),
             cluster!("migration_port::"),
+            cluster!("packaged::"),
             cluster!("post_copy::", Guest),
             cluster!("switchover::"),
             cluster!("tour::", Guest),

@@ -33,6 +33,7 @@ mod maintenance;
 mod migration_port;
 mod moving_disks;
 mod networks;
+mod packaged;
 mod post_copy;
 mod power_cuts;
 mod procedure;

@@ -53,6 +53,7 @@ fn start(released: &Path) -> Cluster {
         host_memory_mib: 2048,
         watched: true,
         sandbox: None,
+        as_root: false,
     };
     let mut cluster = Cluster::start(&setup).expect("the released version's cluster starts");
     for controller in 0..CONTROLLERS {

@@ -19,7 +19,7 @@ fn vmms_run_as_nobody_within_limits_wherever_they_come_to() {
     if !require(&[Capability::Kvm, Capability::Cgroups]) {
         return;
     }
-    let Some(cluster) = Cluster::with_sandbox_or_skip(&Settings::default(), "required") else {
+    let Some(cluster) = Cluster::with_whole_sandbox_or_skip(&Settings::default()) else {
         return;
     };
     assert_eq!(sandbox(&cluster, 0), "ok");
