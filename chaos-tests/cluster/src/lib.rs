@@ -16,7 +16,7 @@
 //! The daemons have the [`privileges`] of a packaged host.
 //! Clusters share no ports, folders or control groups, so several tests can run at the same time.
 //!
-//! Links can be cut and given a rate; they have no delay and no loss. It does not simulate: for that the parts have their
+//! Links can be cut, and given a rate or a delay; they have no loss. It does not simulate: for that the parts have their
 //! own tests. The migration benchmark runs on it too, with the plain binaries.
 
 pub mod allowed_outcomes;
@@ -27,6 +27,7 @@ pub mod cluster;
 pub mod connection;
 pub mod console;
 mod ctl;
+mod delay_line;
 mod dice;
 pub mod failed;
 mod huge_pages;

@@ -18,6 +18,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
+use crate::delay_line::DelayLine;
 use crate::privileges::Privileges;
 use crate::process::{enter_namespace, leave_namespaces};
 
@@ -176,6 +177,29 @@ pub struct Endpoint {
     port: String,
 }
 
+/// An endpoint behind a delay line: `br0 ── TAP ┄ delay ┄ TAP ── second bridge ── port`. Dropping it connects the port to
+/// `br0` again.
+pub struct Delayed<'a> {
+    hub: &'a Namespace,
+    port: &'a str,
+    bridge: String,
+    _line: DelayLine,
+}
+
+impl Drop for Delayed<'_> {
+    fn drop(&mut self) {
+        let (port, bridge) = (self.port, &self.bridge);
+        for words in [
+            format!("link set {port} master br0"),
+            format!("link del {bridge}"),
+        ] {
+            if let Err(error) = self.hub.ip(&words) {
+                eprintln!("removing a delay line: {error:#}");
+            }
+        }
+    }
+}
+
 /// The bridge and everything that is connected to it.
 pub struct Network {
     hub: Namespace,
@@ -192,7 +216,8 @@ impl Network {
     /// Like [`Network::new`], for daemons that run as `user`. `None`: as root.
     pub(crate) fn for_user(ips: &[Ipv4Addr], user: Option<u32>) -> Result<Self> {
         let hub = Namespace::new()?;
-        hub.ip("link add br0 type bridge")?;
+        // Without an address of its own the bridge uses a port's, and changes it when ports come and go.
+        hub.ip("link add br0 address 02:00:00:00:00:01 type bridge")?;
         hub.ip(&format!("addr add {HUB_IP}/24 dev br0"))?;
         hub.ip("link set br0 up")?;
         let mut network = Self {
@@ -260,6 +285,30 @@ impl Network {
             .namespace
             .tool("tc", &["qdisc", "del", "dev", "eth0", "root"])
             .expect("tc removes the token bucket");
+    }
+
+    /// Adds `round_trip` to all traffic of an endpoint, half in each direction, until the result is dropped. Call it on a
+    /// thread in the bridge's namespace.
+    pub fn delay(&self, index: usize, round_trip: Duration) -> Result<Delayed<'_>> {
+        let [near, far, bridge] = ["near", "far", "line"].map(|name| format!("{name}{index}"));
+        let line = DelayLine::start([near.as_str(), far.as_str()], round_trip / 2)?;
+        self.hub.ip(&format!("link add {bridge} up type bridge"))?;
+        let delayed = Delayed {
+            hub: &self.hub,
+            port: &self.endpoints[index].port,
+            bridge,
+            _line: line,
+        };
+        for words in [
+            format!("link set {near} up"),
+            format!("link set {far} up"),
+            format!("link set {near} master br0"),
+            format!("link set {far} master {}", delayed.bridge),
+            format!("link set {} master {}", delayed.port, delayed.bridge),
+        ] {
+            self.hub.ip(&words)?;
+        }
+        Ok(delayed)
     }
 
     /// Bytes that an endpoint has sent, as the bridge counts them. Call it on a thread in the bridge's namespace.

@@ -1,6 +1,8 @@
-//! Links that are cut: between two hosts, and around a leader.
+//! Links that are cut, between two hosts and around a leader, and links with a long round trip.
 
-use drover_proto::v1::{RestartPolicy, VmmState};
+use std::time::Duration;
+
+use drover_proto::v1::{MigrationOptions, RestartPolicy, VmmState};
 
 use super::*;
 
@@ -78,5 +80,38 @@ fn a_leader_that_was_cut_off_extends_no_lease() {
     cluster.network.heal(CONTROLLERS + host);
     assert_eq!(cluster.await_runs_exactly_once(VM), (host, epoch));
     console.ping(&cluster.client, "healed");
+    assert_sound_at_the_end(&cluster, &mut console);
+}
+
+/// Each receipt reports a slow commit. The migrations after it expect that, and must still have time for their pages.
+#[test]
+fn migrations_in_a_row_converge_over_a_round_trip_of_20_ms() {
+    const ROUND_TRIP_US: u64 = 20_000;
+    let Some(cluster) = cluster_with(&[Capability::Tun]) else {
+        return;
+    };
+    let mut console = boot(&cluster, 1, "own=16M hot=1M rate=200");
+    let (near, _) = cluster.await_runs_exactly_once(VM);
+    let far = next(near);
+    // The other hosts and all controllers are across the link.
+    let delayed = cluster
+        .network
+        .delay(CONTROLLERS + far, Duration::from_micros(ROUND_TRIP_US));
+    let _delayed = delayed.expect("a delay line");
+    let options = MigrationOptions {
+        // The product's default, except on emulated processors.
+        max_downtime_ms: if slowdown() == 1 { 100 } else { 0 },
+        ..MigrationOptions::default()
+    };
+    for target in [far, near, far, near, far] {
+        let planned = cluster.client.migrate_with(VM, &host_name(target), options);
+        let planned = planned.expect("the migration is planned");
+        let ended = cluster.client.await_end(&planned.id);
+        assert_done(&ended);
+        let blackout = ended.receipt.and_then(|receipt| receipt.blackout_us);
+        let blackout = blackout.expect("a receipt splits the blackout");
+        assert!(target != far || blackout.commit >= ROUND_TRIP_US, "{blackout:?}");
+        assert_eq!(cluster.await_runs_exactly_once(VM).0, target);
+    }
     assert_sound_at_the_end(&cluster, &mut console);
 }
