@@ -11,10 +11,16 @@
 //! Sampling several periods instead of one distinguishes a guest that keeps rewriting the same 64 MiB from one that
 //! walks through its memory: for the first `W` stays the same for every `t` beyond some point, for the second it
 //! keeps rising (the writable working set of Clark et al., NSDI 2005, section 3). Between the measured points `W` is
-//! interpolated linearly, beyond the last one it is extrapolated, up to all writable memory.
+//! interpolated linearly. Beyond the last one it keeps flattening as it did between the last two, up to all writable
+//! memory.
 //!
 //! The rules are not repeated here: this file only produces the samples. It assumes the bandwidth and the round trip,
 //! that the guest keeps writing as it was sampled, that pages are sent whole, and that no populated page is zero.
+//!
+//! Whether a migration converges is decided as if every round sent all its pages. The reported times also count on
+//! deferral: a round skips the pages that the guest rewrites before their turn. The module `range` adds their ranges.
+
+mod range;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -23,7 +29,7 @@ use drover_proto::{ApiError, v1};
 
 use crate::bandwidth::{rate, time};
 use crate::convergence::{
-    self, Costs, Decision, FLUSHES_MAX, Intent, ROUNDS_MAX, Sample, THROTTLE_MAX, Trend,
+    self, Costs, Decision, FLUSHES_MAX, Flush, Intent, ROUNDS_MAX, Sample, THROTTLE_MAX, Trend,
 };
 use crate::meter::Meter;
 use crate::pages::PAGE_SIZE;
@@ -34,6 +40,10 @@ pub const BANDWIDTH_DEFAULT: u64 = 110 << 20;
 const STREAM_BYTES_PER_S: u64 = 256 << 20;
 /// Assumed round trip, which is not measured before a connection exists.
 const ROUND_TRIP: Duration = Duration::from_micros(500);
+/// The source defers no pages in a round that is shorter than this.
+const DEFERRAL_ROUND_MIN: Duration = Duration::from_millis(50);
+/// The pages that a guest writes within this time are taken for all that it rewrites.
+const REWRITE_HORIZON: Duration = Duration::from_secs(2);
 /// Longest blackout that is considered as a suggestion: the most a migration may ask for.
 const MAX_DOWNTIME_LIMIT: Duration = Duration::from_secs(600);
 /// Highest bandwidth that is considered as a suggestion, MiB a second.
@@ -103,8 +113,23 @@ impl WorkingSet {
         let rise = u128::from(right_point.bytes - left.bytes);
         let along = length.saturating_sub(left.length).as_nanos();
         let bytes = u128::from(left.bytes).saturating_add(rise.saturating_mul(along) / run);
-        u64::try_from(bytes).unwrap_or(u64::MAX).min(self.limit)
+        let linear = u64::try_from(bytes).unwrap_or(u64::MAX).min(self.limit);
+        if length > right_point.length && left.bytes > 0 {
+            linear.min(power_law(left, right_point, length))
+        } else {
+            linear
+        }
     }
+}
+
+/// The bytes within `length` on the curve `a * t^b` through two earlier points. `b` is 1 for a guest that walks through
+/// its memory, and 0 for one that has written all of its working set.
+#[allow(clippy::cast_sign_loss, reason = "all factors are positive")]
+fn power_law(left: &Window, right: &Window, length: Duration) -> u64 {
+    let growth = right.bytes as f64 / left.bytes as f64;
+    let exponent = growth.ln() / right.length.div_duration_f64(left.length).ln();
+    let bytes = right.bytes as f64 * length.div_duration_f64(right.length).powf(exponent);
+    (bytes.round() as u64).max(right.bytes)
 }
 
 /// What is known about a VM and the network before a migration.
@@ -179,6 +204,28 @@ pub struct Suggestions {
     pub throttle: Option<u32>,
 }
 
+/// What a simulation assumes about the guest beyond its input.
+#[derive(Clone, Copy, Debug)]
+struct Assumptions {
+    /// The guest's speed, percent of that in the samples.
+    guest_percent: u32,
+    /// Whether rewritten pages are deferred.
+    defers: bool,
+}
+
+impl Assumptions {
+    /// For the decision whether a migration converges.
+    const CAUTIOUS: Self = Self {
+        guest_percent: 100,
+        defers: false,
+    };
+    /// For the reported figures.
+    const USUAL: Self = Self {
+        defers: true,
+        ..Self::CAUTIOUS
+    };
+}
+
 /// A migration between two rounds.
 struct Simulation<'a> {
     input: &'a ForecastInput,
@@ -194,8 +241,12 @@ struct Simulation<'a> {
     trend: Trend,
 }
 
-/// Plays the migration through. At most [`ROUNDS_MAX`] rounds, whatever the facts.
+/// Plays the migration through, without deferring pages. At most [`ROUNDS_MAX`] rounds, whatever the facts.
 pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
+    simulate_with(input, intent, Assumptions::CAUTIOUS)
+}
+
+fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
     let mut simulation = Simulation {
         input,
         intent,
@@ -213,14 +264,23 @@ pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
         let sample = simulation.sample(0, 0, ROUND_TRIP);
         return simulation.estimate(Err(fault), &sample);
     }
-    let speed_percent = input.threads.speed_percent(simulation.link);
+    let speed_percent = input.threads.speed_percent(simulation.link) * assumptions.guest_percent / 100;
     // Runs of zero pages take a negligible time.
     let (mut carried, mut content) = (input.memory, input.populated.min(input.memory));
     loop {
-        let took = simulation.send(content);
-        let running = took.saturating_mul((100 - simulation.throttle) * speed_percent) / 10_000;
+        let share = (100 - simulation.throttle) * speed_percent;
         // Whole pages, as the source counts them: at the edge of a rule a part of one would decide.
-        let dirty = input.working_set.bytes_within(running) / PAGE * PAGE;
+        let written = |took: Duration| {
+            let running = took.saturating_mul(share) / 10_000;
+            input.working_set.bytes_within(running) / PAGE * PAGE
+        };
+        let whole_round = time(content, simulation.link);
+        let deferred = match assumptions.defers && whole_round >= DEFERRAL_ROUND_MIN {
+            true => deferred_bytes(content, written(whole_round), &input.working_set),
+            false => 0,
+        };
+        let took = simulation.send(content - deferred);
+        let dirty = written(took).max(deferred);
         let sample = simulation.sample(carried, dirty, took);
         if let Some(fault) = convergence::past_deadline(simulation.elapsed, intent) {
             let unsent = simulation.cut_at_deadline();
@@ -247,6 +307,17 @@ pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
         debug_assert!(simulation.round < ROUNDS_MAX, "the rules end an attempt by then");
         (carried, content) = (dirty, dirty);
     }
+}
+
+/// The part of a round's `content` that is deferred if the guest writes `written` bytes during the round. Its writes
+/// are taken to be spread evenly over its working set, and half of those that hit the round come before the page's turn.
+fn deferred_bytes(content: u64, written: u64, working_set: &WorkingSet) -> u64 {
+    let spread = working_set
+        .bytes_within(REWRITE_HORIZON)
+        .max(content)
+        .max(written);
+    let hit = u128::from(content) * u128::from(written) / u128::from(spread.max(1));
+    u64::try_from(hit / 2).expect("at most half of the content") / PAGE * PAGE
 }
 
 impl Simulation<'_> {
@@ -391,14 +462,60 @@ pub fn suggest(input: &ForecastInput, intent: &Intent) -> Suggestions {
     }
 }
 
+fn micros(length: Duration) -> u64 {
+    u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn millis(length: Duration) -> u64 {
+    u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The estimate with deferral if pre-copy converges with and without it, and otherwise the one without.
+fn likely_estimate(input: &ForecastInput, intent: &Intent) -> Estimate {
+    let converges = |estimate: &Estimate| estimate.ended.is_ok() && estimate.post_copy.is_none();
+    let cautious = simulate(input, intent);
+    let usual = simulate_with(input, intent, Assumptions::USUAL);
+    if converges(&cautious) && converges(&usual) {
+        usual
+    } else {
+        cautious
+    }
+}
+
+/// The inputs that the other fields of a forecast do not show.
+fn inputs_of(input: &ForecastInput) -> v1::ForecastInputs {
+    let ForecastInput { threads, costs, .. } = input;
+    v1::ForecastInputs {
+        processors: threads.processors,
+        vcpus: threads.vcpus,
+        streams: threads.streams,
+        pause_us: micros(costs.pause),
+        flush_us: match costs.flush {
+            Flush::Takes(time) => micros(time),
+            Flush::Never | Flush::Unknown => 0,
+        },
+        state_us: micros(costs.state),
+        state_bytes: costs.state_bytes,
+        commit_us: micros(costs.commit),
+        log_start_ms: 0,
+    }
+}
+
+/// Adds a step that comes before the rounds, such as copying disks, to the total time and its range.
+pub fn add_step(forecast: &mut v1::Forecast, length_ms: u64) {
+    forecast.total_ms = forecast.total_ms.saturating_add(length_ms);
+    forecast.total_range_ms = forecast
+        .total_range_ms
+        .map(|total| range::extended(total, length_ms));
+}
+
 /// The complete forecast: what was sampled, what is assumed, how the migration would go, and what would help if it
 /// would fail.
 pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
-    let estimate = simulate(input, intent);
+    let estimate = likely_estimate(input, intent);
+    let ranges = range::around(&estimate, input, intent);
     let suggestions = suggest(input, intent);
     let windows = input.working_set.windows();
-    let micros = |length: Duration| u64::try_from(length.as_micros()).unwrap_or(u64::MAX);
-    let millis = |length: Duration| u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let millis32 = |length: Duration| u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
     v1::Forecast {
         disk_bytes: 0,
@@ -432,6 +549,9 @@ pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
         made_ms: 0,
         post_copy: estimate.post_copy.is_some(),
         post_copy_ms: estimate.post_copy.map_or(0, millis),
+        total_range_ms: ranges.map(|ranges| ranges.total_ms),
+        blackout_range_us: ranges.map(|ranges| ranges.blackout_us),
+        inputs: Some(inputs_of(input)),
     }
 }
 
@@ -441,7 +561,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::convergence::Flush;
 
     const MIB: u64 = 1 << 20;
 
@@ -473,7 +592,7 @@ mod tests {
             bytes,
         };
         let working_set = WorkingSet::new(&[point(400, 100), point(100, 80), point(0, 7)], 150);
-        for (length, bytes) in [(0, 0), (50, 40), (100, 80), (250, 90), (400, 100), (1000, 140)] {
+        for (length, bytes) in [(0, 0), (50, 40), (100, 80), (250, 90), (400, 100), (1600, 125)] {
             assert_eq!(working_set.bytes_within(ms(length)), bytes, "within {length} ms");
         }
         assert_eq!(
@@ -486,6 +605,44 @@ mod tests {
             WorkingSet::new(&[point(5, 200), point(9, 10)], 150).bytes_within(ms(9)),
             150
         );
+    }
+
+    #[test]
+    fn a_guest_that_walks_through_its_memory_is_extrapolated_linearly() {
+        let working_set = hot(1024, 100).working_set;
+        assert_eq!(working_set.bytes_within(ms(5000)), 500 * MIB);
+    }
+
+    #[test]
+    fn deferral_shortens_the_forecast_of_a_busy_guest() {
+        let (input, intent) = (hot(1024, 300), Intent::default());
+        let (reported, cautious) = (forecast(&input, &intent), simulate(&input, &intent));
+        assert!(reported.converges);
+        assert!(
+            reported.total_ms < millis(cautious.total) * 9 / 10,
+            "{reported:?}"
+        );
+        assert!(reported.bytes > input.populated);
+    }
+
+    #[test]
+    fn ranges_follow_the_bandwidth_unless_it_is_capped() {
+        let ranges = |intent: Intent| {
+            let reported = forecast(&hot(0, 0), &intent);
+            (
+                reported.total_range_ms.unwrap(),
+                reported.blackout_range_us.unwrap(),
+            )
+        };
+        // 1 GiB at 1000 and at 250 MiB a second. The fixed parts are 13.6 ms.
+        let (total, blackout) = ranges(Intent::default());
+        assert_eq!((total.low / 100, total.high / 100), (10, 41));
+        assert_eq!((blackout.low / 1000, blackout.high / 1000), (10, 40));
+        let (total, _) = ranges(Intent {
+            bandwidth: Some(100 * MIB),
+            ..Intent::default()
+        });
+        assert_eq!((total.low / 100, total.high / 100), (102, 103));
     }
 
     #[test]
@@ -645,6 +802,25 @@ mod tests {
             prop_assert!(forecast_result.throttle_percent <= intent.max_throttle);
             if forecast_result.converges {
                 prop_assert!(Duration::from_micros(forecast_result.blackout_us) <= intent.max_downtime);
+            }
+        }
+
+        #[test]
+        fn ranges_contain_the_estimate_and_span_a_factor_of_four_at_most(
+            input in any_input(),
+            intent in any_intent(),
+            step_ms in 0u64..10_000,
+        ) {
+            let mut reported = forecast(&input, &intent);
+            add_step(&mut reported, step_ms);
+            for (range, estimate) in [
+                (reported.total_range_ms, reported.total_ms),
+                (reported.blackout_range_us, reported.blackout_us),
+            ] {
+                prop_assert_eq!(range.is_some(), reported.converges);
+                if let Some(v1::ForecastRange { low, high }) = range {
+                    prop_assert!(low <= estimate && estimate <= high && high <= low.saturating_mul(4));
+                }
             }
         }
 

@@ -65,6 +65,9 @@ pub struct ForecastView {
     pub reason: Option<ReasonView>,
     /// Predicted time until the guest runs on the target or the migration is aborted, in milliseconds.
     pub total_ms: u64,
+    /// Expected range of `total_ms`, in milliseconds; null if the migration does not converge, or the VM's VMM is too
+    /// old.
+    pub total_range_ms: Option<ForecastRangeView>,
     /// Predicted amount of data sent, in bytes.
     pub bytes: u64,
     /// Predicted number of rounds, including the last pass during the blackout.
@@ -76,6 +79,8 @@ pub struct ForecastView {
     /// Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
     /// after the last round.
     pub blackout_us: u64,
+    /// Expected range of `blackout_us`, in microseconds; null if `total_range_ms` is null.
+    pub blackout_range_us: Option<ForecastRangeView>,
     /// Limit of the blackout used for the forecast, in milliseconds.
     pub max_downtime_ms: u32,
     /// Predicted maximum throttle, in percent of each vCPU's time.
@@ -109,6 +114,21 @@ view_enum! {
         Measured = "receipts",
         /// A default value, because no such migration was measured.
         Assumed = "default",
+    }
+}
+
+/// A range that is meant to contain 90 % of the results, if the bandwidth was measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct ForecastRangeView {
+    /// Lower end of the range, in the unit of the predicted value.
+    pub low: u64,
+    /// Upper end of the range, at most four times `low`.
+    pub high: u64,
+}
+
+impl From<v1::ForecastRange> for ForecastRangeView {
+    fn from(v1::ForecastRange { low, high }: v1::ForecastRange) -> Self {
+        Self { low, high }
     }
 }
 
@@ -171,11 +191,13 @@ impl From<v1::Forecast> for ForecastView {
             converges: reported.converges,
             reason: ReasonView::from_proto(reported.reason),
             total_ms: reported.total_ms,
+            total_range_ms: reported.total_range_ms.map(ForecastRangeView::from),
             bytes: reported.bytes,
             rounds: reported.rounds,
             disk_bytes: reported.disk_bytes,
             disk_ms: reported.disk_ms,
             blackout_us: reported.blackout_us,
+            blackout_range_us: reported.blackout_range_us.map(ForecastRangeView::from),
             max_downtime_ms: reported.max_downtime_ms,
             throttle_percent: reported.throttle_percent,
             memory_bytes: reported.memory_bytes,
@@ -209,11 +231,28 @@ impl ForecastView {
     pub fn line(&self) -> String {
         format!(
             "{}, {} in {} rounds, blackout {}",
-            millis(self.total_ms),
+            self.total(),
             bytes(self.bytes),
             self.rounds,
-            micros(self.blackout_us)
+            self.blackout()
         )
+    }
+
+    /// The total time with its range: `4.2 s (2.1 s to 8.4 s)`.
+    pub fn total(&self) -> String {
+        with_range(self.total_ms, self.total_range_ms, millis)
+    }
+
+    /// The blackout with its range.
+    pub fn blackout(&self) -> String {
+        with_range(self.blackout_us, self.blackout_range_us, micros)
+    }
+}
+
+fn with_range(value: u64, range: Option<ForecastRangeView>, unit: fn(u64) -> String) -> String {
+    match range {
+        Some(range) => format!("{} ({} to {})", unit(value), unit(range.low), unit(range.high)),
+        None => unit(value),
     }
 }
 
@@ -269,6 +308,8 @@ mod tests {
             "converges",
             "reason",
             "total_ms",
+            "total_range_ms",
+            "blackout_range_us",
             "bytes",
             "rounds",
             "blackout_us",

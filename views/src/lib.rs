@@ -44,7 +44,9 @@ pub use cluster::{
 };
 pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
 pub use event::EventView;
-pub use forecast::{BandwidthSource, DryRunView, FindingView, ForecastView, NeededView, WindowView};
+pub use forecast::{
+    BandwidthSource, DryRunView, FindingView, ForecastRangeView, ForecastView, NeededView, WindowView,
+};
 pub use host::{HostImageView, HostState, HostView};
 pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};

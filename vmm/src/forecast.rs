@@ -2,7 +2,7 @@
 //!
 //! The guest keeps running, apart from the write faults and the waits for flushes that a migration would cause, too.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_migration::bandwidth;
 use drover_migration::convergence::{Flush, Intent};
@@ -55,7 +55,14 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     let vm = machine.check_sampling_allowed()?;
     let mut costs = vm.switchover_costs();
     let flusher = (costs.flush == Flush::Unknown).then(|| Flusher::begin(vm.io_gate(), LimitHolder::DryRun));
+    let began = Instant::now();
     let samples = machine.dirty_log_owner().sample(vm, &SAMPLE_TIMES)?;
+    // The windows begin when the log has started, which takes long for a large guest.
+    let sampled = samples
+        .windows
+        .last()
+        .map_or(Duration::ZERO, |window| window.length);
+    let log_start = began.elapsed().saturating_sub(sampled);
     if let Some(flusher) = flusher {
         // As in a migration: without the limit for unflushed writes, the flushes of a busy disk take many times as long.
         let flush = (0..FLUSH_ATTEMPTS_MAX).find_map(|_| flusher.flush_until_short());
@@ -89,6 +96,9 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     forecast.disk_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
     let disk_time = bandwidth::time(forecast.disk_bytes, forecast.bandwidth_bytes_per_s);
     forecast.disk_ms = u64::try_from(disk_time.as_millis()).unwrap_or(u64::MAX);
-    forecast.total_ms = forecast.total_ms.saturating_add(forecast.disk_ms);
+    let log_start_ms = u64::try_from(log_start.as_millis()).unwrap_or(u64::MAX);
+    forecast.inputs.get_or_insert_default().log_start_ms = log_start_ms;
+    let before_rounds_ms = forecast.disk_ms.saturating_add(log_start_ms);
+    forecast::add_step(&mut forecast, before_rounds_ms);
     Ok(forecast)
 }

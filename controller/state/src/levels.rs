@@ -10,7 +10,7 @@
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
-use drover_proto::v1::{Network, VmSpec};
+use drover_proto::v1::{Forecast, Network, VmSpec};
 
 /// The level that this version supports.
 pub const FEATURE_LEVEL: u32 = 3;
@@ -169,6 +169,9 @@ pub const MIGRATION_POLICIES: u32 = 3;
 /// Receipts contain the parts of the commit.
 pub const COMMIT_PARTS: u32 = 3;
 
+/// The forecast in a migration's record has ranges and inputs.
+pub const FORECAST_RANGES: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -190,6 +193,9 @@ pub fn level_of(kind: &Kind) -> u32 {
         }
         Kind::UpdateVm(update) if update.migration_policy.is_some() => MIGRATION_POLICIES,
         Kind::PlanMigration(plan) if plan.overrides.is_some() || plan.need != 0 => MIGRATION_POLICIES,
+        Kind::PlanMigration(plan) if plan.forecast.as_ref().is_some_and(has_ranges_or_inputs) => {
+            FORECAST_RANGES
+        }
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
@@ -245,6 +251,10 @@ pub fn level_of(kind: &Kind) -> u32 {
         }
         _ => kind.first_level(),
     }
+}
+
+fn has_ranges_or_inputs(forecast: &Forecast) -> bool {
+    forecast.total_range_ms.is_some() || forecast.blackout_range_us.is_some() || forecast.inputs.is_some()
 }
 
 /// Whether the network uses options that came with [`NETWORKS`].

@@ -79,13 +79,13 @@ fn course(forecast: &ForecastView) -> Vec<(&'static str, String)> {
             } else {
                 "aborted after"
             },
-            millis(forecast.total_ms),
+            forecast.total(),
         ),
         (
             "sent",
             format!("{} in {} rounds", bytes(forecast.bytes), forecast.rounds),
         ),
-        ("blackout", micros(forecast.blackout_us)),
+        ("blackout", forecast.blackout()),
     ];
     if forecast.disk_bytes > 0 {
         let disks = format!("{} in {}", bytes(forecast.disk_bytes), millis(forecast.disk_ms));

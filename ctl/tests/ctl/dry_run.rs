@@ -20,6 +20,14 @@ fn reported() -> v1::MigrationForecast {
             max_downtime_ms: 100,
             total_ms: 1_200,
             blackout_us: 30_000,
+            total_range_ms: Some(v1::ForecastRange {
+                low: 600,
+                high: 2_400,
+            }),
+            blackout_range_us: Some(v1::ForecastRange {
+                low: 15_000,
+                high: 60_000,
+            }),
             ..Default::default()
         }),
         ..Default::default()
@@ -87,7 +95,13 @@ fn a_dry_run_is_a_table_of_findings_and_figures() {
     let fake = Fake::start();
     fake.state().forecast = Some(reported());
     let shown = fake.run("migrate vm1 host2 --dry-run");
-    for line in ["ok", "host_up: host2 is up", "converges below 100 ms", "30"] {
+    for line in [
+        "ok",
+        "host_up: host2 is up",
+        "converges below 100 ms",
+        "1.2 s (600 ms to 2.4 s)",
+        "30.0 ms (15.0 ms to 60.0 ms)",
+    ] {
         assert!(shown.stdout.contains(line), "{line:?} is not in {}", shown.stdout);
     }
     assert_eq!(fake.run("migrate vm1 host2 --dry-run --quiet").stdout, "");

@@ -50,6 +50,11 @@ export function millis(value: number): string {
   return span(value);
 }
 
+/** `12.0 ms to 48.0 ms` */
+export function between(range: { low: number; high: number }, unit: (value: number) => string): string {
+  return `${unit(range.low)} to ${unit(range.high)}`;
+}
+
 /** Whole units, the two largest: `45 s`, `3 min 20 s`, `2 h 5 min`, `3 d 4 h`. */
 export function span(ms: number): string {
   const seconds = Math.max(0, Math.round(ms / 1000));

@@ -53,6 +53,8 @@ fn a_dry_run_tells_what_a_busy_guest_writes_changes_nothing_and_the_move_after_i
     assert!(forecast.populated_bytes > 64 * MIB && forecast.populated_bytes <= 160 * MIB);
     assert!(forecast.converges && forecast.rounds >= 2 && forecast.bytes >= forecast.populated_bytes);
     assert_eq!(forecast.bandwidth_source, "default");
+    let range = forecast.total_range_ms.expect("it converges");
+    assert!((range.low..=range.high).contains(&forecast.total_ms));
 
     let refused = client.forecast(VM, &here, patient()).expect("an answer");
     assert_eq!(

@@ -15,7 +15,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, check_free_space};
 use drover_state::host_bandwidth::share_if_planned;
-use drover_state::levels::{MIGRATION_POLICIES, VOLUME_MOVES};
+use drover_state::levels::{FORECAST_RANGES, MIGRATION_POLICIES, VOLUME_MOVES};
 use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
 use drover_state::{State, epoch_of, host_of};
@@ -31,16 +31,20 @@ const RECEIPTS: usize = 3;
 /// Smaller migrations measure latency rather than bandwidth, bytes.
 const RECEIPT_BYTES_MIN: u64 = 32 << 20;
 
-/// The forecast of a recent dry run of this migration.
+/// The forecast of a recent dry run of this migration, as far as all controllers can store it.
 pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<Forecast> {
     let epoch = call
         .api
         .consensus
         .read(|state| state.vm(&asked.vm).map(epoch_of))?;
-    call.api
-        .memory
-        .forecasts
-        .find(&with_policy(call, asked), epoch, Instant::now())
+    let forecasts = &call.api.memory.forecasts;
+    let mut forecast = forecasts.find(&with_policy(call, asked), epoch, Instant::now())?;
+    if call.api.consensus.read(State::feature_level) < FORECAST_RANGES {
+        forecast.total_range_ms = None;
+        forecast.blackout_range_us = None;
+        forecast.inputs = None;
+    }
+    Some(forecast)
 }
 
 /// The request with all that it inherits, so that a change of a policy outdates its cached forecast.

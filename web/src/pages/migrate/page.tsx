@@ -10,7 +10,7 @@ import { useLive } from "../../api/live";
 import { forbidden, seesCluster } from "../../api/session";
 import { placement, pools as poolsSource, vm as vmSource } from "../../api/sources";
 import type { DryRun, HostFit, Placement, Vm } from "../../api/types";
-import { bytes, micros, millis } from "../../lib/format";
+import { between, bytes, micros, millis } from "../../lib/format";
 import { diskInWords } from "../../lib/migration";
 import { DEFAULTS, isApplied, type OptionsForm, remedies, requestOf } from "../../lib/migration-options";
 import { at } from "../../lib/path";
@@ -156,6 +156,12 @@ function Outlook({ found, form, setForm }: OutlookProps) {
           {millis(forecast.total_ms)} in total, {bytes(forecast.bytes)} to send
         </span>
       </span>
+      {forecast.blackout_range_us && forecast.total_range_ms && (
+        <div class="small muted">
+          Likely range: blackout {between(forecast.blackout_range_us, micros)}, duration{" "}
+          {between(forecast.total_range_ms, millis)}
+        </div>
+      )}
       {disks}
       {!forecast.converges && !ways.some((way) => isApplied(way, form)) && (
         <div class="text-warn">

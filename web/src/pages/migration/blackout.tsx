@@ -3,7 +3,7 @@
 import { Fragment } from "preact";
 
 import type { Blackout, Forecast } from "../../api/types";
-import { micros, percent } from "../../lib/format";
+import { between, micros, percent } from "../../lib/format";
 import { Panel } from "../../parts/panel";
 
 const PARTS = [
@@ -47,7 +47,9 @@ export function BlackoutPanel({ blackout, forecast }: { blackout: Blackout; fore
       <div class="stack blackout">
         {forecast && (
           <p class="muted">
-            Forecast: {micros(forecast.blackout_us)}. Limit: {forecast.max_downtime_ms} ms.
+            Forecast: {micros(forecast.blackout_us)}
+            {forecast.blackout_range_us && ` (${between(forecast.blackout_range_us, micros)})`}. Limit:{" "}
+            {forecast.max_downtime_ms} ms.
           </p>
         )}
         <div class="bar" aria-hidden="true">

@@ -1,0 +1,118 @@
+//! The ranges in which a migration's total time and blackout are expected, in nine of ten cases.
+//!
+//! A forecast rests on one second of the guest's writes and on the bandwidth of earlier migrations, and both vary. So
+//! the migration is also simulated with a favourable and an unfavourable variant of its input. The range spans all
+//! results. If that is more than a factor of 4, its upper end is cut off first: a guest that writes flat out is slowed
+//! down by the migration itself, so results cluster near the lower end.
+
+use std::time::Duration;
+
+use drover_proto::v1::ForecastRange;
+
+use super::{Assumptions, Estimate, ForecastInput, micros, millis, simulate_with};
+use crate::convergence::{Costs, Flush, Intent};
+
+/// The upper end of a range is at most this multiple of its lower end.
+const WIDTH_MAX: u64 = 4;
+/// The bandwidth may be this many times higher or lower than assumed.
+const BANDWIDTH_FACTOR: u64 = 2;
+/// The guest's speed in the favourable variant, percent. Every round write-protects its pages again.
+const SLOW_GUEST_PERCENT: u32 = 50;
+/// Handshakes and the start of the streams in the unfavourable variant. The simulation leaves them out.
+const SETUP_MAX: Duration = Duration::from_millis(100);
+/// Bounds of the blackout's fixed parts, percent of their estimate. The commit has a long tail on busy hosts.
+const FIXED_PARTS_PERCENT: [u64; 2] = [65, 300];
+/// The lower end of the total time is at least this percentage of the estimate.
+const TOTAL_PERCENT_MIN: u64 = 40;
+
+/// The ranges of one forecast. Each contains the estimate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ranges {
+    pub total_ms: ForecastRange,
+    pub blackout_us: ForecastRange,
+}
+
+/// The ranges around `estimate`; `None` if it ends in an abort.
+pub(super) fn around(estimate: &Estimate, input: &ForecastInput, intent: &Intent) -> Option<Ranges> {
+    if estimate.ended.is_err() {
+        return None;
+    }
+    let variant = |bandwidth: u64, assumptions: Assumptions| {
+        let input = ForecastInput {
+            bandwidth,
+            ..input.clone()
+        };
+        simulate_with(&input, intent, assumptions)
+    };
+    let slow_guest = Assumptions {
+        guest_percent: SLOW_GUEST_PERCENT,
+        ..Assumptions::USUAL
+    };
+    let good = variant(input.bandwidth.saturating_mul(BANDWIDTH_FACTOR), slow_guest);
+    let bad = variant(input.bandwidth / BANDWIDTH_FACTOR, Assumptions::CAUTIOUS);
+
+    let total = millis(estimate.total);
+    let shortest = millis(good.total).max(percent_of(total, TOTAL_PERCENT_MIN));
+    let longest = millis(bad.total.max(estimate.total).saturating_add(SETUP_MAX));
+
+    let (blackout, fixed) = (micros(estimate.blackout), fixed_parts_us(&input.costs));
+    let [least_fixed, most_fixed] = FIXED_PARTS_PERCENT.map(|percent| percent_of(fixed, percent));
+    let rest = |blackout_us: u64| blackout_us.saturating_sub(fixed);
+    let lowest = rest(micros(good.blackout).min(blackout)).saturating_add(least_fixed);
+    let highest = rest(micros(bad.blackout).max(blackout)).saturating_add(most_fixed);
+    Some(Ranges {
+        total_ms: narrowed(shortest, total, longest),
+        // The stop rule does not pause a guest for longer than the limit.
+        blackout_us: narrowed(lowest, blackout, highest.min(micros(intent.max_downtime))),
+    })
+}
+
+/// The blackout without pages, less the margin that the rules add.
+fn fixed_parts_us(costs: &Costs) -> u64 {
+    let flush = match costs.flush {
+        Flush::Takes(time) => time,
+        Flush::Never | Flush::Unknown => Duration::ZERO,
+    };
+    let parts = [costs.pause, flush, costs.state, costs.commit];
+    micros(parts.into_iter().fold(Duration::ZERO, Duration::saturating_add)) / 5 * 4
+}
+
+fn percent_of(value: u64, percent: u64) -> u64 {
+    u64::try_from(u128::from(value) * u128::from(percent) / 100).unwrap_or(u64::MAX)
+}
+
+/// The lowest part of `low..=high` that contains `estimate` and is not too wide.
+fn narrowed(low: u64, estimate: u64, high: u64) -> ForecastRange {
+    let low = low.clamp(estimate.div_ceil(WIDTH_MAX), estimate);
+    ForecastRange {
+        low,
+        high: high.clamp(estimate, low.saturating_mul(WIDTH_MAX)),
+    }
+}
+
+/// The range with a further step that takes `length` at the assumed speed. It stays within [`WIDTH_MAX`].
+pub(super) fn extended(range: ForecastRange, length: u64) -> ForecastRange {
+    ForecastRange {
+        low: range.low.saturating_add(length.div_ceil(BANDWIDTH_FACTOR)),
+        high: range.high.saturating_add(length.saturating_mul(BANDWIDTH_FACTOR)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wide_range_loses_its_upper_end_but_keeps_the_estimate() {
+        for ((low, estimate, high), expected) in [
+            ((10, 15, 30), (10, 30)),
+            ((10, 15, 100), (10, 40)),
+            ((10, 80, 100), (20, 80)),
+            ((20, 15, 12), (15, 15)),
+            ((0, 0, 100), (0, 0)),
+        ] {
+            let range = narrowed(low, estimate, high);
+            assert_eq!((range.low, range.high), expected, "{low} {estimate} {high}");
+        }
+    }
+}
