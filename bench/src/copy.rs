@@ -16,18 +16,28 @@ use drover_chaos_cluster::network::Namespace;
 
 use crate::prefault;
 use crate::result::{Run, Side};
-use crate::workload::Workload;
+use crate::workload::{self, Workload};
 
 /// One call moves so much.
 const CHUNK: usize = 1 << 20;
 
+/// The copy between two buffers does not depend on the guest's size, so it sends at most this many chunks.
+const REUSED_CHUNKS_MAX: usize = 256;
+
+/// One stream over a delayed link carries about this much in a second, MiB.
+const DELAYED_MIB: u64 = 128;
+
 /// No byte for so long: the link is gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Copies what the workload's guest has written from host `from` to host `to`; over a limited link only about one second's
+/// Copies what the workload's guest has written from host `from` to host `to`; over a slow link only about one second's
 /// worth.
 pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, pair: usize) -> Result<Run> {
-    let most = workload.link_mbit_s.map_or(u64::MAX, |rate| u64::from(rate) / 8);
+    let most = match workload.link {
+        workload::Link::Direct => u64::MAX,
+        workload::Link::Limited(mbit_s) => u64::from(mbit_s) / 8,
+        workload::Link::Delayed(_) => DELAYED_MIB,
+    };
     let mib = workload.populated_mib.min(most);
     let chunks = usize::try_from(mib).context("a size that fits")?;
     let namespace = |host: usize| &cluster.network.endpoint(CONTROLLERS + host).namespace;
@@ -36,7 +46,7 @@ pub fn measure(cluster: &Cluster, workload: &Workload, from: usize, to: usize, p
         to: namespace(to),
         ip: host_ip(to),
     };
-    let reused = link.copy(chunks, false)?;
+    let reused = link.copy(chunks.min(REUSED_CHUNKS_MAX), false)?;
     drop(prefault::touch_memory(2 * mib)?);
     let whole = link.copy(chunks, true)?;
     Ok(Run {

@@ -6,33 +6,50 @@
 
 use anyhow::{Context, Result};
 use drover_chaos_cluster::Cluster;
+use drover_chaos_cluster::cluster::CONTROLLERS;
+use drover_chaos_cluster::network::Delayed;
 
 use crate::configuration::Configuration;
 use crate::forecast::History;
 use crate::qemu::Launcher;
 use crate::result::{Run, Side};
 use crate::summary::Summary;
-use crate::workload::Workload;
+use crate::workload::{Link, Workload};
 use crate::{HOSTS, copy, interrupt, other_host, ours, qemu, table, trials};
 
-/// The links' rate while this lives.
+/// The link between the hosts is a workload's while this lives.
 pub struct Shaped<'a> {
     cluster: &'a Cluster,
+    link: Link,
+    _delayed: Option<Delayed<'a>>,
 }
 
 impl<'a> Shaped<'a> {
-    /// Limits the links of both hosts.
-    pub fn new(cluster: &'a Cluster, mbit_s: u32) -> Self {
-        HOSTS
-            .into_iter()
-            .for_each(|host| cluster.shape_host(host, mbit_s));
-        Self { cluster }
+    /// Limits or delays the link.
+    pub fn new(cluster: &'a Cluster, link: Link) -> Result<Self> {
+        let mut delayed = None;
+        match link {
+            Link::Direct => {}
+            Link::Limited(mbit_s) => HOSTS
+                .into_iter()
+                .for_each(|host| cluster.shape_host(host, mbit_s)),
+            Link::Delayed(round_trip) => {
+                delayed = Some(cluster.network.delay(CONTROLLERS + HOSTS[1], round_trip)?)
+            }
+        }
+        Ok(Self {
+            cluster,
+            link,
+            _delayed: delayed,
+        })
     }
 }
 
 impl Drop for Shaped<'_> {
     fn drop(&mut self) {
-        HOSTS.into_iter().for_each(|host| self.cluster.unshape_host(host));
+        if matches!(self.link, Link::Limited(_)) {
+            HOSTS.into_iter().for_each(|host| self.cluster.unshape_host(host));
+        }
     }
 }
 
@@ -42,26 +59,30 @@ pub struct Race<'a> {
     pub cluster: &'a Cluster,
     /// `None`: only our side runs.
     pub qemu: Option<Launcher<'a>>,
-    /// QEMU's configuration. `None`: trials choose it for each workload.
-    pub forced: Option<Configuration>,
     /// Our earlier migrations.
     pub history: History,
 }
 
 impl Race<'_> {
-    /// Runs `pairs` pairs of a workload.
-    pub fn run_workload(&mut self, workload: &Workload, pairs: usize) -> Result<Summary> {
-        let _shaped = workload.link_mbit_s.map(|rate| Shaped::new(self.cluster, rate));
+    /// Runs `pairs` pairs of a workload. `forced`: QEMU's configuration; without one, trials choose it. Returns the
+    /// workload's summary, and that of its reference if it has one.
+    pub fn run_workload(
+        &mut self,
+        workload: &Workload,
+        pairs: usize,
+        forced: Option<Configuration>,
+    ) -> Result<(Summary, Option<Summary>)> {
+        let _shaped = Shaped::new(self.cluster, workload.link)?;
         let launcher = self.qemu.filter(|_| workload.raced);
-        let peer = launcher.map(|launcher| trials::select(launcher, workload, self.forced));
+        let peer = launcher.map(|launcher| trials::select(launcher, workload, forced));
         let peer = peer.transpose()?;
         let configuration = peer
             .as_ref()
             .and_then(|peer| Configuration::named(peer.configuration?));
-        let mut runs = Vec::new();
+        let (mut runs, mut reference_runs) = (Vec::new(), Vec::new());
         let all: Vec<usize> = (1..=pairs).collect();
         for (number, turn) in all.chunks(workload.moves).enumerate() {
-            if !workload.upgrade {
+            if !workload.upgrade && workload.reference.is_none() {
                 for (&pair, (from, to)) in turn.iter().zip(directions()) {
                     let copied = copy::measure(self.cluster, workload, from, to, pair);
                     keep(&mut runs, workload, copied.context("the plain copy")?);
@@ -70,19 +91,26 @@ impl Race<'_> {
             let mut order = [Side::Ours, Side::Qemu];
             order.rotate_left(number % 2);
             for side in order {
-                match (side, launcher.zip(configuration)) {
-                    (Side::Ours, _) => self.our_turn(workload, turn, pairs, &mut runs)?,
-                    (_, Some((launcher, configuration))) => {
+                match (side, launcher.zip(configuration), workload.reference) {
+                    (Side::Ours, ..) => self.our_turn(workload, turn, pairs, &mut runs)?,
+                    (_, Some((launcher, configuration)), _) => {
                         qemus_turn(launcher, configuration, workload, turn, &mut runs)?;
                     }
-                    (_, None) => {}
+                    (_, None, Some(reference)) => {
+                        self.our_turn(reference, turn, pairs, &mut reference_runs)?
+                    }
+                    (_, None, None) => {}
                 }
             }
         }
-        Ok(Summary {
+        let summary = Summary {
             peer,
             ..Summary::new(workload, pairs, runs)
-        })
+        };
+        let reference = workload
+            .reference
+            .map(|reference| Summary::new(reference, pairs, reference_runs));
+        Ok((summary, reference))
     }
 
     fn our_turn(
@@ -120,7 +148,7 @@ impl Race<'_> {
     ) -> Result<Run> {
         let mut run = vm.measure_move(pair)?;
         if let Some(forecast) = &mut run.forecast {
-            forecast.counted = self.history.note(workload.link_mbit_s);
+            forecast.counted = self.history.note(workload.link);
         }
         if last && !workload.upgrade {
             run.cancel = Some(vm.cancel_move().context("cancelling a migration")?);

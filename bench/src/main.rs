@@ -46,6 +46,7 @@ mod qemu;
 mod qmp;
 mod report;
 mod result;
+mod sparse;
 mod storage;
 mod summary;
 mod svg;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use drover_chaos_cluster::{Cluster, Settings, Setup};
+use drover_chaos_cluster::{Cluster, Settings};
 
 use crate::configuration::{self, Configuration};
 use crate::forecast::History;
@@ -17,13 +17,13 @@ use crate::report::{Report, Skipped};
 use crate::result::Side;
 use crate::trials::Selection;
 use crate::workload::{self, Workload};
-use crate::{DOWNTIME_MS, chart, interrupt, picture, table, tail};
+use crate::{DOWNTIME_MS, HOSTS, chart, interrupt, picture, table, tail};
 
 /// What makes the programs that are measured.
 const MADE_BY: &str = "cargo xtask bench migration";
 
-/// The memory that each host offers to guests: the largest guest, and its predecessor while that is being removed.
-const HOST_MEMORY_MIB: u64 = 20 << 10;
+/// Each host offers memory for this many of the largest guests: one, and its predecessors while they are being removed.
+const GUESTS_PER_HOST: u64 = 3;
 
 /// The options of this benchmark.
 #[derive(clap::Args)]
@@ -37,7 +37,8 @@ pub struct Arguments {
     /// The QEMU to compare with
     #[arg(long, value_name = "PROGRAM", default_value = qemu::PROGRAM)]
     qemu: PathBuf,
-    /// QEMU's configuration; `best` tries each once for each workload, `none` runs only Drover
+    /// QEMU's configuration; `best` tries each once for each workload, `none` runs only Drover. With
+    /// `WORKLOAD=NAME,…` only the other workloads have trials
     #[arg(long, value_name = "NAME", default_value = "best", value_parser = PeerChoice::parse)]
     peer: PeerChoice,
     /// After the workloads, migrates one guest N times without waiting and reports the percentiles of the blackout
@@ -54,23 +55,48 @@ pub struct Arguments {
 }
 
 /// The value of `--peer`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum PeerChoice {
     Best,
     Forced(Configuration),
+    /// Configurations by the names of workloads.
+    Each(Vec<(&'static str, Configuration)>),
     None,
 }
 
 impl PeerChoice {
-    fn parse(name: &str) -> Result<Self> {
-        match (name, Configuration::named(name)) {
-            ("best", _) => Ok(Self::Best),
-            ("none", _) => Ok(Self::None),
-            (_, Some(configuration)) => Ok(Self::Forced(configuration)),
-            (_, None) => {
+    fn parse(text: &str) -> Result<Self> {
+        let named = |name: &str| {
+            Configuration::named(name).with_context(|| {
                 let names = configuration::ALL.map(|configuration| configuration.name);
-                bail!("expected best, none, {}", names.join(", "))
-            }
+                format!(
+                    "unknown configuration {name:?}: expected best, none, {}",
+                    names.join(", ")
+                )
+            })
+        };
+        let entry = |entry: &str| -> Result<(&'static str, Configuration)> {
+            let parts = entry.split_once('=');
+            let (key, name) = parts.with_context(|| format!("expected WORKLOAD=NAME, found {entry:?}"))?;
+            Ok((workload::named(key)?.name, named(name)?))
+        };
+        match text {
+            "best" => Ok(Self::Best),
+            "none" => Ok(Self::None),
+            _ if text.contains('=') => Ok(Self::Each(text.split(',').map(entry).collect::<Result<_>>()?)),
+            _ => Ok(Self::Forced(named(text)?)),
+        }
+    }
+
+    /// The configuration that needs no trials, if there is one.
+    fn forced(&self, workload: &Workload) -> Option<Configuration> {
+        match self {
+            Self::Forced(configuration) => Some(*configuration),
+            Self::Each(entries) => entries
+                .iter()
+                .find(|entry| entry.0 == workload.name)
+                .map(|entry| entry.1),
+            Self::Best | Self::None => None,
         }
     }
 }
@@ -127,6 +153,20 @@ pub fn settings() -> Settings {
     }
 }
 
+/// A cluster whose hosts accept all guests, even those that are larger than this machine.
+fn start_cluster(arguments: &Arguments, workloads: &[Workload]) -> Result<Cluster> {
+    let setup = arguments.cluster.setup(settings());
+    let mut cluster = Cluster::start(&setup)?;
+    let sizes = workloads.iter().map(|workload| workload.memory_mib);
+    let needed_mib = GUESTS_PER_HOST * sizes.fold(arguments.tail_workload.memory_mib, u64::max);
+    if needed_mib > setup.host_memory_mib {
+        for host in HOSTS {
+            cluster.enlarge_host(host, needed_mib);
+        }
+    }
+    Ok(cluster)
+}
+
 /// Runs all workloads and the tail. The files are rewritten after each.
 fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Result<Report> {
     let mut report = Report {
@@ -136,10 +176,7 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
         },
         ..Report::default()
     };
-    let cluster = Cluster::start(&Setup {
-        host_memory_mib: HOST_MEMORY_MIB,
-        ..arguments.cluster.setup(settings())
-    })?;
+    let cluster = start_cluster(arguments, workloads)?;
     let began = CpuTimes::now();
     let write_figures = |report: &mut Report| {
         report.stolen_percent = CpuTimes::now().stolen_percent_since(began);
@@ -152,10 +189,6 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
             peer,
             probe: &arguments.cluster.probe,
         }),
-        forced: match arguments.peer {
-            PeerChoice::Forced(configuration) => Some(configuration),
-            PeerChoice::Best | PeerChoice::None => None,
-        },
         history: History::default(),
     };
     for workload in workloads {
@@ -165,8 +198,12 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
             let name = workload.name;
             report.skipped.push(Skipped { name, reason });
         } else {
-            let summary = race.run_workload(workload, arguments.pairs.map_or(workload.pairs, usize::from))?;
+            let pairs = arguments.pairs.map_or(workload.pairs, usize::from);
+            let (summary, reference) = race.run_workload(workload, pairs, arguments.peer.forced(workload))?;
             write_picture(arguments, workload.name, &picture::draw(workload, &summary))?;
+            if let Some(reference) = reference {
+                report.add(reference);
+            }
             report.add(summary);
         }
         write_figures(&mut report)?;
@@ -200,6 +237,28 @@ mod tests {
         assert!(matches!(PeerChoice::parse("xbzrle"), Ok(PeerChoice::Forced(_))));
         let error = PeerChoice::parse("multi").unwrap_err().to_string();
         assert!(error.contains("multifd-zstd"), "{error}");
+    }
+
+    #[test]
+    fn peer_can_name_a_configuration_for_each_workload() {
+        let choice = PeerChoice::parse("idle=multifd,zipf=xbzrle").unwrap();
+        let forced = |name: &str| {
+            choice
+                .forced(&workload::named(name).unwrap())
+                .map(|found| found.name)
+        };
+        assert_eq!(
+            ["idle", "zipf", "disk"].map(forced),
+            [Some("multifd"), Some("xbzrle"), None]
+        );
+        for (text, named) in [
+            ("idel=plain", "idel"),
+            ("idle=plan", "plan"),
+            ("idle=plain,zipf", "zipf"),
+        ] {
+            let error = PeerChoice::parse(text).unwrap_err().to_string();
+            assert!(error.contains(&format!("{named:?}")), "{error}");
+        }
     }
 
     #[test]

@@ -4,11 +4,16 @@ use serde::Serialize;
 
 use crate::forecast::Accuracy;
 use crate::host::Host;
+use crate::sparse::Sparse;
 use crate::summary::{Ratio, Summary};
 use crate::tail::Tail;
+use crate::workload::{DISTANT, SPARSE, SPARSE_REFERENCE};
 
 /// The workloads whose comparison shows how a migration scales with memory.
 pub const SCALING: [&str; 2] = ["idle", "idle-8G"];
+
+/// The workload in which QEMU's time is mostly that of reading empty memory. It dominates the mean.
+const ZEROES: &str = "zeroes";
 
 /// All results.
 #[derive(Debug, Default, Serialize)]
@@ -21,8 +26,12 @@ pub struct Report {
     pub workloads: Vec<Summary>,
     /// Workloads that this machine cannot run.
     pub skipped: Vec<Skipped>,
-    /// Geometric means of the workloads' ratios.
+    /// Geometric means of the workloads' ratios. [`DISTANT`] is judged by itself, and not part of them.
     pub geometric_mean: Means,
+    /// The highest ratios among the same workloads. Null: none was raced.
+    pub worst: Option<Worst>,
+    /// Null unless [`SPARSE`] was run.
+    pub sparse: Option<Sparse>,
     /// Null unless both workloads of [`SCALING`] were run.
     pub scaling: Option<Scaling>,
     /// Null if no forecast counts.
@@ -45,6 +54,8 @@ pub struct Skipped {
 pub struct Means {
     /// Of the total time.
     pub total: Option<f64>,
+    /// Of the total time, without the workload `zeroes`.
+    pub total_without_zeroes: Option<f64>,
     /// Of the blackout.
     pub blackout: Option<f64>,
     /// Of the largest gap in the guest.
@@ -53,6 +64,15 @@ pub struct Means {
     pub cpu: Option<f64>,
     /// Of the guest's lost work.
     pub work_lost: Option<f64>,
+}
+
+/// The highest ratios, each with the name of its workload.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Worst {
+    /// Of the total time.
+    pub total: (&'static str, f64),
+    /// Of the largest gap in the guest.
+    pub guest_gap: (&'static str, f64),
 }
 
 /// Our medians for an idle guest of 8 GiB beside one of 1 GiB.
@@ -71,18 +91,37 @@ impl Report {
     pub fn add(&mut self, summary: Summary) {
         self.workloads.push(summary);
         let workloads = &self.workloads;
-        let mean = |part: fn(&Ratio) -> Option<f64>| {
-            geometric_mean(workloads.iter().filter_map(|summary| part(&summary.ratio)))
+        let ratios = |part: fn(&Ratio) -> Option<f64>| -> Vec<(&'static str, f64)> {
+            let compared = workloads.iter().filter(|summary| summary.name != DISTANT.name);
+            compared
+                .filter_map(|summary| Some((summary.name, part(&summary.ratio)?)))
+                .collect()
         };
+        let mean =
+            |part: fn(&Ratio) -> Option<f64>| geometric_mean(ratios(part).into_iter().map(|row| row.1));
+        let worst = |part: fn(&Ratio) -> Option<f64>| {
+            ratios(part)
+                .into_iter()
+                .max_by(|one, other| one.1.total_cmp(&other.1))
+        };
+        self.worst = worst(|ratio| ratio.total)
+            .zip(worst(|ratio| ratio.guest_gap))
+            .map(|(total, guest_gap)| Worst { total, guest_gap });
+        let totals = ratios(|ratio| ratio.total).into_iter();
         self.geometric_mean = Means {
             total: mean(|ratio| ratio.total),
+            total_without_zeroes: geometric_mean(totals.filter(|row| row.0 != ZEROES).map(|row| row.1)),
             blackout: mean(|ratio| ratio.blackout),
             guest_gap: mean(|ratio| ratio.guest_gap),
             cpu: mean(|ratio| ratio.cpu),
             work_lost: mean(|ratio| ratio.work_lost),
         };
         self.forecasts = Accuracy::of(workloads.iter().flat_map(|summary| &summary.runs));
-        let [small, large] = SCALING.map(|name| workloads.iter().find(|summary| summary.name == name)?.ours);
+        let named = |name: &str| workloads.iter().find(|summary| summary.name == name);
+        self.sparse = named(SPARSE_REFERENCE.name)
+            .zip(named(SPARSE.name))
+            .and_then(|(small, large)| Sparse::of(small, large));
+        let [small, large] = SCALING.map(|name| named(name)?.ours);
         self.scaling = small.zip(large).map(|(small, large)| Scaling {
             total_ratio: large.total_ms / small.total_ms,
             blackout_1g_ms: small.blackout_ms,
@@ -130,6 +169,19 @@ mod tests {
     }
 
     #[test]
+    fn long_link_is_in_no_mean_and_zeroes_not_in_the_second() {
+        let report = Report::example(&[
+            ("idle", 100.0, Some(200.0)),
+            ("zeroes", 100.0, Some(800.0)),
+            ("hot-64M-20ms", 900.0, Some(100.0)),
+        ]);
+        let means = report.geometric_mean;
+        assert!((means.total.unwrap() - 0.25).abs() < 1e-9);
+        assert!((means.total_without_zeroes.unwrap() - 0.5).abs() < 1e-9);
+        assert_eq!(report.worst.unwrap().total, ("idle", 0.5));
+    }
+
+    #[test]
     fn scaling_compares_the_large_idle_guest_with_the_small_one() {
         let report = Report::example(&[("idle", 100.0, None), ("idle-8G", 850.0, None)]);
         let expected = Scaling {
@@ -150,7 +202,7 @@ mod tests {
         };
         assert_eq!(
             keys(&json),
-            "forecasts geometric_mean host scaling skipped stolen_percent tail workloads"
+            "forecasts geometric_mean host scaling skipped sparse stolen_percent tail workloads worst"
         );
         let first = &json["workloads"][0];
         assert_eq!(keys(first), "copy name ours pairs peer qemu ratio runs");

@@ -4,10 +4,13 @@ use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
 
 use crate::blackout_parts;
+use crate::forecast::Shares;
 use crate::report::{Report, SCALING};
 use crate::result::{Measures, Run, Side};
+use crate::sparse::{BLACKOUT_PARTS, Sparse};
 use crate::summary::Summary;
 use crate::tail::Tail;
+use crate::workload::DISTANT;
 
 const COLUMNS: [&str; 11] = [
     "workload",
@@ -29,7 +32,10 @@ pub fn render(report: &Report) -> String {
     if !report.workloads.is_empty() {
         paragraphs.push(workloads(report));
     }
+    paragraphs.extend(comparisons(report));
     paragraphs.extend(notes(report));
+    paragraphs.extend(report.sparse.as_ref().map(sparse));
+    paragraphs.extend(peer_option(report));
     paragraphs.extend(report.tail.as_ref().map(tail));
     paragraphs.join("\n\n")
 }
@@ -106,6 +112,76 @@ fn row(summary: &Summary) -> Vec<String> {
     ]
 }
 
+/// The figures by which the comparison with QEMU is judged.
+fn comparisons(report: &Report) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(worst) = report.worst {
+        let means = report.geometric_mean;
+        lines.push(format!(
+            "Total time: geometric mean {} without `zeroes`; worst {:.2} (`{}`). Largest gap: geometric mean {}; worst {:.2} (`{}`).",
+            figure(means.total_without_zeroes, 2),
+            worst.total.1,
+            worst.total.0,
+            figure(means.guest_gap, 2),
+            worst.guest_gap.1,
+            worst.guest_gap.0
+        ));
+    }
+    if let Some(summary) = report
+        .workloads
+        .iter()
+        .find(|summary| summary.name == DISTANT.name)
+    {
+        let converged = |side: Side| {
+            let runs = summary.runs.iter();
+            runs.filter(|run| run.side == side && run.measures.is_some())
+                .count()
+        };
+        lines.push(format!(
+            "`{}`, which is in no mean: {} of {} migrations converged (QEMU: {}); total time {}.",
+            summary.name,
+            converged(Side::Ours),
+            summary.pairs,
+            converged(Side::Qemu),
+            figure(summary.ratio.total, 2)
+        ));
+    }
+    lines
+}
+
+/// The ratio of the blackouts, and their parts.
+fn sparse(sparse: &Sparse) -> String {
+    let mut table = with_header(["workload", "blackout ms"].into_iter().chain(BLACKOUT_PARTS));
+    for guest in &sparse.guests {
+        let mut cells = vec![guest.name.to_owned(), figure(guest.blackout_ms, 1)];
+        cells.extend(guest.parts_ms.map(|part_ms| figure(part_ms, 1)));
+        table.add_row(cells);
+    }
+    let [small, large] = &sparse.guests;
+    format!(
+        "The blackout of `{}` is {:.2} times that of `{}`.\n\n{table}",
+        large.name, sparse.blackout_ratio, small.name
+    )
+}
+
+/// The option that repeats QEMU's configurations, if any was raced.
+fn peer_option(report: &Report) -> Option<String> {
+    let entry = |summary: &Summary| {
+        Some(format!(
+            "{}={}",
+            summary.name,
+            summary.peer.as_ref()?.configuration?
+        ))
+    };
+    let entries: Vec<String> = report.workloads.iter().filter_map(entry).collect();
+    (!entries.is_empty()).then(|| format!("To skip QEMU's trials next time: --peer {}", entries.join(",")))
+}
+
+fn percentages(shares: Shares) -> String {
+    let [total, blackout, both] = [shares.total, shares.blackout, shares.both].map(|share| share * 100.0);
+    format!("total time {total:.0} %, blackout {blackout:.0} %, both {both:.0} %")
+}
+
 /// One sentence each for the peer, the figures that span workloads, and the runs that the table leaves out.
 fn notes(report: &Report) -> Vec<String> {
     let mut notes = Vec::new();
@@ -121,11 +197,11 @@ fn notes(report: &Report) -> Vec<String> {
     }
     if let Some(accuracy) = report.forecasts {
         notes.push(format!(
-            "Forecasts within a factor of 2, of {} counted: total time {:.0} %, blackout {:.0} %, both {:.0} %.",
+            "Forecasts within a factor of 2, of {} counted: {}. Within their ranges: {}. The widest range spans a factor of {}.",
             accuracy.migrations,
-            accuracy.total * 100.0,
-            accuracy.blackout * 100.0,
-            accuracy.both * 100.0
+            percentages(accuracy.close),
+            percentages(accuracy.in_range),
+            figure(accuracy.widest_range, 1)
         ));
     }
     for summary in &report.workloads {
@@ -242,6 +318,10 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("| geometric mean"), "{text}");
+        assert!(
+            text.contains("0.50 without `zeroes`; worst 0.50 (`idle`)"),
+            "{text}"
+        );
         assert!(text.contains("takes 8.5 times as long"), "{text}");
     }
 

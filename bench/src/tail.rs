@@ -92,7 +92,7 @@ impl Tail {
 /// Migrates one guest `count` times back and forth, then lets it check all of its pages. A failure or an interrupt ends the
 /// series, and the figures up to there are kept.
 pub fn run(cluster: &Cluster, workload: &Workload, count: usize) -> Result<Tail> {
-    let _shaped = workload.link_mbit_s.map(|rate| Shaped::new(cluster, rate));
+    let _shaped = Shaped::new(cluster, workload.link)?;
     let mut vm =
         ours::Vm::boot(cluster, *workload, "tail", HOSTS[0]).context("our guest does not come up")?;
     let mut entries = Vec::new();

@@ -10,6 +10,9 @@ const MIB_PER_TIME_LIMIT: u64 = 2048;
 /// Memory that a run needs beside that of its guests, MiB.
 const OVERHEAD_MIB: u64 = 512;
 
+/// KVM without nested paging keeps 10 bytes for each page of a guest, even if the page is never touched.
+const GUEST_MIB_PER_KVM_MIB: u64 = 400;
+
 /// How much a guest writes after its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
@@ -19,6 +22,17 @@ pub enum Activity {
     Paced,
     /// As much as it can, so its rate shows how much work a migration costs it.
     FlatOut,
+}
+
+/// The link between the two hosts, as far as it differs from the machine's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// As fast as the machine.
+    Direct,
+    /// Both hosts send at most this many Mbit/s.
+    Limited(u32),
+    /// The second host has this round trip to the first one and to the controllers.
+    Delayed(Duration),
 }
 
 /// One kind of guest and link.
@@ -38,8 +52,8 @@ pub struct Workload {
     pub activity: Activity,
     /// What the guest has written to of its memory: what a plain copy has to carry.
     pub populated_mib: u64,
-    /// The rate of the hosts' links, where it is not the machine's.
-    pub link_mbit_s: Option<u32>,
+    /// The hosts' link.
+    pub link: Link,
     /// Whether we may throttle a guest that writes faster than the link carries. QEMU may in every workload.
     pub throttle: bool,
     /// Whether both sides send pages unencrypted. Otherwise both use TLS.
@@ -56,6 +70,8 @@ pub struct Workload {
     pub upgrade: bool,
     /// Whether QEMU runs it too.
     pub raced: bool,
+    /// Another guest of ours that takes QEMU's turns.
+    pub reference: Option<&'static Workload>,
     /// Whether it is run when none is named.
     pub by_default: bool,
 }
@@ -78,7 +94,8 @@ impl Workload {
 
     /// Why `available_mib` of memory are too little for source and target, if they are.
     pub fn lacks_memory(&self, available_mib: u64) -> Option<String> {
-        let needed_mib = self.populated_mib + self.moved_mib() + OVERHEAD_MIB;
+        let kvm_mib = 2 * (self.memory_mib / GUEST_MIB_PER_KVM_MIB);
+        let needed_mib = self.populated_mib + self.moved_mib() + kvm_mib + OVERHEAD_MIB;
         (needed_mib > available_mib)
             .then(|| format!("needs {needed_mib} MiB of memory, {available_mib} MiB are available"))
     }
@@ -106,7 +123,7 @@ pub const PLAIN: Workload = Workload {
     parameters: "",
     activity: Activity::FlatOut,
     populated_mib: 512,
-    link_mbit_s: None,
+    link: Link::Direct,
     throttle: false,
     plaintext: false,
     disk: false,
@@ -115,6 +132,7 @@ pub const PLAIN: Workload = Workload {
     sweep: true,
     upgrade: false,
     raced: true,
+    reference: None,
     by_default: true,
 };
 
@@ -130,8 +148,42 @@ const HANDOVER: Workload = Workload {
     ..PLAIN
 };
 
+/// The small guest that [`SPARSE`] is compared with.
+pub const SPARSE_REFERENCE: Workload = Workload {
+    name: "sparse-1G",
+    about: "1 GiB of memory, 256 MiB of it used, 5,000 pages a second written",
+    parameters: "own=256M hot=16M rate=5000",
+    activity: Activity::Paced,
+    populated_mib: 256,
+    pairs: 6,
+    sweep: false,
+    raced: false,
+    ..PLAIN
+};
+
+/// Shows the part of the blackout that grows with the size of the memory.
+pub const SPARSE: Workload = Workload {
+    name: "sparse-256G",
+    about: "256 GiB of memory, 256 MiB of it used, in turns with the same guest in 1 GiB",
+    memory_mib: 256 << 10,
+    sweep: true,
+    reference: Some(&SPARSE_REFERENCE),
+    ..SPARSE_REFERENCE
+};
+
+/// Shows whether migrations over a long link keep converging.
+pub const DISTANT: Workload = Workload {
+    name: "hot-64M-20ms",
+    about: "hot-64M over a round trip of 20 ms, five times in a row; the guest may be throttled",
+    parameters: "own=512M hot=64M rate=max",
+    link: Link::Delayed(Duration::from_millis(20)),
+    throttle: true,
+    moves: 5,
+    ..PLAIN
+};
+
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 17] = [
+pub const ALL: [Workload; 19] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
@@ -197,7 +249,7 @@ pub const ALL: [Workload; 17] = [
         name: "link-1g",
         about: "hot-64M over links of 1 Gbit/s, the guest may be held back",
         parameters: "own=512M hot=64M rate=max",
-        link_mbit_s: Some(1000),
+        link: Link::Limited(1000),
         throttle: true,
         pairs: 3,
         ..PLAIN
@@ -238,6 +290,9 @@ pub const ALL: [Workload; 17] = [
         populated_mib: 4000,
         ..HANDOVER
     },
+    // These two come last, because later migrations between the hosts would expect their long pauses and commits.
+    SPARSE,
+    DISTANT,
     Workload {
         name: "smoke",
         about: "a small guest that shows in seconds that the benchmark itself works",
@@ -312,7 +367,9 @@ mod tests {
                 "disk",
                 "handover-256M",
                 "handover-1G",
-                "handover-4G"
+                "handover-4G",
+                "sparse-256G",
+                "hot-64M-20ms"
             ]
         );
         assert_eq!(names(&["zipf", "idle"]).unwrap(), ["idle", "zipf"]);
@@ -344,7 +401,7 @@ mod tests {
     #[test]
     fn large_guest_needs_its_memory_twice_and_more_time() {
         let (small, large) = (named("idle").unwrap(), named("idle-8G").unwrap());
-        assert!(large.lacks_memory(16_000).unwrap().contains("16896 MiB"));
+        assert!(large.lacks_memory(16_000).unwrap().contains("16936 MiB"));
         assert_eq!(large.lacks_memory(17_000), None);
         let minute = Duration::from_secs(60);
         assert_eq!((small.scaled(minute), large.scaled(minute)), (minute, minute * 4));

@@ -136,6 +136,8 @@ fn busy_guest_gives_lost_work_and_forecasts() {
     }
     // The first migration between two hosts does not count.
     assert_eq!(done.json["forecasts"]["migrations"], 1, "{hot:#}");
+    assert!(done.json["forecasts"]["in_range"]["both"].is_f64(), "{hot:#}");
+    assert!(done.table.contains("--peer smoke-hot=plain"), "{}", done.table);
 }
 
 #[test]

@@ -61,6 +61,8 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
   --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
+  --peer WORKLOAD=NAME,…
+                   migration: QEMU's configuration for these workloads, as an earlier run has printed it
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default

@@ -374,9 +374,14 @@ impl Cluster {
     /// Starts an agent that is not running.
     pub fn start_agent(&mut self, index: usize) {
         let mut command = daemon_command(&self.binaries.join("drover-agent"), &self.hosts[index]);
-        let boot_id = self.hosts[index].dir.join("boot_id");
-        if boot_id.exists() {
-            crate::process::replace_boot_id(&mut command, &boot_id);
+        for (name, replaced) in [
+            ("boot_id", c"/proc/sys/kernel/random/boot_id"),
+            ("meminfo", c"/proc/meminfo"),
+        ] {
+            let file = self.hosts[index].dir.join(name);
+            if file.exists() {
+                crate::process::replace_file(&mut command, replaced, &file);
+            }
         }
         if !self.uses_kvm {
             command.env("DROVER_WITHOUT_KVM", "1");
@@ -447,6 +452,27 @@ impl Cluster {
         self.hosts[index].configure(|config| config[field] = value);
         self.kill_agent(index);
         self.start_agent(index);
+    }
+
+    /// Lets a host offer more memory than this machine has, for guests that leave most of theirs untouched.
+    pub fn enlarge_host(&mut self, index: usize, memory_mib: u64) {
+        // An agent offers at most `MemTotal`.
+        let meminfo = format!("MemTotal: {0} kB\nMemAvailable: {0} kB\n", memory_mib << 10);
+        fs::write(self.hosts[index].dir.join("meminfo"), meminfo).expect("the host's folder is writable");
+        self.configure_agent(index, "memory_mib", memory_mib.into());
+        await_some("the host to offer its new memory", || {
+            let hosts = self.client.hosts().map_err(|fault| fault.to_string())?;
+            let specs = hosts.iter().filter_map(|host| host.spec.as_ref());
+            let mut own = specs.filter(|spec| spec.name == host_name(index));
+            match own.any(|spec| {
+                spec.capacity
+                    .is_some_and(|capacity| capacity.memory_mib == memory_mib)
+            }) {
+                true => Ok(()),
+                false => Err(format!("{hosts:?}")),
+            }
+        });
+        self.await_ready();
     }
 
     /// Starts another agent with the name and certificate of a host, and a folder and port of its own; and where its log is.

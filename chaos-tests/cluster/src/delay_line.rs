@@ -110,7 +110,7 @@ fn carry(mut from: &File, mut to: &File, delay: Duration, ended: &AtomicBool) {
         while queue.front().is_some_and(|frame| frame.due <= Instant::now()) {
             let frame = queue.pop_front().expect("it has a first frame");
             // A device that is down loses the frame.
-            let _ = to.write(&frame.buffer[..frame.length]);
+            let _ = to.write_all(&frame.buffer[..frame.length]);
             spare.push(frame.buffer);
         }
         let wait = queue.front().map_or(IDLE_WAIT, |frame| {

@@ -7,7 +7,7 @@
 //! ```
 #![allow(unsafe_code)]
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -41,8 +41,8 @@ pub(crate) fn leave_namespaces(command: &mut Command, kinds: CloneFlags) {
     }
 }
 
-/// Lets `command` read the content of `file` as the kernel's boot id, in a mount namespace of its own.
-pub(crate) fn replace_boot_id(command: &mut Command, file: &Path) {
+/// Lets `command` read the content of `file` at the path `replaced`, in a mount namespace of its own.
+pub(crate) fn replace_file(command: &mut Command, replaced: &'static CStr, file: &Path) {
     let file = CString::new(file.as_os_str().as_bytes()).expect("a path has no NUL");
     // SAFETY: between fork and exec the closure makes three system calls, with strings that outlive them.
     unsafe {
@@ -50,7 +50,7 @@ pub(crate) fn replace_boot_id(command: &mut Command, file: &Path) {
             unshare(CloneFlags::CLONE_NEWNS)?;
             for (source, target, flags) in [
                 (c"none", c"/", libc::MS_REC | libc::MS_SLAVE),
-                (&*file, c"/proc/sys/kernel/random/boot_id", libc::MS_BIND),
+                (&*file, replaced, libc::MS_BIND),
             ] {
                 if libc::mount(source.as_ptr(), target.as_ptr(), ptr::null(), flags, ptr::null()) != 0 {
                     return Err(io::Error::last_os_error());
