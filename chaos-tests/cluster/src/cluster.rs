@@ -411,11 +411,10 @@ impl Cluster {
         self.hosts[index].dir.join("data")
     }
 
-    fn launch(&self, mut command: Command, endpoint: usize, privileges: Privileges) -> Daemon {
+    fn launch(&self, command: Command, endpoint: usize, privileges: Privileges) -> Daemon {
         let namespace = &self.network.endpoint(endpoint).namespace;
-        let adopted = namespace.adopt_daemon(&mut command, privileges);
-        let started = adopted.and_then(|()| Daemon::start_with_priority(&self.spawner, command));
-        started.expect("a daemon starts")
+        let confine = |command: &mut Command| namespace.adopt_daemon(command, privileges);
+        Daemon::start_with_priority(&self.spawner, command, confine).expect("a daemon starts")
     }
 
     /// Starts a program as root in a host's network namespace; it cannot outlive the cluster.

@@ -154,15 +154,25 @@ pub struct Daemon {
 impl Daemon {
     /// Starts `command` inside `spawner`'s namespace.
     pub fn start(spawner: &Spawner, command: Command) -> Result<Self> {
-        Self::start_in_session(spawner, command, || ())
+        Self::start_in_session(spawner, command, || (), |_| Ok(()))
     }
 
-    /// The same for a controller or an agent, which gets the priority that its systemd unit would give it.
-    pub(crate) fn start_with_priority(spawner: &Spawner, command: Command) -> Result<Self> {
-        Self::start_in_session(spawner, command, drover_priority::raise)
+    /// The same for a controller or an agent, which gets the priority that its systemd unit would give it. `confine` then
+    /// takes away the privilege to raise it.
+    pub(crate) fn start_with_priority(
+        spawner: &Spawner,
+        command: Command,
+        confine: impl FnOnce(&mut Command) -> Result<()>,
+    ) -> Result<Self> {
+        Self::start_in_session(spawner, command, drover_priority::raise, confine)
     }
 
-    fn start_in_session(spawner: &Spawner, mut command: Command, prepare: fn()) -> Result<Self> {
+    fn start_in_session(
+        spawner: &Spawner,
+        mut command: Command,
+        prepare: fn(),
+        confine: impl FnOnce(&mut Command) -> Result<()>,
+    ) -> Result<Self> {
         // Many kernels share processors by session (sched(7), autogroup), and each VMM has its own. In the test's session all
         // daemons together would get as much as one guest.
         // SAFETY: between fork and exec the closure makes only async-signal-safe system calls.
@@ -173,6 +183,7 @@ impl Daemon {
                 Ok(())
             });
         }
+        confine(&mut command)?;
         Ok(Self {
             child: spawner.spawn(command)?,
         })
