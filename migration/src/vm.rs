@@ -35,6 +35,17 @@ pub trait SourceVm: Sync {
     /// Copies pages `first..` into `out` (whole pages, all of one region). The guest may be writing meanwhile: a torn page
     /// is dirty again.
     fn read_pages(&self, first: u64, out: &mut [u8]);
+    /// Whether [`SourceVm::borrow_pages`] is supported. The answer stays the same.
+    fn lends_pages(&self) -> bool {
+        false
+    }
+    /// As `read_pages` without the copy: the memory itself of at least one and at most `count` pages from `first` on. The
+    /// guest may be writing to it, so the engine only looks for zero pages, and passes it to a stream that copies it once
+    /// and protects that copy.
+    fn borrow_pages(&self, first: u64, count: u64) -> &[u8] {
+        let _ = (first, count);
+        &[]
+    }
     /// Number of pages from `first` on, at most `count`, that are known to be zero without reading them, because they
     /// were never written, or the guest has freed them. Called like `read_pages`, after the dirty log was fetched: a
     /// page written in the meantime is dirty again.

@@ -330,6 +330,22 @@ impl Memory {
         Ok(())
     }
 
+    /// The memory of the pages from `first` on, at most `count`, up to the end of their piece. The guest may write to it at
+    /// any time: it is only for copying, and for tests whose result a later write may outdate.
+    #[allow(unsafe_code, reason = "TLS encrypts from a slice")]
+    pub(crate) fn borrow_pages(&self, first: u64, count: u64) -> Result<&[u8], ApiError> {
+        let Some(&(index, offset, len)) = self.ranges(first, count)?.first() else {
+            return Ok(&[]);
+        };
+        let len = usize::try_from(len).expect("a mapped range fits usize");
+        let part = self.region(index).get_slice(MemoryRegionAddress(offset), len);
+        let part = part.map_err(|error| memory_error("read", error))?;
+        // SAFETY: the range is mapped for as long as `self` lives, and any bytes are valid. vCPUs and devices change it
+        // meanwhile, which a shared slice does not promise. No length or index is derived from the content, so a torn read
+        // only gives a torn page, and the dirty log has that page sent again.
+        Ok(unsafe { std::slice::from_raw_parts(part.ptr_guard().as_ptr(), part.len()) })
+    }
+
     /// As [`Self::read_pages`], through the file: a hole reads as zero and stays one.
     pub fn read_file(&self, first: u64, out: &mut [u8]) -> Result<(), ApiError> {
         self.ranges(first, page_count(out.len())?)?;

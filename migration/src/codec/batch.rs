@@ -101,6 +101,24 @@ impl Batch {
         }
     }
 
+    /// As [`Batch::add`] without a copy, for the pages of `content` from `first` on. The parts that are not zero are added
+    /// to `parts`, which follow [`Batch::seal_page_list_only`] on the stream.
+    pub(crate) fn add_borrowed<'a>(&mut self, first: u64, content: &'a [u8], parts: &mut Vec<&'a [u8]>) {
+        self.count(content.len() / PAGE_SIZE);
+        let mut part_begins = 0;
+        for (page, at) in (first..).zip((0..content.len()).step_by(PAGE_SIZE)) {
+            if is_zero(&content[at..at + PAGE_SIZE]) {
+                push_run(&mut self.zeros, page, 1);
+                parts.extend(Some(&content[part_begins..at]).filter(|part| !part.is_empty()));
+                part_begins = at + PAGE_SIZE;
+            } else {
+                push_run(&mut self.runs, page, 1);
+                self.pages += 1;
+            }
+        }
+        parts.extend(Some(&content[part_begins..]).filter(|part| !part.is_empty()));
+    }
+
     /// Adds pages that are known to be zero, any number of them.
     pub fn add_zeros(&mut self, run: Run) {
         if run.count > 0 {
@@ -278,6 +296,13 @@ impl Batch {
         ))
     }
 
+    /// The [`Kind::PageList`] of pages that were added by [`Batch::add_borrowed`], without hash and content.
+    pub(crate) fn seal_page_list_only(&mut self, sequence: u64) -> Result<Option<&[u8]>, ApiError> {
+        let content_bytes = self.pages * PAGE_SIZE;
+        let frame = self.seal_page_list(sequence, false)?;
+        Ok(frame.map(|frame| &frame[..frame.len() - content_bytes]))
+    }
+
     /// The frame with the zero pages, if there are any.
     pub fn seal_zeros(&mut self, sequence: u64) -> Result<Option<&[u8]>, ApiError> {
         if self.zeros.is_empty() {
@@ -322,6 +347,23 @@ mod tests {
             } else {
                 u8::try_from(page % 251).unwrap() | 1
             });
+        }
+    }
+
+    #[test]
+    fn borrowed_pages_become_the_same_bytes_as_copied_ones() {
+        for (first, count) in [(0, 1), (1, 1), (3, 7), (10, 200)] {
+            let (mut copied, mut borrowed) = (Batch::default(), Batch::default());
+            copied.add(Run { first, count }, read);
+            let (mut memory, mut parts) = (vec![0; usize::try_from(count).unwrap() * PAGE_SIZE], Vec::new());
+            read(first, &mut memory);
+            borrowed.add_borrowed(first, &memory, &mut parts);
+            let list = borrowed.seal_page_list_only(0).unwrap();
+            assert_eq!(
+                list.map(|list| [list, &parts.concat()].concat()).as_deref(),
+                copied.seal_page_list(0, false).unwrap()
+            );
+            assert_eq!(borrowed.seal_zeros(1).unwrap(), copied.seal_zeros(1).unwrap());
         }
     }
 

@@ -112,12 +112,23 @@ impl Encoder {
         self.selector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// What to do with the next batch. `None`: its pages are sent as they are, and need not be looked at.
+    pub fn plan(&self) -> Option<Plan> {
+        if self.mode == CompressionMode::Off || self.features & feature::ENCODED == 0 {
+            return None;
+        }
+        let plan = self.selector().plan();
+        (plan.method.is_some() || plan.sample || self.deltas.load(Ordering::Acquire)).then_some(plan)
+    }
+
     /// Encodes the pages of `batch`, all of which were added. The caller completes the result with what was sent and
     /// passes it to [`Encoder::record`].
-    pub fn encode(&self, batch: &mut Batch, compressor: &mut Compressor) -> Result<BatchStats, ApiError> {
-        if self.mode == CompressionMode::Off || self.features & feature::ENCODED == 0 {
-            return Ok(BatchStats::default());
-        }
+    pub fn encode(
+        &self,
+        Plan { method, sample }: Plan,
+        batch: &mut Batch,
+        compressor: &mut Compressor,
+    ) -> Result<BatchStats, ApiError> {
         if self.deltas.load(Ordering::Acquire) {
             let (known, deltas) = batch.encode_deltas(&self.cache);
             self.known.fetch_add(known, Ordering::Relaxed);
@@ -130,7 +141,6 @@ impl Encoder {
         if stats.content == 0 {
             return Ok(stats);
         }
-        let Plan { method, sample } = self.selector().plan();
         if sample {
             for (index, method) in Method::ALL.into_iter().enumerate() {
                 stats.samples[index] = Some(compress_sample(batch, compressor, method, TRIAL_PAGES)?);

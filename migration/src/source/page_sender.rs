@@ -1,6 +1,7 @@
 //! Sends batches of pages: reads them from the VM, encodes them as frames and writes these to a stream, within the
 //! rate limit.
 
+use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
 use super::encoder::Encoder;
@@ -10,7 +11,7 @@ use crate::codec::Batch;
 use crate::control::Control;
 use crate::encode::compress::Compressor;
 use crate::encode::selector::BatchStats;
-use crate::pages::{RegionEnds, Run};
+use crate::pages::{PAGE_SIZE, RegionEnds, Run};
 use crate::rate_limiter::RateLimiter;
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
@@ -117,6 +118,16 @@ impl<'c, S: Stream> PageSender<'c, S> {
         } = self;
         stats.set_queued(job.runs.iter().map(|run| run.count).sum());
         batch.begin(job.round);
+        let plan = (!job.uncompressed).then(|| encoder.plan()).flatten();
+        // In a post-copy the guest runs at the target, so a page is checked before it is placed.
+        let allows_list = *page_lists && !job.uncompressed;
+        // TLS makes its own copy. A checksum or an encoding needs one that does not change.
+        let is_borrowed = allows_list && *without_crc && plan.is_none() && vm.lends_pages();
+        let mut borrowed = Vec::new();
+        let mut add = |batch: &mut Batch, run: Run| match is_borrowed {
+            true => add_borrowed(batch, run, vm, &mut borrowed),
+            false => batch.add(run, |first, out| vm.read_pages(first, out)),
+        };
         for run in job.runs.iter().flat_map(|run| regions.split(*run)) {
             if job.hole {
                 batch.add_zeros(run);
@@ -125,25 +136,26 @@ impl<'c, S: Stream> PageSender<'c, S> {
             // Later rounds contain only pages that were written; but a long run may be memory that the guest has
             // freed since, and reading it would allocate it again.
             if job.round == 1 {
-                add_with_holes(batch, run, HOLE_QUERY_PAGES, vm);
+                add_with_holes(batch, run, HOLE_QUERY_PAGES, vm, &mut add);
             } else if run.count >= HOLE_QUERY_PAGES {
-                add_with_holes(batch, run, run.count, vm);
+                add_with_holes(batch, run, run.count, vm, &mut add);
             } else {
-                batch.add(run, |first, out| vm.read_pages(first, out));
+                add(batch, run);
             }
         }
-        let mut batch_stats = if job.uncompressed {
-            BatchStats::default()
-        } else {
-            encoder.encode(batch, compressor)?
+        let mut batch_stats = match plan {
+            Some(plan) => encoder.encode(plan, batch, compressor)?,
+            None => BatchStats {
+                content: batch.pages() * PAGE_SIZE as u64,
+                ..BatchStats::default()
+            },
         };
         let mut sent = Sent {
             pages: batch.pages(),
             zero_pages: batch.zero_pages(),
             bytes: 0,
         };
-        // In a post-copy the guest runs at the target, so a page is checked before it is placed.
-        let as_list = *page_lists && !job.uncompressed && batch.has_long_runs();
+        let as_list = allows_list && batch.has_long_runs();
         for kind in FrameKind::ALL {
             let sequence = stream.next_sequence();
             let pages = match kind {
@@ -154,19 +166,25 @@ impl<'c, S: Stream> PageSender<'c, S> {
             let frame = match kind {
                 FrameKind::Deltas => batch.seal_deltas(sequence)?,
                 FrameKind::CompressedPages => batch.seal_compressed(sequence)?,
+                FrameKind::Uncompressed if is_borrowed => batch.seal_page_list_only(sequence)?,
                 FrameKind::Uncompressed if as_list => batch.seal_page_list(sequence, !*without_crc)?,
                 FrameKind::Uncompressed if *without_crc => batch.seal_pages_without_crc(sequence)?,
                 FrameKind::Uncompressed => batch.seal_pages(sequence)?,
                 FrameKind::Zeros => batch.seal_zeros(sequence)?,
             };
             let Some(frame) = frame else { continue };
+            let mut parts = vec![IoSlice::new(frame)];
+            if matches!(kind, FrameKind::Uncompressed) {
+                parts.extend(borrowed.drain(..).map(IoSlice::new));
+            }
+            let length = parts.iter().map(|part| part.len()).sum();
             let began = Instant::now();
             if job.capped {
-                wait_for_budget(rate_limiter, frame.len(), control)?;
+                wait_for_budget(rate_limiter, length, control)?;
             }
             stats.begin_frame();
-            stream.send_frame(frame)?;
-            let bytes = frame.len() as u64;
+            stream.send_frame_parts(&mut parts)?;
+            let bytes = length as u64;
             stats.end_frame(bytes, pages);
             sent.bytes += bytes;
             batch_stats.sending += began.elapsed();
@@ -197,8 +215,28 @@ impl FrameKind {
     ];
 }
 
+/// Adds pages without copying them; `parts` gets their memory.
+fn add_borrowed<'vm>(batch: &mut Batch, run: Run, vm: &'vm dyn SourceVm, parts: &mut Vec<&'vm [u8]>) {
+    let mut first = run.first;
+    while first < run.end() {
+        let content = vm.borrow_pages(first, run.end() - first);
+        assert!(
+            content.len() >= PAGE_SIZE,
+            "a VM that lends pages lends at least one"
+        );
+        batch.add_borrowed(first, content, parts);
+        first += (content.len() / PAGE_SIZE) as u64;
+    }
+}
+
 /// Adds pages that may be holes, which are not read. The VM is queried again after `step` pages with content.
-fn add_with_holes(batch: &mut Batch, run: Run, step: u64, vm: &dyn SourceVm) {
+fn add_with_holes(
+    batch: &mut Batch,
+    run: Run,
+    step: u64,
+    vm: &dyn SourceVm,
+    add: &mut impl FnMut(&mut Batch, Run),
+) {
     let mut rest = run;
     while rest.count > 0 {
         let zeros = vm.known_zero_pages(rest.first, rest.count).min(rest.count);
@@ -210,7 +248,7 @@ fn add_with_holes(batch: &mut Batch, run: Run, step: u64, vm: &dyn SourceVm) {
             first: rest.first + zeros,
             count: (rest.count - zeros).min(step),
         };
-        batch.add(part, |first, out| vm.read_pages(first, out));
+        add(batch, part);
         rest = Run {
             first: part.end(),
             count: rest.count - zeros - part.count,

@@ -1,6 +1,6 @@
 //! Frames over a stream.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
@@ -137,12 +137,17 @@ impl<'c, S: Stream> FramedStream<'c, S> {
 
     /// Sends a frame that was sealed with [`FramedStream::next_sequence`].
     pub fn send_frame(&mut self, frame: &[u8]) -> Result<(), StreamError> {
-        self.write(frame, self.default_timeout())
+        self.send_frame_parts(&mut [IoSlice::new(frame)])
+    }
+
+    /// As [`FramedStream::send_frame`], for a frame and its content that do not lie together.
+    pub(crate) fn send_frame_parts(&mut self, parts: &mut [IoSlice<'_>]) -> Result<(), StreamError> {
+        self.write(parts, self.default_timeout())
     }
 
     /// Sends content that the frame before has announced.
     pub fn send_content(&mut self, content: &[u8]) -> Result<(), StreamError> {
-        self.write(content, self.default_timeout())?;
+        self.send_frame(content)?;
         // It has no number of its own.
         self.sent -= 1;
         Ok(())
@@ -173,22 +178,28 @@ impl<'c, S: Stream> FramedStream<'c, S> {
     fn send_with(&mut self, message: &Message, timeout: IoTimeout) -> Result<(), StreamError> {
         let mut frame = std::mem::take(&mut self.send_buffer);
         codec::encode(message, self.sent, &mut frame)?;
-        let result = self.write(&frame, timeout);
+        let result = self.write(&mut [IoSlice::new(&frame)], timeout);
         self.send_buffer = frame;
         result
     }
 
-    fn write(&mut self, frame: &[u8], timeout: IoTimeout) -> Result<(), StreamError> {
+    fn write(&mut self, mut rest: &mut [IoSlice<'_>], timeout: IoTimeout) -> Result<(), StreamError> {
         if self.incomplete_frame {
             return Err(ApiError::new(Code::LinkLost, "the link to the peer is broken").into());
         }
         self.incomplete_frame = true;
-        let (mut rest, mut progress) = (frame, self.last_progress_now());
+        let mut progress = self.last_progress_now();
+        // Skips empty parts, whose write would look like a closed stream.
+        IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
-            match self.stream.write(rest) {
+            let written = match &*rest {
+                [only] => self.stream.write(only),
+                parts => self.stream.write_vectored(parts),
+            };
+            match written {
                 Ok(0) => return Err(ApiError::new(Code::LinkLost, "the peer accepts no more data").into()),
                 Ok(count) => {
-                    rest = &rest[count..];
+                    IoSlice::advance_slices(&mut rest, count);
                     progress = self.progress();
                 }
                 Err(error) => {

@@ -306,6 +306,8 @@ struct PendingHandshake<'scope, T> {
 fn without_tickets(tls: &Arc<ServerConfig>) -> Arc<ServerConfig> {
     let mut tls = ServerConfig::clone(tls);
     tls.send_tls13_tickets = 0;
+    // The receiver decrypts records in place.
+    tls.enable_secret_extraction = true;
     Arc::new(tls)
 }
 

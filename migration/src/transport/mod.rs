@@ -17,6 +17,7 @@ mod local;
 mod socket_info;
 mod tls;
 mod tls_receiver;
+mod tls_records;
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;

@@ -26,8 +26,8 @@ use crate::control::Control;
 const READ_BUFFER: usize = 256 << 10;
 /// Enough for a frame's header: pages are then read from the socket straight to where they are wanted.
 const READ_BUFFER_PLAIN: usize = 4 << 10;
-/// Encrypted bytes that may wait for the socket.
-const WRITE_BUFFER: usize = 256 << 10;
+/// Encrypted bytes that may wait for the socket: a job's 256 KiB of pages with their frame, so that one write sends them.
+const WRITE_BUFFER: usize = 272 << 10;
 
 /// A TCP socket that is read through a buffer.
 #[derive(Debug)]
@@ -160,6 +160,17 @@ impl Write for HostStream {
             Self::Client(stream) => stream.write(bytes),
             Self::Server(stream) => stream.write(bytes),
             Self::Plain(stream) => stream.write(bytes),
+        }
+    }
+
+    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        match self {
+            // `StreamOwned` would write only the first part.
+            Self::Client(stream) => {
+                rustls::Stream::new(&mut stream.conn, &mut stream.sock).write_vectored(parts)
+            }
+            Self::Server(stream) => stream.write_vectored(parts),
+            Self::Plain(stream) => stream.write_vectored(parts),
         }
     }
 

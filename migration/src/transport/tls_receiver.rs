@@ -1,6 +1,6 @@
-//! The target's end of a TLS connection. Nearly all of a migration's bytes are decrypted here, so they are copied as
-//! little as the TLS library allows: read into one reused buffer, decrypted in place, and copied once to the caller.
-//! The library's own stream would copy each byte twice more.
+//! The target's end of a TLS connection. Nearly all of a migration's bytes are decrypted here, so they are read into one
+//! reused buffer, decrypted in place, and copied once to the caller. The library's own stream would copy each byte three
+//! times more.
 //!
 //! ```text
 //!  socket ──▶ input[from..to] ── decrypted in place, a record at a time ──▶ the caller's buffer
@@ -14,19 +14,27 @@ use std::net::TcpStream;
 
 use rustls::pki_types::CertificateDer;
 use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
+use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
+
+use super::tls_records::{Content, PLAIN_BYTES_MAX, Records};
 
 /// Most encrypted bytes of one read. At most half of a processor's second-level cache, so that the data is still
 /// cached when it is decrypted.
 const INPUT_BYTES: usize = 256 << 10;
-/// Most plain bytes encrypted in one call; the target sends very little.
-const WRITE_BYTES: usize = 16 << 10;
 /// Longest alert, as a record: RFC 8446, sections 5 and 6.
 const ALERT_BYTES_MAX: usize = 64;
 
+enum Phase {
+    Handshake(Box<UnbufferedServerConnection>),
+    Established(Box<Records>),
+    /// Something that came could not be read.
+    Failed,
+}
+
 /// Decrypts what the source sends, with as few copies as possible.
 pub struct TlsReceiver {
-    conn: UnbufferedServerConnection,
+    phase: Phase,
+    certificates: Option<Vec<CertificateDer<'static>>>,
     tcp: TcpStream,
     input: Vec<u8>,
     from: usize,
@@ -37,28 +45,15 @@ pub struct TlsReceiver {
     output_sent: usize,
     /// The peer has closed its side.
     closed: bool,
-    /// Something that came could not be read: the library is not to be asked again.
-    failed: bool,
-}
-
-/// What one turn came to.
-#[derive(Debug, PartialEq, Eq)]
-enum TlsStep {
-    /// This many bytes were copied to the caller. Further ones may be in `leftover`.
-    Data(usize),
-    /// Something was done.
-    Progress,
-    /// What was to be sent is encrypted.
-    Encrypted,
-    /// Nothing can be done before more bytes come.
-    NeedsData,
 }
 
 impl TlsReceiver {
-    /// An end whose handshake is still to be made: with [`TlsReceiver::handshake_step`].
+    /// An end whose handshake is still to be made: with [`TlsReceiver::handshake_step`]. The connection's configuration
+    /// must allow the extraction of secrets.
     pub fn new(conn: UnbufferedServerConnection, tcp: TcpStream) -> Self {
         Self {
-            conn,
+            phase: Phase::Handshake(Box::new(conn)),
+            certificates: None,
             tcp,
             input: vec![0; INPUT_BYTES],
             from: 0,
@@ -68,7 +63,6 @@ impl TlsReceiver {
             output: Vec::new(),
             output_sent: 0,
             closed: false,
-            failed: false,
         }
     }
 
@@ -79,12 +73,12 @@ impl TlsReceiver {
 
     /// The peer's certificates, its own first.
     pub fn peer_certificates(&self) -> Option<&[CertificateDer<'_>]> {
-        self.conn.peer_certificates()
+        self.certificates.as_deref()
     }
 
     /// Whether [`TlsReceiver::handshake_step`] has something left to do.
     pub fn is_handshaking(&self) -> bool {
-        self.conn.is_handshaking() || self.output_sent < self.output.len()
+        !matches!(self.phase, Phase::Established(_))
     }
 
     /// A step of the handshake, with one read or write of the socket at most.
@@ -92,80 +86,93 @@ impl TlsReceiver {
         if self.output_sent < self.output.len() {
             return self.write_socket();
         }
-        match self.step(&mut [], &[])? {
-            // What came last has completed the handshake.
-            TlsStep::NeedsData if !self.conn.is_handshaking() => Ok(()),
-            TlsStep::NeedsData if self.closed => Err(ErrorKind::UnexpectedEof.into()),
-            TlsStep::NeedsData => self.read_socket(),
-            _ => Ok(()),
-        }
-    }
-
-    /// Lets the library process the input. Plain bytes are copied to `out` as far as they fit; `message`, if not
-    /// empty, is encrypted once nothing else is to be done.
-    fn step(&mut self, out: &mut [u8], message: &[u8]) -> io::Result<TlsStep> {
-        if self.failed {
+        let Phase::Handshake(conn) = &mut self.phase else {
             return Err(ErrorKind::BrokenPipe.into());
-        }
-        let input = &mut self.input[self.from..self.to];
-        let UnbufferedStatus { discard, state } = self.conn.process_tls_records(input);
-        let mut used = discard;
-        let step = match state {
+        };
+        let UnbufferedStatus { discard, state } =
+            conn.process_tls_records(&mut self.input[self.from..self.to]);
+        self.from += discard;
+        let needs_input = match state {
+            // Data may arrive together with the end of the handshake.
             Ok(ConnectionState::ReadTraffic(mut traffic)) => {
-                let mut given = 0;
                 while let Some(record) = traffic.next_record() {
                     let record = record.map_err(broken)?;
-                    used += record.discard;
-                    let fits = record.payload.len().min(out.len() - given);
-                    let (now, later) = record.payload.split_at(fits);
-                    out[given..given + fits].copy_from_slice(now);
-                    self.leftover.extend_from_slice(later);
-                    given += fits;
+                    self.from += record.discard;
+                    self.leftover.extend_from_slice(record.payload);
                 }
-                Ok(TlsStep::Data(given))
+                Ok(false)
             }
             Ok(ConnectionState::EncodeTlsData(mut data)) => {
                 let at = self.output.len();
-                match data.encode(&mut []) {
-                    Err(EncodeError::InsufficientSize(size)) => {
-                        self.output.resize(at + size.required_size, 0);
-                        let encoded = data.encode(&mut self.output[at..]);
-                        encoded.map(|_| TlsStep::Progress).map_err(broken)
-                    }
-                    done => done.map(|_| TlsStep::Progress).map_err(broken),
+                if let Err(EncodeError::InsufficientSize(size)) = data.encode(&mut []) {
+                    self.output.resize(at + size.required_size, 0);
                 }
+                data.encode(&mut self.output[at..]).map(|_| false).map_err(broken)
             }
             Ok(ConnectionState::TransmitTlsData(data)) => {
                 // It is in `output`, and leaves before anything else does.
                 data.done();
-                Ok(TlsStep::Progress)
+                Ok(false)
             }
             Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => {
                 self.closed = true;
-                Ok(TlsStep::NeedsData)
+                Ok(true)
             }
-            Ok(ConnectionState::WriteTraffic(mut traffic)) if !message.is_empty() => {
-                let at = self.output.len();
-                match traffic.encrypt(message, &mut []) {
-                    Err(EncryptError::InsufficientSize(size)) => {
-                        self.output.resize(at + size.required_size, 0);
-                        let encrypted = traffic.encrypt(message, &mut self.output[at..]);
-                        encrypted.map(|_| TlsStep::Encrypted).map_err(broken)
-                    }
-                    done => done.map(|_| TlsStep::Encrypted).map_err(broken),
-                }
-            }
-            Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => {
-                Ok(TlsStep::NeedsData)
-            }
+            Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => Ok(true),
             Ok(other) => Err(broken(format!("{other:?} is not expected"))),
             Err(error) => Err(broken(error)),
         };
-        self.from += used;
-        if step.is_err() {
-            self.send_alert();
+        match needs_input {
+            Ok(false) => Ok(()),
+            Ok(true) if !conn.is_handshaking() => self.establish(),
+            Ok(true) if self.closed => Err(ErrorKind::UnexpectedEof.into()),
+            Ok(true) => self.read_socket(),
+            Err(error) => {
+                // Called once: the library's alert has priority over further input.
+                let status = conn.process_tls_records(&mut self.input[self.from..self.to]);
+                if let Ok(ConnectionState::EncodeTlsData(mut data)) = status.state {
+                    let mut alert = [0; ALERT_BYTES_MAX];
+                    let length = data.encode(&mut alert).unwrap_or(0);
+                    self.output.extend_from_slice(&alert[..length]);
+                }
+                Err(self.fail(error))
+            }
         }
-        step
+    }
+
+    /// The library has processed every complete record of the input.
+    fn establish(&mut self) -> io::Result<()> {
+        if let Phase::Handshake(conn) = std::mem::replace(&mut self.phase, Phase::Failed) {
+            self.certificates = conn.peer_certificates().map(<[_]>::to_vec);
+            self.phase = Phase::Established(Box::new(Records::new(*conn).map_err(broken)?));
+        }
+        Ok(())
+    }
+
+    /// Decrypts the next record into `out`, as far as it fits. Returns the number of these bytes, or `None` if there is
+    /// no complete record.
+    fn open_record(&mut self, out: &mut [u8]) -> io::Result<Option<usize>> {
+        let Phase::Established(records) = &mut self.phase else {
+            return Err(ErrorKind::BrokenPipe.into());
+        };
+        match records.open(&mut self.input[self.from..self.to], &mut self.output) {
+            Ok(None) => Ok(None),
+            Ok(Some((_, Content::Closed))) => {
+                self.closed = true;
+                Ok(Some(0))
+            }
+            Ok(Some((length, Content::Data(data)))) => {
+                let (now, later) = data.split_at(data.len().min(out.len()));
+                out[..now.len()].copy_from_slice(now);
+                self.leftover.extend_from_slice(later);
+                self.from += length;
+                Ok(Some(now.len()))
+            }
+            Err(error) => {
+                records.alert(&error, &mut self.output);
+                Err(self.fail(broken(error)))
+            }
+        }
     }
 
     /// Reads from the socket; the buffer has space for at least a whole record.
@@ -193,21 +200,15 @@ impl TlsReceiver {
         Ok(())
     }
 
-    /// After a failure the library may have an alert for the peer, which is sent if the socket accepts it
-    /// immediately.
-    fn send_alert(&mut self) {
-        self.failed = true;
-        let input = &mut self.input[self.from..self.to];
-        // Called once: output has priority over further input.
-        if let Ok(ConnectionState::EncodeTlsData(mut data)) = self.conn.process_tls_records(input).state {
-            let mut alert = [0; ALERT_BYTES_MAX];
-            if let Ok(length) = data.encode(&mut alert) {
-                self.output.extend_from_slice(&alert[..length]);
-                let _ = self.tcp.write(&self.output[self.output_sent..]);
-            }
+    /// Ends the connection. The output, with an alert for the peer, is sent if the socket accepts it immediately.
+    fn fail(&mut self, error: io::Error) -> io::Error {
+        self.phase = Phase::Failed;
+        if self.output_sent < self.output.len() {
+            let _ = self.tcp.write(&self.output[self.output_sent..]);
         }
         self.output.clear();
         self.output_sent = 0;
+        error
     }
 }
 
@@ -235,13 +236,12 @@ impl Read for TlsReceiver {
         self.leftover.clear();
         self.leftover_taken = 0;
         let mut given = 0;
-        while given < out.len() {
-            match self.step(&mut out[given..], &[])? {
-                TlsStep::Data(count) => given += count,
-                TlsStep::Progress | TlsStep::Encrypted => {}
-                TlsStep::NeedsData if given > 0 || self.closed => break,
-                TlsStep::NeedsData if self.output_sent < self.output.len() => self.write_socket()?,
-                TlsStep::NeedsData => self.read_socket()?,
+        while given < out.len() && !self.closed {
+            match self.open_record(&mut out[given..])? {
+                Some(count) => given += count,
+                None if given > 0 => break,
+                None if self.output_sent < self.output.len() => self.write_socket()?,
+                None => self.read_socket()?,
             }
         }
         Ok(given)
@@ -251,20 +251,14 @@ impl Read for TlsReceiver {
 impl Write for TlsReceiver {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
-        let bytes = &bytes[..bytes.len().min(WRITE_BYTES)];
-        if bytes.is_empty() {
-            return Ok(0);
+        let Phase::Established(records) = &mut self.phase else {
+            return Err(ErrorKind::BrokenPipe.into());
+        };
+        let bytes = &bytes[..bytes.len().min(PLAIN_BYTES_MAX)];
+        if !bytes.is_empty() {
+            records.seal(bytes, &mut self.output).map_err(broken)?;
         }
-        let mut closing = false;
-        loop {
-            match self.step(&mut [], bytes)? {
-                TlsStep::Encrypted => return Ok(bytes.len()),
-                // A peer that will say nothing more may still be spoken to; that state comes once.
-                TlsStep::NeedsData if self.closed && !std::mem::replace(&mut closing, true) => {}
-                TlsStep::NeedsData => return Err(ErrorKind::BrokenPipe.into()),
-                TlsStep::Data(_) | TlsStep::Progress => {}
-            }
-        }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -314,7 +308,7 @@ mod tests {
             rustls::StreamOwned::new(conn, tcp)
         });
         let mut config = rustls::ServerConfig::clone(&credentials[1].rustls_server());
-        config.send_tls13_tickets = 0;
+        (config.send_tls13_tickets, config.enable_secret_extraction) = (0, true);
         let conn = UnbufferedServerConnection::new(Arc::new(config)).unwrap();
         let mut end = TlsReceiver::new(conn, listener.accept().unwrap().0);
         while end.is_handshaking() {
@@ -376,6 +370,58 @@ mod tests {
         assert_eq!(end.write(b"why").unwrap_err().kind(), ErrorKind::BrokenPipe);
         let told = client.read(&mut [0; 10]).unwrap_err();
         assert!(told.to_string().contains("alert"), "{told}");
+    }
+
+    #[test]
+    fn the_own_key_is_replaced_before_its_limit() {
+        let (mut client, mut end) = pair();
+        let Phase::Established(records) = &mut end.phase else {
+            panic!("the handshake is not complete");
+        };
+        records.limit_records_per_key(3);
+        (0..10).for_each(|byte| end.write_all(&[byte]).unwrap());
+        end.flush().unwrap();
+        drop(end);
+        let mut wire = Vec::new();
+        client.sock.read_to_end(&mut wire).unwrap();
+        // A record has 22 bytes more than its content, and a key update has 5 bytes.
+        assert_eq!(wire.len(), 10 * 23 + 3 * 27);
+        client.conn.read_tls(&mut &wire[..]).unwrap();
+        client.conn.process_new_packets().unwrap();
+        let mut got = [0; 10];
+        client.conn.reader().read_exact(&mut got).unwrap();
+        assert_eq!(got, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    }
+
+    #[test]
+    fn no_changed_bit_of_a_record_and_no_repeated_record_is_delivered() {
+        // A record of one byte, and then the same one again.
+        for changed in 0..=23 {
+            let (mut client, mut end) = pair();
+            let mut wire = Vec::new();
+            client.conn.writer().write_all(&[7]).unwrap();
+            client.conn.write_tls(&mut wire).unwrap();
+            wire.extend_from_within(..);
+            if changed < 23 {
+                wire[changed] ^= 1 << (changed % 8);
+            }
+            client.sock.write_all(&wire).unwrap();
+            client.sock.shutdown(std::net::Shutdown::Write).unwrap();
+            if changed == 23 {
+                assert_eq!(end.read(&mut [0]).unwrap(), 1);
+            }
+            assert!(end.read(&mut [0]).is_err(), "byte {changed}");
+        }
+    }
+
+    #[test]
+    fn a_peer_that_only_updates_its_key_is_refused() {
+        let (mut client, mut end) = pair();
+        for _ in 0..40 {
+            client.conn.refresh_traffic_keys().unwrap();
+        }
+        client.write_all(&[7]).unwrap();
+        assert_eq!(end.read(&mut [0]).unwrap_err().kind(), ErrorKind::InvalidData);
     }
 
     #[test]

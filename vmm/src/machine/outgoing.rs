@@ -101,6 +101,16 @@ impl SourceVm for Source<'_> {
         read.expect("the engine asks for pages of the layout it was given");
     }
 
+    fn lends_pages(&self) -> bool {
+        true
+    }
+
+    fn borrow_pages(&self, first: u64, count: u64) -> &[u8] {
+        self.arm(first + count);
+        let pages = self.machine.built().memory().borrow_pages(first, count);
+        pages.expect("the engine asks for pages of the layout it was given")
+    }
+
     fn known_zero_pages(&self, first: u64, count: u64) -> u64 {
         self.arm(first + count);
         self.machine.built().memory().hole_length(first, count)
