@@ -47,8 +47,8 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        // Page lists come only on streams.
-        features: feature::ALL & !feature::PAGE_LISTS,
+        // These are used only with streams.
+        features: feature::ALL & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD),
         local: false,
     }
 }

@@ -13,6 +13,7 @@ use crate::rate_limiter::RateLimiter;
 pub struct Control {
     cancelled: AtomicBool,
     post_copy: AtomicBool,
+    source_ended: AtomicBool,
     rate_limiter: OnceLock<RateLimiter>,
     on_progress: Box<dyn Fn(Progress) + Send + Sync>,
 }
@@ -24,6 +25,7 @@ impl Control {
         Self {
             cancelled: AtomicBool::new(false),
             post_copy: AtomicBool::new(false),
+            source_ended: AtomicBool::new(false),
             rate_limiter: OnceLock::new(),
             on_progress: Box::new(on_progress),
         }
@@ -59,6 +61,16 @@ impl Control {
     /// The current limit of a source that has started.
     pub(crate) fn bandwidth(&self) -> Option<u64> {
         self.rate_limiter.get().and_then(RateLimiter::rate)
+    }
+
+    /// Tells the target of a post-copy that the source's VMM has ended, so that it does not wait for a new
+    /// connection. A connection that still works is not affected.
+    pub fn source_ended(&self) {
+        self.source_ended.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_source_ended(&self) -> bool {
+        self.source_ended.load(Ordering::Acquire)
     }
 
     /// The limit that disks and memory share; the first call sets its `rate`, bytes a second.

@@ -30,8 +30,14 @@ pub mod feature {
     /// The state follows the last round of a pre-copy at once, and that round is not acknowledged. Padding may come during
     /// the rounds before.
     pub const EARLY_STATE: u32 = 1 << 15;
+    /// A post-copy continues on a new control channel if the first one breaks.
+    pub const RECONNECT: u32 = 128;
+    /// The missing pages of a post-copy are named in `Discard` frames, most of them before the pause.
+    pub const EARLY_DISCARD: u32 = 256;
+    /// Post-copy and the features that extend it.
+    pub const ALL_POST_COPY: u32 = POST_COPY | RECONNECT | EARLY_DISCARD;
     /// All that this build can do.
-    pub const ALL: u32 = LATE_PAGES | POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
+    pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.
@@ -184,7 +190,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     }
     let known = match expected.post_copy {
         Ok(()) if !expected.local => feature::ALL,
-        _ => feature::ALL & !feature::POST_COPY,
+        _ => feature::ALL & !feature::ALL_POST_COPY,
     };
     let features = hello.features & known;
     if version < VERSION_STREAMS || hello.streams == 0 || hello.local {

@@ -75,7 +75,7 @@ impl RegionEnds {
 /// such a test runs at the speed of memory.
 const BLOCK_WORDS: usize = 64;
 
-fn is_empty(words: &[u64]) -> bool {
+pub(crate) fn is_empty(words: &[u64]) -> bool {
     words.iter().fold(0, |all, word| all | word) == 0
 }
 

@@ -1,8 +1,11 @@
 //! Post-copy: the VM runs at its target before all of its pages are there. The page sets of both sides, without IO.
 //!
 //! ```text
-//!  source, paused for good                              target
-//!  Missing*, RoundEnd{post_copy} ─────────────────────▶ discards these pages; an access to one blocks
+//!  source                                               target
+//!  ┌ Discard*, RoundEnd ──────────────────────────────▶ discards these pages; an access to one blocks
+//!  └     ◀───────────────────────────────────────────── RoundAck             again for the pages written meanwhile
+//!  pauses for good
+//!  Discard*, RoundEnd{post_copy} ─────────────────────▶ discards the last few
 //!        ◀───────────────────────────────────────────── RoundAck
 //!  State ─────────────────────────────────────────────▶ restores
 //!        ◀───────────────────────────────────────────── PageRequest{pages}   on the control channel, on each page fault;
@@ -12,6 +15,8 @@
 //!        ◀───────────────────────────────────────────── Complete             the source ends
 //! ```
 //!
+//! Without the feature `EARLY_DISCARD` the whole set comes after the pause, in `Missing` frames.
+//!
 //! A page of the missing set is first *missing*, then *requested*, and leaves the set when it is placed. It is placed
 //! whole and only where memory has no page yet ([`PostCopyVm::place_pages`]), so a page that arrives twice, on the
 //! control channel and on a page stream, does no harm even if the guest has written to it in between. The source
@@ -19,13 +24,21 @@
 //!
 //! **No content is ever invented.** A page outside the missing set is known to be the same as at the source, so where
 //! memory has a hole there, the page is zero and is placed as zero. A page in the set comes from the source or not at
-//! all: when the connection is lost, every access to it fails and never reads zeroes ([`PostCopyVm::fail_missing`]).
+//! all: when the source is lost, every access to it fails and never reads zeroes ([`PostCopyVm::fail_missing`]).
 //!
 //! A missing page that arrives as zero may stay a hole ([`PostCopyVm::accept_zeros`]). It leaves the set all the same,
 //! and is placed when it is accessed, so the empty memory of a guest takes none at the target.
 //!
 //! Only the control channel is essential. If a page stream breaks, the target requests the rest over the control
-//! channel, which is slower.
+//! channel, which is slower. If the control channel breaks after Ready, the feature `RECONNECT` replaces it:
+//!
+//! ```text
+//!  connects again, Join{token} ───────────────────────▶ checks the certificate and the token
+//!        ◀───────────────────────────────────────────── Ready                again: the first one may have been lost
+//!        ◀───────────────────────────────────────────── PageRequest{pages}   the awaited pages, then all other missing ones
+//! ```
+//!
+//! Only the target's set of missing pages counts from then on, so it does not matter which pages were in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -34,7 +47,7 @@ use drover_proto::v1::PostCopyReceipt;
 use drover_proto::{ApiError, Code};
 
 use crate::codec::{BATCH_PAGES, MISSING_BYTES_MAX, Missing, Runs, bad_frame};
-use crate::pages::{PageSet, Run, push_run};
+use crate::pages::{PageSet, Run, is_empty, push_run};
 use crate::received::Received;
 
 /// Pages of one background job: few, so that a rate limit or a slow network does not delay the pages around the next
@@ -42,8 +55,11 @@ use crate::received::Received;
 pub const PUSH_PAGES: u64 = 64;
 /// The target sends a request at least this often, if only as a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Factor for the idle timeout during post-copy, because a lost connection costs the VM.
+/// Factor for the idle timeout during post-copy, because a lost connection may cost the VM.
 pub const TIMEOUT_FACTOR: u32 = 6;
+/// How long a target waits for its source to connect again: long enough for a switch to reboot or a cable to be
+/// replaced. The guest of a source host that has crashed hangs for as long, unless that host is confirmed off.
+pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const WORDS_MAX: usize = MISSING_BYTES_MAX / size_of::<u64>();
 
@@ -51,8 +67,15 @@ const WORDS_MAX: usize = MISSING_BYTES_MAX / size_of::<u64>();
 /// at the same time.
 pub trait PostCopyVm: Sync {
     /// Discards the pages of `missing`. After the return, an access to a page that memory does not hold blocks until
-    /// the page is placed.
+    /// the page is placed. A further call adds its pages. The set may be shorter than the guest's memory.
     fn register_missing(&self, missing: &PageSet) -> Result<(), ApiError>;
+    /// As `register_missing`, for ascending runs, in a time that does not depend on the size of the guest. After the
+    /// first call no page is written but by `place_pages` and `place_zeros`.
+    fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
+        let mut missing = PageSet::empty(runs.last().map_or(0, |run| run.end()));
+        runs.iter().for_each(|run| missing.insert(*run));
+        self.register_missing(&missing)
+    }
     /// Adds new page faults to `pages`. Waits for one, but no longer than `wait`.
     fn faults(&self, wait: Duration, pages: &mut Vec<u64>) -> Result<(), ApiError>;
     /// Places whole pages from `first` on, all of one region, except where memory already has one; wakes the threads
@@ -94,6 +117,49 @@ pub fn encode_missing(set: &PageSet) -> impl Iterator<Item = Missing> {
         })
 }
 
+/// Adds `dirty` to `missing`, which is at least as long, in one pass. Returns the pages that were not in it as
+/// messages, and their number.
+pub(crate) fn add_missing(missing: &mut PageSet, dirty: &PageSet) -> (Vec<Missing>, u64) {
+    let (mut messages, mut added) = (Vec::new(), 0);
+    let chunks = dirty
+        .words
+        .chunks(WORDS_MAX)
+        .zip(missing.words.chunks_mut(WORDS_MAX));
+    for (number, (dirty, known)) in chunks.enumerate() {
+        if is_empty(dirty) {
+            continue;
+        }
+        let mut new = Vec::with_capacity(dirty.len());
+        for (dirty, known) in dirty.iter().zip(known) {
+            new.push(*dirty & !*known);
+            *known |= *dirty;
+        }
+        let first = new.iter().position(|word| *word != 0);
+        let last = new.iter().rposition(|word| *word != 0);
+        let Some((first, last)) = first.zip(last) else {
+            continue;
+        };
+        let words = &new[first..=last];
+        added += words.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
+        messages.push(Missing {
+            first: (number * WORDS_MAX + first) as u64 * 64,
+            bitmap: words.iter().flat_map(|word| word.to_le_bytes()).collect(),
+        });
+    }
+    (messages, added)
+}
+
+/// The pages that a message of the peer declares, for a guest of `total` pages.
+pub(crate) fn missing_runs(missing: &Missing, total: u64) -> Result<Vec<Run>, ApiError> {
+    // With a set that has no space this only checks the message.
+    decode_missing(missing, total, &mut PageSet::default())?;
+    let (chunks, _) = missing.bitmap.as_chunks::<8>();
+    let words = chunks.iter().map(|chunk| u64::from_le_bytes(*chunk)).collect();
+    let mut runs = PageSet { words }.take_runs(&mut 0, u64::MAX);
+    runs.iter_mut().for_each(|run| run.first += missing.first);
+    Ok(runs)
+}
+
 /// Adds what a message of the peer declares to `set`, which is of `total` pages.
 pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Result<(), ApiError> {
     let (chunks, rest) = missing.bitmap.as_chunks::<8>();
@@ -107,7 +173,8 @@ pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Resul
             missing.bitmap.len()
         )));
     }
-    for (chunk, first) in chunks.iter().zip((missing.first..).step_by(64)) {
+    for (chunk, index) in chunks.iter().zip(0_u64..) {
+        let first = missing.first.saturating_add(index * 64);
         let word = u64::from_le_bytes(*chunk);
         let outside = match total.saturating_sub(first) {
             0 => word,
@@ -231,6 +298,28 @@ impl MissingPages {
         }
     }
 
+    /// Before any page is placed: these pages of the guest are missing too.
+    pub(crate) fn declare(&mut self, run: Run) {
+        self.declared.insert(run);
+        self.left += self.missing.insert_counting(run);
+    }
+
+    /// The next keepalive is due a whole interval after `now`.
+    pub(crate) fn restart_keepalive(&mut self, now: Duration) {
+        self.requested_at = now;
+    }
+
+    /// Requests or their answers were lost: no page counts as requested, and those that are awaited go first.
+    pub(crate) fn request_again(&mut self) {
+        self.requested = PageSet {
+            words: vec![0; self.missing.words.len()],
+        };
+        self.queue.clear();
+        self.cursor = 0;
+        let awaited: Vec<u64> = self.waiting.keys().copied().collect();
+        awaited.into_iter().for_each(|page| self.request(page));
+    }
+
     /// The pages that are still missing.
     pub fn missing(&self) -> &PageSet {
         &self.missing
@@ -333,5 +422,64 @@ impl MissingPages {
             fault_mean_us: micros(self.latency_sum) / self.faults.max(1),
             fault_longest_us: micros(self.latency_longest),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Several messages, and a last word that is not whole.
+    const PAGES: u64 = 200_001;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn only_new_missing_pages_are_declared(
+            known in prop::collection::btree_set(0..PAGES, 0..20),
+            written in prop::collection::btree_set(0..PAGES, 0..20),
+        ) {
+            let set = |pages: &BTreeSet<u64>| {
+                let mut set = PageSet::empty(PAGES);
+                pages.iter().for_each(|&first| set.insert(Run { first, count: 1 }));
+                set
+            };
+            let (mut missing, dirty) = (set(&known), set(&(&known | &written)));
+            let (messages, added) = add_missing(&mut missing, &dirty);
+            let runs = messages.iter().flat_map(|message| missing_runs(message, PAGES).unwrap());
+            let declared: Vec<u64> = runs.flat_map(|run| run.first..run.end()).collect();
+            prop_assert_eq!(added, declared.len() as u64);
+            prop_assert_eq!(declared, Vec::from_iter(&written - &known));
+            prop_assert_eq!(missing, dirty);
+        }
+    }
+
+    #[test]
+    fn missing_pages_beyond_memory_are_refused() {
+        for first in [PAGES - 1, u64::MAX - 63] {
+            let bitmap = [0_u64, 1].map(u64::to_le_bytes).concat();
+            let fault = missing_runs(&Missing { first, bitmap }, PAGES).unwrap_err();
+            assert_eq!(fault.code, Code::BadFrame);
+        }
+    }
+
+    #[test]
+    fn awaited_pages_are_requested_again_before_the_others() {
+        let (now, mut pages) = (
+            Duration::ZERO,
+            MissingPages::new(Duration::ZERO, PageSet::full(4)),
+        );
+        pages.fault(now, 2);
+        assert_eq!(pages.next_request(now, true), Some(vec![2]));
+        assert_eq!(pages.next_request(now, true), Some(vec![0, 1, 3]));
+        assert_eq!(pages.next_request(now, true), None);
+        pages.request_again();
+        assert_eq!(pages.next_request(now, true), Some(vec![2]));
+        assert_eq!(pages.next_request(now, true), Some(vec![0, 1, 3]));
     }
 }

@@ -193,7 +193,7 @@ codes! {
     TargetDown = "target_down", Aborted;
     /// The source VM failed during the migration.
     SourceFailed = "source_failed", Aborted;
-    /// The source, or the connection to it, was lost during post-copy, so the VM's remaining pages are lost.
+    /// The source ended during post-copy, or stayed unreachable, so the VM's remaining pages are lost.
     PostCopyLost = "postcopy_lost", Aborted;
     /// The migration needs post-copy and allows it, but one of the hosts does not support it.
     PostCopyUnavailable = "postcopy_unavailable", Aborted;

@@ -124,12 +124,21 @@ pub fn populate<B: Bitmap>(region: &GuestRegionMmap<B>, offset: u64, len: usize)
 /// Makes the kernel combine small pages to huge ones now, as khugepaged does eventually. Returns whether it succeeded
 /// (Linux 6.1).
 #[cfg(test)]
-#[allow(unsafe_code, reason = "advice on memory is given by address")]
 pub fn collapse<B: Bitmap>(region: &GuestRegionMmap<B>) -> bool {
+    collapse_range(region, 0, region.len())
+}
+
+/// Makes the kernel combine `len` bytes of `region` from `offset` on to huge pages, which fills their holes with zeroes.
+/// Returns whether it succeeded (Linux 6.1).
+#[allow(unsafe_code, reason = "advice on memory is given by address")]
+pub(crate) fn collapse_range<B: Bitmap>(region: &GuestRegionMmap<B>, offset: u64, len: u64) -> bool {
     const MADV_COLLAPSE: libc::c_int = 25;
-    let length = usize::try_from(region.len()).expect("a mapped region fits the address space");
-    // SAFETY: as in `advise`.
-    unsafe { libc::madvise(region.as_ptr().cast(), length, MADV_COLLAPSE) == 0 }
+    let length = usize::try_from(len).expect("a mapped range fits the address space");
+    let Ok(range) = region.get_slice(MemoryRegionAddress(offset), length) else {
+        return false;
+    };
+    // SAFETY: as in `populate`.
+    unsafe { libc::madvise(range.ptr_guard_mut().as_ptr().cast(), length, MADV_COLLAPSE) == 0 }
 }
 
 #[cfg(test)]

@@ -54,6 +54,21 @@ pub fn is_known_hole(file: &File, first: u64, count: u64) -> bool {
     count > 0 && cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(0)
 }
 
+/// Number of these pages that take memory. Before Linux 6.5 those that contain only zeroes are not counted.
+pub(crate) fn allocated_pages(file: &File, first: u64, count: u64) -> u64 {
+    cached::pages(file, first * PAGE, count * PAGE).unwrap_or_else(|| pages_with_content(file, first, count))
+}
+
+fn pages_with_content(file: &File, first: u64, count: u64) -> u64 {
+    if confirmed_length(file, first, count, |said| said) >= count {
+        return 0;
+    }
+    let mut content = [0; drover_migration::vm::PAGE_SIZE];
+    let has_content =
+        |page: &u64| file.read_exact_at(&mut content, page * PAGE).is_ok() && !is_zero(&content);
+    (first..first + count).filter(has_content).count() as u64
+}
+
 /// Number of pages that read as zeroes. Reading a hole does not fill it.
 fn zero_ahead(file: &File, first: u64, count: u64) -> u64 {
     let (mut buffer, mut pages) = ([0; READ_BYTES], 0);
@@ -154,6 +169,18 @@ mod tests {
             }
             println!("{looks} looks, {} collapses", collapsed.join().unwrap());
         });
+    }
+
+    #[test]
+    fn pages_with_content_are_counted_with_and_without_cachestat() {
+        let memory = Memory::new(2 * HUGE_PAGE, false).unwrap();
+        for page in [3, 4, 500] {
+            memory.write_pages(page, &[7; 4096]).unwrap();
+        }
+        assert_eq!(super::pages_with_content(memory.file(), 0, 512), 3);
+        assert!(super::allocated_pages(memory.file(), 0, 512) >= 3);
+        assert_eq!(super::pages_with_content(memory.file(), 512, 512), 0);
+        assert_eq!(super::allocated_pages(memory.file(), 512, 512), 0);
     }
 
     #[test]

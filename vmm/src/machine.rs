@@ -422,6 +422,13 @@ impl Machine {
         let mut core = self.core();
         if !request.committed {
             core.aborted_up_to = core.aborted_up_to.max(migration_number(&request.migration));
+            let incoming = core
+                .migration
+                .as_ref()
+                .filter(|m| !m.outgoing && m.id == request.migration);
+            if let Some(migration) = incoming {
+                migration.control.source_ended();
+            }
         }
         let current = core
             .migration

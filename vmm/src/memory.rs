@@ -35,6 +35,7 @@ use crate::backing::{self, PAGE};
 use crate::devices::pci;
 use crate::holes;
 
+mod collapse;
 pub mod slots;
 mod userfault;
 

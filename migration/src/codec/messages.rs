@@ -91,7 +91,7 @@ pub struct HelloAck {
     pub post_copy_unavailable: String,
 }
 
-/// The first frame of a stream that carries pages: proves that it belongs to this migration.
+/// The first frame of a page stream, or of a new control channel in a post-copy: proves that it belongs to this migration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Join {
     /// The token of the target's `HelloAck`.
@@ -333,6 +333,8 @@ pub enum Message {
     StreamEnd(StreamEnd),
     /// Source: pages that the target is missing.
     Missing(Missing),
+    /// Source: more pages that the target is missing, and discards at once.
+    Discard(Missing),
     /// Target: pages that its guest waits for.
     PageRequest(PageRequest),
     /// Source: they are sent.
@@ -360,6 +362,7 @@ impl Message {
             Self::Join(_) => Kind::Join,
             Self::StreamEnd(_) => Kind::StreamEnd,
             Self::Missing(_) => Kind::Missing,
+            Self::Discard(_) => Kind::Discard,
             Self::PageRequest(_) => Kind::PageRequest,
             Self::PageAnswer(_) => Kind::PageAnswer,
             Self::Complete(_) => Kind::Complete,
@@ -381,6 +384,7 @@ impl Message {
             Kind::Join => Join::decode(payload).map(Self::Join),
             Kind::StreamEnd => StreamEnd::decode(payload).map(Self::StreamEnd),
             Kind::Missing => Missing::decode(payload).map(Self::Missing),
+            Kind::Discard => Missing::decode(payload).map(Self::Discard),
             Kind::PageRequest => PageRequest::decode(payload).map(Self::PageRequest),
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),
             Kind::Complete => Complete::decode(payload).map(Self::Complete),

@@ -96,6 +96,8 @@ pub enum Kind {
     PageAnswer = 16,
     /// Target: it has all pages.
     Complete = 17,
+    /// Source: pages that it will send only by post-copy. Only if the target supports it.
+    Discard = 18,
     /// Source: pages with content, compressed. Only if the target supports the method.
     CompressedPages = 20,
     /// Source: what changed in pages. The same.
@@ -127,6 +129,7 @@ impl Kind {
         Self::PageRequest,
         Self::PageAnswer,
         Self::Complete,
+        Self::Discard,
         Self::CompressedPages,
         Self::Deltas,
         Self::PageList,
@@ -305,7 +308,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::Cancel(body) => body.encode(out).expect(full),
         Message::Join(body) => body.encode(out).expect(full),
         Message::StreamEnd(body) => body.encode(out).expect(full),
-        Message::Missing(body) => body.encode(out).expect(full),
+        Message::Missing(body) | Message::Discard(body) => body.encode(out).expect(full),
         Message::PageRequest(body) => body.encode(out).expect(full),
         Message::PageAnswer(body) => body.encode(out).expect(full),
         Message::Complete(body) => body.encode(out).expect(full),

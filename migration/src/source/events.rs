@@ -31,7 +31,7 @@ pub struct Config {
 /// What happened.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The stream is there.
+    /// The control channel is there, for the first time or again.
     Connected,
     /// The target wrote this.
     Received(Message),
@@ -178,6 +178,13 @@ pub enum Action {
         round: u32,
         /// All pages that the target is missing.
         pages: PageSet,
+    },
+    /// Post-copy: close the control channel, wait, and open a new one that shows the token → `Connected`.
+    Reconnect {
+        /// From the target.
+        token: Vec<u8>,
+        /// How long to wait before connecting.
+        delay: Duration,
     },
     /// The attempt has ended.
     End(Outcome),

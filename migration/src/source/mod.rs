@@ -88,6 +88,8 @@ pub enum ConnectionKind {
         /// Without TLS.
         plaintext: bool,
     },
+    /// A control channel that replaces a broken one in a post-copy. The broken one is not used again.
+    Reconnect,
 }
 
 /// Migrates `vm` over the connections that `dial` makes. Blocks until the attempt has ended. The dirty log is off
@@ -179,7 +181,7 @@ impl Params {
         let refused = if self.options.allow_postcopy {
             0
         } else {
-            feature::POST_COPY
+            feature::ALL_POST_COPY
         };
         encoder::offered_features(encoder::compression_mode(self.options.compression)) & !refused
     }
@@ -311,6 +313,10 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
                 });
                 return Some(sent.map_or_else(|error| self.on_stream_error(error), Event::BatchSent));
             }
+            Action::Reconnect { token, delay } => {
+                let connected = self.reconnect(token, delay);
+                return Some(connected.map_or_else(Event::from, |()| Event::Connected));
+            }
             Action::StartPostCopy => self.vm.post_copy_started(),
             Action::SendRequested { round, runs } => {
                 self.unsent().mark_requested(&runs);
@@ -424,6 +430,15 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
         Ok(())
     }
 
+    fn reconnect(&mut self, token: Vec<u8>, delay: Duration) -> Result<(), StreamError> {
+        self.sender.stream.hang_up();
+        thread::sleep(delay);
+        let stream = (self.dial)(ConnectionKind::Reconnect)?;
+        let mut stream = FramedStream::new(stream, self.idle_timeout, self.control)?;
+        stream.send(&Message::Join(Join { token, stream: 0 }))?;
+        Ok(self.sender.stream.replace(stream.into_stream())?)
+    }
+
     fn send_batch(&mut self, job: Job) -> Result<Sent, StreamError> {
         if job.round != self.round {
             // The round before was acknowledged: no worker has a job.
@@ -492,7 +507,11 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
         };
         let log = move || match send_remaining() {
             Ok(sent) => tracing::info!(?sent, "all pages are sent"),
-            Err(error) => tracing::info!(?error, "the target fetches the remaining pages on demand"),
+            Err(error) => {
+                // The target asks for the rest only once every stream has ended.
+                pool.shutdown();
+                tracing::info!(?error, "the target fetches the remaining pages on demand");
+            }
         };
         let thread = thread::Builder::new().name("push".to_owned());
         let spawned = thread.spawn_scoped(self.scope, log);

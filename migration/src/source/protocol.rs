@@ -22,7 +22,8 @@
 //! Post-copy ([`crate::post_copy`]) begins when the rules or a user ask for it, also in the middle of a round: the
 //! unsent pages are still in the queue, sent pages that were written again come back with the final dirty log, and
 //! together they are the missing set that the target receives. The target checks that every page is either there or
-//! in this set.
+//! in this set. If the target supports it, most of the set is sent before the pause (`discard`), and a broken
+//! control channel is replaced (`reconnect`).
 //!
 //! **Why no write of the guest is lost.** [`PageQueue`] holds the pages that the target does not have. Every page
 //! starts in it. A page leaves it only into a batch, and returns when the dirty log reports a write since the log was
@@ -40,7 +41,9 @@
 //! pause or otherwise, the throttle is released first (`release_throttle`), before anything is written to a
 //! connection that may hang.
 
+mod discard;
 mod progress;
+mod reconnect;
 mod state_transfer;
 
 use std::time::Duration;
@@ -86,10 +89,12 @@ enum State {
     RefreshingDirty,
     Pausing,
     FinalDirtyLog,
+    FetchingOutdated,
     SendingMissingSet,
     Saving,
     AwaitingReady,
     PostCopy,
+    Reconnecting,
     Ended,
 }
 
@@ -140,6 +145,9 @@ pub struct SourceProtocol {
     post_copy: bool,
     /// In a post-copy: the pages that the target is missing.
     missing: PageSet,
+    missing_count: u64,
+    discards: discard::Discards,
+    link: reconnect::Link,
     /// Pages were given out in this round that the target has not acknowledged.
     in_round: bool,
 }
@@ -192,6 +200,9 @@ impl SourceProtocol {
             post_copy_unavailable: None,
             post_copy: false,
             missing: PageSet::default(),
+            missing_count: 0,
+            discards: discard::Discards::default(),
+            link: reconnect::Link::default(),
             in_round: false,
         }
     }
@@ -229,7 +240,10 @@ impl SourceProtocol {
                 self.fail_and_notify(ApiError::new(Code::Cancelled, "the migration was cancelled"))
             }
             (_, Event::VmFailed(fault)) => self.fail_and_notify(fault),
-            (_, Event::ConnectionFailed(fault)) => self.fail(fault),
+            (_, Event::ConnectionFailed(fault)) => self.on_connection_failed(now, fault),
+            (State::Reconnecting, Event::Connected) => {
+                self.transition(State::AwaitingReady, [Action::Receive])
+            }
             (_, Event::Received(Message::Refusal(refusal))) => self.fail(refusal.fault()),
             (State::New, Event::Connected) => self.send_hello(now),
             (State::Handshake, Event::Received(Message::HelloAck(ack))) => {
@@ -266,6 +280,11 @@ impl SourceProtocol {
             (State::FlushingDisks, Event::DisksFlushed { flush }) => self.on_disks_flushed(now, flush),
             (State::RefreshingDirty, Event::DirtyFetched(dirty)) => self.on_dirty_refreshed(now, dirty),
             (State::Pausing, Event::Paused { took, flush }) => self.on_paused(now, took, flush),
+            (State::FetchingOutdated | State::FinalDirtyLog, Event::DirtyFetched(dirty))
+                if self.discards_early() =>
+            {
+                self.on_outdated_fetched(now, dirty)
+            }
             (State::FinalDirtyLog, Event::DirtyFetched(dirty)) => {
                 self.queue.next_round(dirty);
                 self.send_final_pages(now)
@@ -300,6 +319,9 @@ impl SourceProtocol {
     /// The set to which the dirty log is added, if a second page set would be too large. Called before
     /// [`Action::FetchDirty`]; the set returns with [`Event::DirtyFetched`].
     pub fn lend_page_set(&mut self) -> Option<PageSet> {
+        if self.discards.have_begun() {
+            return None;
+        }
         self.queue.lend()
     }
 
@@ -366,6 +388,8 @@ impl SourceProtocol {
             self.post_copy_unavailable = Some(why);
         }
         self.config.intent.post_copy &= can_post_copy;
+        self.discards = discard::Discards::new(agreed.features);
+        self.link = reconnect::Link::new(agreed.features, &ack.token);
         let mut actions = Vec::new();
         if agreed.features & feature::ENCODED != 0 {
             actions.push(Action::Encode {
@@ -440,11 +464,15 @@ impl SourceProtocol {
         if !self.post_copy {
             return self.begin_round(now);
         }
+        if self.discards_early() {
+            return self.send_discards(now, &PageSet::default());
+        }
         if !self.in_round {
             self.open_round(now);
         }
         self.state = State::SendingMissingSet;
         self.missing = self.queue.take_all();
+        self.missing_count = self.missing.count();
         let declared = post_copy::encode_missing(&self.missing).map(Message::Missing);
         let mut actions: Vec<Action> = declared.map(Action::Send).collect();
         actions.push(Action::EndStreams {
@@ -484,8 +512,8 @@ impl SourceProtocol {
             pages: self.round_sent.pages,
             zero_pages: self.round_sent.zero_pages,
             last: self.has_paused(),
-            post_copy: self.post_copy,
-            missing: self.missing.count(),
+            post_copy: self.post_copy && self.has_paused(),
+            missing: if self.has_paused() { self.missing_count } else { 0 },
         }))
     }
 
@@ -551,6 +579,9 @@ impl SourceProtocol {
         self.in_round = false;
         if self.has_paused() {
             return self.save(now);
+        }
+        if self.post_copy {
+            return self.begin_switchover(now, true);
         }
         // The stop rule counts the round trip by itself. Half of the time is kept in case the round trip is overstated.
         let took = now.saturating_sub(self.round_began);
@@ -649,6 +680,9 @@ impl SourceProtocol {
         if post_copy && !self.disks_are_fast() {
             return self.flush_disks(now);
         }
+        if let Some(actions) = self.discard_before_pause() {
+            return actions;
+        }
         let report = self.report(now, MigrationPhase::Switchover);
         let before = now.saturating_sub(self.connected_at);
         self.blackout = Some(Blackout {
@@ -705,6 +739,9 @@ impl SourceProtocol {
                 Code::DigestMismatch,
                 "the target's digest of the state and pages differs from what the source sent",
             ));
+        }
+        if self.link.on_ready() {
+            return self.transition(State::PostCopy, [Action::Receive]);
         }
         let report = self.report(now, MigrationPhase::Ready);
         if self.post_copy {

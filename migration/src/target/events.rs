@@ -8,7 +8,7 @@ use drover_proto::v1::{Progress, Receipt};
 
 use crate::codec::{CompressedPages, Deltas, Frame, Join, Message, PageList, Runs};
 use crate::handshake::TOKEN_BYTES;
-use crate::pages::PageSet;
+use crate::pages::{PageSet, Run};
 
 /// What happened.
 #[derive(Clone, Debug)]
@@ -27,6 +27,10 @@ pub enum Event<'a> {
     MarkedReady,
     /// The stream broke or stalled, or a frame could not be read.
     ConnectionFailed(ApiError),
+    /// As `ConnectionFailed`, if it was the control channel itself, which a post-copy can replace.
+    LinkBroken(ApiError),
+    /// Post-copy: a new control channel has shown the token, and has replaced the old one.
+    Reconnected,
     /// The VM could not do what an action asked.
     VmFailed(ApiError),
     /// The VMM is to end.
@@ -68,8 +72,12 @@ pub enum Action<'a> {
     /// Restore the VM from this encoded `VmSave` → `Restored`. In a post-copy it may access missing pages, so frames
     /// and page faults are handled in the meantime.
     Restore(Vec<u8>),
-    /// Post-copy: discard these pages, and block every access to them → `MissingRegistered`.
+    /// Post-copy: discard these pages, and block every access to them.
+    Discard(Vec<Run>),
+    /// Post-copy: the same for the last of them, and handle page faults from now on → `MissingRegistered`.
     RegisterMissing(PageSet),
+    /// Post-copy: close the control channel. Nothing is read until `Reconnected`.
+    HangUp,
     /// Post-copy: place the pages that memory does not have yet → `Placed`.
     Place {
         /// Which pages.

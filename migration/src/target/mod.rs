@@ -17,6 +17,7 @@ mod coverage;
 mod events;
 mod post_copy;
 mod protocol;
+mod reconnections;
 mod streams;
 mod switchover_times;
 
@@ -30,13 +31,14 @@ use drover_proto::{ApiError, Code};
 pub use crate::received::Received;
 pub use events::{Action, Event, ReadyVm, StreamAuth};
 pub use protocol::{ROUNDS_ACCEPTED_MAX, TargetProtocol};
+use reconnections::Reconnections;
 use streams::{ControlMonitor, DecodeBuffers, PageReceivers};
 
 use crate::codec::{Frame, Message};
 use crate::control::Control;
 use crate::handshake::{Expected, TOKEN_BYTES, VERSIONS};
 use crate::pages::{Layout, PageSet, RegionEnds};
-use crate::post_copy::FaultAction;
+use crate::post_copy::{FaultAction, RECONNECT_TIMEOUT};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::TargetVm;
 
@@ -78,9 +80,38 @@ pub fn run<S: Stream>(
     params: &Params,
     control: &Control,
 ) -> Result<Received, ApiError> {
+    receive(vm, stream, accept_streams, None, params, control)
+}
+
+/// As [`run`], but a post-copy survives the loss of its connections if the source supports that too.
+/// `accept_streams` is then also called for each new control channel, from another thread, and must return soon after
+/// the [`Control`] that it is given was cancelled.
+pub fn run_with_reconnect<S: Stream>(
+    vm: &dyn TargetVm,
+    stream: S,
+    accept_streams: impl Fn(&StreamAuth, &Control) -> Result<Vec<S>, ApiError> + Sync,
+    params: &Params,
+    control: &Control,
+) -> Result<Received, ApiError> {
+    let reconnections = Reconnections::<S>::new(&accept_streams);
+    let accept_first = |auth: &StreamAuth| accept_streams(auth, control);
+    receive(vm, stream, accept_first, Some(&reconnections), params, control)
+}
+
+fn receive<S: Stream>(
+    vm: &dyn TargetVm,
+    stream: S,
+    accept_streams: impl FnOnce(&StreamAuth) -> Result<Vec<S>, ApiError>,
+    reconnections: Option<&Reconnections<'_, S>>,
+    params: &Params,
+    control: &Control,
+) -> Result<Received, ApiError> {
     let layout = vm.layout();
     let regions = RegionEnds::new(&layout);
-    let protocol = params.protocol(layout, vm.post_copy().map(drop))?;
+    let mut protocol = params.protocol(layout, vm.post_copy().map(drop))?;
+    if reconnections.is_some() {
+        protocol = protocol.with_reconnect(RECONNECT_TIMEOUT);
+    }
     let origin = Instant::now();
     let streams = PageReceivers::new(vm, &regions, protocol, control, origin, params.idle_timeout);
     let monitor = ControlMonitor(&streams);
@@ -91,6 +122,7 @@ pub fn run<S: Stream>(
             scope,
             streams: &streams,
             accept_streams: Some(accept_streams),
+            reconnections,
             buffers: DecodeBuffers::default(),
             refusal_sent: false,
             in_post_copy: false,
@@ -99,6 +131,9 @@ pub fn run<S: Stream>(
         let result = driver.drive();
         streams.end_post_copy(result.as_ref());
         streams.close();
+        if let Some(reconnections) = reconnections {
+            reconnections.close();
+        }
         if driver.refusal_sent {
             driver.control_channel.discard_input();
         }
@@ -164,6 +199,7 @@ struct Driver<'scope, 'env, S, A> {
     scope: &'scope Scope<'scope, 'env>,
     streams: &'env PageReceivers<'env>,
     accept_streams: Option<A>,
+    reconnections: Option<&'env Reconnections<'env, S>>,
     buffers: DecodeBuffers,
     refusal_sent: bool,
     /// A post-copy has begun: from now on this side speaks first.
@@ -235,7 +271,7 @@ where
                     _ => Event::ConnectionFailed(fault),
                 }
             }
-            StreamError::Failed(fault) => Event::ConnectionFailed(fault),
+            StreamError::Failed(fault) => Event::LinkBroken(fault),
         }
     }
 
@@ -278,10 +314,15 @@ where
                         .map_or_else(Event::VmFailed, |()| Event::MissingRegistered),
                 );
             }
+            Action::Discard(runs) => self.streams.post_copy().and_then(|vm| vm.discard(&runs)),
+            Action::HangUp => {
+                self.control_channel.hang_up();
+                Ok(())
+            }
             Action::Place { runs, data } => self.streams.place_pages(runs, data),
             Action::PlaceZeros { runs } => self.streams.place_zeros(runs),
             Action::MarkReady(done) => {
-                let ready = self.streams.ready_to_run(done);
+                let ready = self.listen_again().and_then(|()| self.streams.ready_to_run(done));
                 return Some(ready.map_or_else(Event::VmFailed, |()| Event::MarkedReady));
             }
             Action::Restore(state) if self.is_post_copy() => self.spawn_restore(state),

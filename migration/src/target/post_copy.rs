@@ -9,6 +9,7 @@
 //! The thread of the control channel takes no lock but the protocol's, and never waits for another thread, because
 //! any other thread may be waiting for a page that only it can place.
 
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::thread::Builder;
 
@@ -27,7 +28,8 @@ use crate::transport::{POLL_INTERVAL, Stream, StreamError};
 enum Step {
     Request(PageRequest),
     Restored(Result<(), ApiError>),
-    End(Vec<Action<'static>>),
+    Reconnected,
+    Execute(Vec<Action<'static>>),
     StreamError(StreamError),
 }
 
@@ -56,13 +58,35 @@ where
     pub(super) fn spawn_restore(&mut self, state: Vec<u8>) -> Result<(), ApiError> {
         let streams = self.streams;
         self.in_post_copy = true;
-        self.control_channel
-            .set_timeout(self.idle_timeout * TIMEOUT_FACTOR);
+        if streams.protocol().reconnect_auth().is_none() {
+            self.control_channel
+                .set_timeout(self.idle_timeout * TIMEOUT_FACTOR);
+        }
         let thread = Builder::new().name("restore".to_owned());
         thread
             .spawn_scoped(self.scope, move || streams.restore_and_notify(&state))
             .map(drop)
             .map_err(thread_failed)
+    }
+
+    /// Starts the thread that accepts new control channels, if the source would open any.
+    pub(super) fn listen_again(&self) -> Result<(), ApiError> {
+        let streams = self.streams;
+        let auth = streams.protocol().reconnect_auth();
+        let Some((reconnections, auth)) = self.reconnections.zip(auth) else {
+            return Ok(());
+        };
+        let thread = Builder::new().name("reconnect".to_owned());
+        thread
+            .spawn_scoped(self.scope, move || reconnections.listen(&auth, streams))
+            .map(drop)
+            .map_err(thread_failed)
+    }
+
+    fn replace_control_channel(&mut self) -> Option<Result<ReadyVm, ApiError>> {
+        let stream = self.reconnections?.take(self.streams)?;
+        let replaced = self.control_channel.replace(stream);
+        self.handle_event(replaced.map_or_else(Event::LinkBroken, |()| Event::Reconnected))
     }
 
     /// From the state on, until nothing is missing or all is lost.
@@ -73,7 +97,8 @@ where
                 Step::Request(request) => self.request_pages(request, &mut buffer),
                 Step::Restored(Ok(())) => self.handle_event(Event::Restored),
                 Step::Restored(Err(fault)) => self.handle_event(Event::VmFailed(fault)),
-                Step::End(actions) => self.execute_all(actions),
+                Step::Reconnected => self.replace_control_channel(),
+                Step::Execute(actions) => self.execute_all(actions),
                 Step::StreamError(error) => {
                     let event = self.on_stream_error(error);
                     self.handle_event(event)
@@ -223,9 +248,15 @@ impl PageReceivers<'_> {
             if let Some(restored) = restored {
                 return Step::Restored(restored);
             }
+            if self.reconnected.load(Ordering::Acquire) {
+                return Step::Reconnected;
+            }
             let now = self.origin.elapsed();
             if let Some(actions) = protocol.complete(now) {
-                return Step::End(actions);
+                return Step::Execute(actions);
+            }
+            if let Some(actions) = protocol.check_link(now, self.control.has_source_ended()) {
+                return Step::Execute(actions);
             }
             if let Some(request) = protocol.next_request(now) {
                 return Step::Request(request);

@@ -19,6 +19,9 @@
 //! differ from the received pages, a page that never arrived, pages after the last round, or a different digest each
 //! end the attempt. Ready is sent only if every check passed and the VM was restored.
 
+mod discard;
+mod reconnect;
+
 use std::time::Duration;
 
 use drover_proto::v1::{Blackout, EncodingReceipt, MigrationPhase, PostCopyReceipt, Progress, Receipt};
@@ -85,6 +88,9 @@ pub struct TargetProtocol {
     digest: [u8; 32],
     /// What the source declared missing so far.
     missing: Option<PageSet>,
+    /// In place of `missing`, if the source names them in `Discard` frames.
+    discarded: Option<MissingPages>,
+    link: reconnect::Link,
     /// Since they are all known and discarded: what of them is still missing.
     missing_pages: Option<MissingPages>,
     /// The VM may get a grant.
@@ -118,6 +124,8 @@ impl TargetProtocol {
             done: None,
             digest: [0; 32],
             missing: None,
+            discarded: None,
+            link: reconnect::Link::default(),
             missing_pages: None,
             marked_ready: false,
             broken_streams: 0,
@@ -166,6 +174,8 @@ impl TargetProtocol {
                 }
                 Ok(self.missing_pages_report(now))
             }
+            Event::LinkBroken(fault) => return self.on_link_broken(now, fault),
+            Event::Reconnected => self.on_reconnected(now),
             Event::ConnectionFailed(fault) if fault.code == Code::LinkLost => return self.fail(fault),
             Event::ConnectionFailed(fault) | Event::VmFailed(fault) => Err(fault),
             Event::Cancelled => Err(ApiError::new(
@@ -190,6 +200,7 @@ impl TargetProtocol {
             (_, Frame::Message(Message::Cancel(cancel))) => Ok(self.fail(cancel.fault())),
             (State::Waiting, Frame::Message(Message::Hello(hello))) => {
                 self.negotiated = handshake::check(&hello, &self.expected)?;
+                self.negotiated.features &= !self.link.refused_features();
                 if let (true, Err(why)) = (hello.features & feature::POST_COPY != 0, &self.expected.post_copy)
                 {
                     self.post_copy_unavailable = truncated(&why.message);
@@ -208,13 +219,14 @@ impl TargetProtocol {
                 self.memory(now, frame, bytes)
             }
             (State::Receiving, Frame::Message(Message::Missing(missing)))
-                if self.has_feature(feature::POST_COPY) =>
+                if self.has_feature(feature::POST_COPY) && self.discarded.is_none() =>
             {
                 let (total, set) = (self.total_pages, &mut self.missing);
                 let set = set.get_or_insert_with(|| PageSet::empty(total));
                 post_copy::decode_missing(&missing, total, set)?;
                 Ok(Vec::new())
             }
+            (State::Receiving, Frame::Message(Message::Discard(pages))) => self.discard(now, &pages),
             (State::Receiving, Frame::Message(Message::RoundEnd(end))) => self.end_round(now, end),
             (State::Restoring | State::PostCopy, frame @ (Frame::Pages(_) | Frame::Zeros(_))) => {
                 self.on_missing_pages(frame)
@@ -222,6 +234,7 @@ impl TargetProtocol {
             (State::Restoring | State::PostCopy, Frame::Message(Message::PageAnswer(_)))
                 if self.missing_pages.is_some() =>
             {
+                self.link.on_answer();
                 Ok(Vec::new())
             }
             (State::AwaitingDevices, Frame::Message(Message::State(frame))) => self.check_state(now, frame),
@@ -355,6 +368,9 @@ impl TargetProtocol {
 
     /// Post-copy: what to ask the source for now, if anything.
     pub fn next_request(&mut self, now: Duration) -> Option<PageRequest> {
+        if self.is_waiting_for_link() {
+            return None;
+        }
         let finished = self.streams_ended | self.broken_streams;
         let streams_finished =
             self.state == State::PostCopy && finished.count_ones() == self.negotiated.streams;
@@ -424,7 +440,12 @@ impl TargetProtocol {
 
     fn on_missing_registered<'a>(&mut self, now: Duration) -> Vec<Action<'a>> {
         let missing = self.missing.take().unwrap_or_default();
-        self.missing_pages = Some(MissingPages::new(now, missing));
+        let mut missing_pages = self
+            .discarded
+            .take()
+            .unwrap_or_else(|| MissingPages::new(now, missing));
+        missing_pages.restart_keepalive(now);
+        self.missing_pages = Some(missing_pages);
         self.state = State::AwaitingDevices;
         self.streams_ended = 0;
         self.times.last_pages_written(now, false);
@@ -549,6 +570,7 @@ impl TargetProtocol {
     /// Checks pages of a frame, which are counted already: the right round, inside memory, and no more pages in the
     /// round than memory has.
     fn check_pages(&mut self, round: u32, runs: Runs<'_>) -> Result<(), ApiError> {
+        self.refuse_after_discard("pages")?;
         if round != self.round {
             return Err(bad_frame(format!(
                 "received pages of round {round} in round {}",
@@ -595,7 +617,13 @@ impl TargetProtocol {
             ));
         }
         let post_copy = end.last && end.post_copy && self.has_feature(feature::POST_COPY);
-        let declared = self.missing.as_ref().map_or(0, PageSet::count);
+        if end.last && !post_copy {
+            self.refuse_after_discard("a last round without post-copy")?;
+        }
+        let declared = match &self.discarded {
+            Some(discarded) if post_copy => discarded.left(),
+            _ => self.missing.as_ref().map_or(0, PageSet::count),
+        };
         if end.post_copy != post_copy || end.missing != declared {
             return Err(ApiError::new(
                 Code::DigestMismatch,
@@ -623,7 +651,12 @@ impl TargetProtocol {
         self.totals.pages += end.pages;
         self.totals.zero_pages += end.zero_pages;
         if post_copy {
-            let total = self.total_pages;
+            // After `Discard` frames nothing is left to discard, and an empty set needs no space.
+            let total = if self.discarded.is_some() {
+                0
+            } else {
+                self.total_pages
+            };
             let missing = self.missing.get_or_insert_with(|| PageSet::empty(total));
             self.state = State::RegisteringMissing;
             return Ok(vec![Action::RegisterMissing(missing.clone())]);
@@ -715,15 +748,10 @@ impl TargetProtocol {
             let state = now.saturating_sub(self.times.last_pages_at()).as_micros();
             blackout.state = u64::try_from(state).unwrap_or(u64::MAX);
         }
-        let ready = Message::Ready(Ready {
-            digest: self.digest.to_vec(),
-            pages: self.totals.pages,
-            zero_pages: self.totals.zero_pages,
-        });
         // No progress report here: the VMM reports once that the VM is ready, with all details.
         let mut actions = vec![
             Action::PausePoint("target.before_ready"),
-            Action::Send(ready),
+            Action::Send(self.ready()),
             Action::PausePoint("target.after_ready"),
         ];
         if self.missing_pages.is_some() {
@@ -735,6 +763,14 @@ impl TargetProtocol {
             self.state = State::SendingReady;
         }
         actions
+    }
+
+    fn ready(&self) -> Message {
+        Message::Ready(Ready {
+            digest: self.digest.to_vec(),
+            pages: self.totals.pages,
+            zero_pages: self.totals.zero_pages,
+        })
     }
 
     fn fail<'a>(&mut self, fault: ApiError) -> Vec<Action<'a>> {
@@ -769,6 +805,7 @@ impl TargetProtocol {
             bandwidth_bytes_per_s: meter::reported_rate(self.bytes, now.saturating_sub(self.began_at)),
             streams: self.negotiated.streams.max(1),
             bytes_remaining: left.saturating_mul(PAGE_SIZE as u64),
+            link_lost_ms: self.link.lost_ms(now),
             ..Progress::default()
         })
     }

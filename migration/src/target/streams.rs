@@ -45,6 +45,8 @@ pub(super) struct PageReceivers<'a> {
     progress: AtomicU64,
     closed: AtomicBool,
     failed: Mutex<Option<ApiError>>,
+    /// In a post-copy: a new control channel waits to replace the current one.
+    pub(super) reconnected: AtomicBool,
     /// Result of a restore on its own thread.
     pub(super) restored: Mutex<Option<Result<(), ApiError>>>,
 }
@@ -69,6 +71,7 @@ impl<'a> PageReceivers<'a> {
             progress: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             failed: Mutex::default(),
+            reconnected: AtomicBool::new(false),
             restored: Mutex::default(),
         }
     }
@@ -310,7 +313,9 @@ pub(super) struct ControlMonitor<'s, 'a>(pub &'s PageReceivers<'a>);
 
 impl IoMonitor for ControlMonitor<'_, '_> {
     fn stop_reason(&self) -> Option<StreamError> {
-        self.0.stop_reason()
+        let is_replaced = self.0.reconnected.load(Ordering::Acquire);
+        let replaced = || ApiError::new(Code::LinkLost, "the source has given up this connection").into();
+        self.0.stop_reason().or_else(|| is_replaced.then(replaced))
     }
 
     fn other_progress(&self) -> u64 {

@@ -114,6 +114,20 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.stream
     }
 
+    /// Ends the connection. Nothing can be sent until [`FramedStream::replace`].
+    pub(crate) fn hang_up(&mut self) {
+        self.incomplete_frame = true;
+        self.stream.hang_up();
+    }
+
+    /// Continues on another byte stream, whose frames start at 0.
+    pub(crate) fn replace(&mut self, stream: S) -> Result<(), ApiError> {
+        let timeout = self.timeout;
+        *self = Self::new(stream, timeout.host, self.monitor)?;
+        self.timeout = timeout;
+        Ok(())
+    }
+
     /// Changes the idle timeout. While the peer's host answers, the limit never gets shorter.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout.host = timeout;

@@ -15,12 +15,13 @@ mod framed_stream;
 mod listener;
 mod local;
 mod socket_info;
+mod spare_socket;
 mod tls;
 mod tls_receiver;
 mod tls_records;
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub use framed_stream::{FramedStream, IoMonitor, StreamError};
 pub use listener::Listener;
 pub use local::{LocalListener, connect_local, pass_memory, receive_descriptors};
 pub use socket_info::unacknowledged;
+pub use spare_socket::SpareSocket;
 pub use tls::{HostStream, Socket, connect, connect_on, connect_plain};
 
 /// A connection without any traffic for this long counts as lost.
@@ -59,6 +61,8 @@ pub trait Stream: Read + Write + Send {
     fn unanswered_for(&self) -> Option<Duration> {
         None
     }
+    /// Ends the connection before the stream is dropped, if possible, so that the peer need not wait for its timeout.
+    fn hang_up(&self) {}
 }
 
 impl Stream for TcpStream {
@@ -73,6 +77,11 @@ impl Stream for TcpStream {
 
     fn unanswered_for(&self) -> Option<Duration> {
         socket_info::unanswered_for(self.as_fd())
+    }
+
+    fn hang_up(&self) {
+        // Fails if the connection has ended already.
+        let _ = self.shutdown(Shutdown::Both);
     }
 }
 

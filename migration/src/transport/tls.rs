@@ -196,6 +196,10 @@ impl Stream for HostStream {
         self.tcp().unanswered_for()
     }
 
+    fn hang_up(&self) {
+        self.tcp().hang_up();
+    }
+
     fn has_integrity(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

@@ -391,7 +391,9 @@ impl PostCopyVm for FakeVm {
         let mut inner = self.lock();
         inner.armed = true;
         let last = missing.runs().last().map(|run| run.end() - 1);
-        inner.restore_reads = last.map(|page| usize::try_from(page).unwrap());
+        inner.restore_reads = last
+            .map(|page| usize::try_from(page).unwrap())
+            .or(inner.restore_reads);
         for page in missing.runs().iter().flat_map(|run| run.first..run.end()) {
             let page = usize::try_from(page).unwrap();
             inner.present[page] = false;

@@ -640,6 +640,8 @@ impl World {
                 panic!("neither streams nor an upgrade were asked for")
             }
             Action::RegisterMissing(_)
+            | Action::Discard(_)
+            | Action::HangUp
             | Action::Place { .. }
             | Action::PlaceZeros { .. }
             | Action::MarkReady(_) => {

@@ -16,6 +16,8 @@ mod handover;
 mod joined;
 mod lies;
 mod post_copy;
+mod post_copy_target;
+mod reconnect;
 mod sockets;
 mod stop_rule;
 mod streams;

@@ -12,7 +12,7 @@ use drover_migration::Control;
 use drover_migration::codec::{self, Batch, Frame, Hello, Message, Run, Runs, StreamEnd};
 use drover_migration::convergence::{Costs, Flush, Intent};
 use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, feature, regions};
-use drover_migration::post_copy::{FaultAction, PostCopyVm, UnsentPages};
+use drover_migration::post_copy::{FaultAction, PostCopyVm, RECONNECT_TIMEOUT, UnsentPages};
 use drover_migration::source::{self, ConnectionKind, Outcome, Sent};
 use drover_migration::target::{self, Received, StreamAuth};
 use drover_migration::transport::{FramedStream, StreamError};
@@ -24,13 +24,16 @@ use proptest::prelude::*;
 use crate::common::{FakeVm, Flaw, Look, Rng, layout};
 
 const STREAMS: u32 = 2;
+const OUTAGES_MAX: u32 = 4;
 const STEPS_MAX: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     None,
-    /// The link, and with it everything.
+    /// The link, and with it everything, to a target that accepts no new connection.
     CutLink,
+    /// The same several times, to one that does. Nothing tells it that the streams are gone.
+    Outages,
     /// One of the streams.
     CutStream,
     /// A frame of a stream comes again, later.
@@ -60,11 +63,13 @@ struct Plan {
     step_us: u64,
     /// A deliberate mistake of the source: it forgets the pages that were put off because they were written again.
     drop_deferred: bool,
+    /// Whether the source offers to discard before the pause.
+    discards_early: bool,
 }
 
 fn plans() -> impl Strategy<Value = Plan> {
-    use Trouble::{CutLink, CutStream, None, RepeatPages};
-    let troubles = prop::sample::select(vec![None, CutLink, CutStream, RepeatPages]);
+    use Trouble::{CutLink, CutStream, None, Outages, RepeatPages};
+    let troubles = prop::sample::select(vec![None, CutLink, Outages, Outages, CutStream, RepeatPages]);
     let looks = prop::sample::select(vec![Look::Nothing, Look::All, Look::AllTaken]);
     let paces = prop::sample::select(vec![200, 8000]);
     let plans = (
@@ -76,20 +81,23 @@ fn plans() -> impl Strategy<Value = Plan> {
         looks,
         paces,
     );
-    plans.prop_map(|(seed, pages, switch_after, trouble, at, look, step_us)| Plan {
-        seed,
-        pages,
-        switch_after,
-        trouble,
-        at,
-        keep_stale: false,
-        make_zeros: false,
-        look,
-        look_after: 0,
-        burst: 1,
-        step_us,
-        drop_deferred: false,
-    })
+    plans.prop_map(
+        |(seed, pages, switch_after, trouble, at, look, step_us): (u64, _, _, _, _, _, _)| Plan {
+            seed,
+            pages,
+            switch_after,
+            trouble,
+            at,
+            keep_stale: false,
+            make_zeros: false,
+            look,
+            look_after: 0,
+            burst: 1,
+            step_us,
+            drop_deferred: false,
+            discards_early: !seed.is_multiple_of(4),
+        },
+    )
 }
 
 struct World {
@@ -114,6 +122,11 @@ struct World {
     ready: bool,
     since_ready: usize,
     struck: bool,
+    outages: u32,
+    /// Writes of the guest since the last fetch of the dirty log before the pause.
+    late_writes: u64,
+    /// Pages that were discarded after the pause.
+    late_discards: u64,
     /// What each page must hold for the guest at the target.
     expected: Vec<u8>,
     waiting: Option<usize>,
@@ -158,7 +171,11 @@ impl World {
                 streams: STREAMS,
                 plaintext: false,
                 local: false,
-                features: feature::ALL,
+                features: if plan.discards_early {
+                    feature::ALL
+                } else {
+                    feature::ALL & !feature::EARLY_DISCARD
+                },
             },
             total_pages: plan.pages,
             intent,
@@ -170,7 +187,7 @@ impl World {
             skip_final_pass: false,
             drop_deferred: plan.drop_deferred,
         });
-        let target = target::TargetProtocol::new(Expected {
+        let mut target = target::TargetProtocol::new(Expected {
             versions: VERSIONS,
             migration: "m1".into(),
             vm: "vm1".into(),
@@ -186,6 +203,9 @@ impl World {
             post_copy: Ok(()),
         })
         .unwrap();
+        if plan.trouble == Trouble::Outages {
+            target = target.with_reconnect(RECONNECT_TIMEOUT);
+        }
         Self {
             plan,
             rng,
@@ -208,6 +228,9 @@ impl World {
             ready: false,
             since_ready: 0,
             struck: false,
+            outages: 0,
+            late_writes: 0,
+            late_discards: 0,
             expected: Vec::new(),
             waiting: None,
             outcome: None,
@@ -251,6 +274,16 @@ impl World {
                 self.to_target.clear();
                 self.to_source.clear();
             }
+            Trouble::Outages => {
+                self.cut = true;
+                self.to_target.clear();
+                self.to_source.clear();
+                self.streams.iter_mut().for_each(VecDeque::clear);
+                self.pushing = None;
+                self.outages += 1;
+                self.struck = self.outages == OUTAGES_MAX;
+                self.plan.at = self.since_ready + self.rng.below(80);
+            }
             Trouble::CutStream => {
                 self.streams[stream].clear();
                 self.streams[stream].push_back(Vec::new());
@@ -268,7 +301,9 @@ impl World {
         let page = self.rng.below(usize::try_from(self.plan.pages).unwrap());
         let value = self.rng.byte();
         if !self.ready {
-            self.source_vm.guest_writes(page, value);
+            if self.source_vm.guest_writes(page, value) {
+                self.late_writes += self.plan.burst as u64;
+            }
             for _ in 1..self.plan.burst {
                 let page = self.rng.below(usize::try_from(self.plan.pages).unwrap());
                 self.source_vm.guest_writes(page, self.rng.byte());
@@ -345,7 +380,24 @@ impl World {
                 self.end_streams(round, last);
                 Event::StreamsEnded(std::mem::take(&mut self.sent))
             }
+            Action::Reconnect { .. } if self.end.is_some() => {
+                // Complete was lost: the source's agent ends it.
+                self.outcome = Some(Outcome::AwaitOutcome);
+                return;
+            }
+            Action::Reconnect { .. } if self.rng.below(2) == 0 => Event::ConnectionFailed(lost()),
+            Action::Reconnect { token, .. } => {
+                let auth = self.target.reconnect_auth().expect("it was negotiated");
+                assert!(auth.accepts(&codec::Join { token, stream: 0 }));
+                (self.cut, self.asked) = (false, false);
+                let actions = self.target.handle(self.now, target::Event::Reconnected);
+                self.carry_out(actions.into_iter().map(own).collect());
+                Event::Connected
+            }
             Action::FetchDirty => {
+                if !self.source.has_paused() {
+                    self.late_writes = 0;
+                }
                 let mut dirty = PageSet::empty(self.plan.pages);
                 self.source_vm.fetch_dirty(&mut dirty).unwrap();
                 Event::DirtyFetched(dirty)
@@ -387,6 +439,7 @@ impl World {
                 }
                 return;
             }
+            Action::SendRemaining { .. } if self.outages > 0 => return,
             Action::SendRemaining { round, pages } => {
                 self.pushing = Some((round, UnsentPages::new(pages)));
                 return;
@@ -457,10 +510,8 @@ impl World {
             return;
         }
         let Some(frame) = self.to_target.pop_front() else {
-            if self.cut {
-                let actions = self
-                    .target
-                    .handle(self.now, target::Event::ConnectionFailed(lost()));
+            if self.cut && !self.target.is_waiting_for_link() {
+                let actions = self.target.handle(self.now, target::Event::LinkBroken(lost()));
                 self.carry_out(actions.into_iter().map(own).collect());
             }
             return;
@@ -558,7 +609,16 @@ impl World {
                     };
                     self.target.handle(self.now, target::Event::Placed(zeros.runs));
                 }
+                Owned::Discard(runs) => {
+                    if self.source.has_paused() {
+                        self.late_discards += runs.iter().map(|run| run.count).sum::<u64>();
+                    }
+                    if !self.plan.keep_stale {
+                        self.target_vm.discard(&runs).unwrap();
+                    }
+                }
                 Owned::Arm(missing) => {
+                    self.late_discards += missing.count();
                     if self.plan.keep_stale {
                         self.target_vm.lock().armed = true;
                     } else {
@@ -584,6 +644,7 @@ enum Owned {
     Send(Message),
     Write(Vec<(u64, Option<Vec<u8>>)>),
     Place(Vec<(u64, Option<Vec<u8>>)>, Vec<u8>),
+    Discard(Vec<Run>),
     Arm(PageSet),
     Restore,
     Stand,
@@ -612,7 +673,9 @@ fn listed(runs: Runs<'_>) -> Vec<u8> {
 fn own(action: target::Action<'_>) -> Owned {
     use target::Action;
     match action {
-        Action::PausePoint(_) | Action::Report(_) | Action::AcceptStreams(_) => Owned::Nothing,
+        Action::PausePoint(_) | Action::Report(_) | Action::AcceptStreams(_) | Action::HangUp => {
+            Owned::Nothing
+        }
         Action::AdoptMemory => panic!("no upgrade was asked for"),
         Action::Send(message) => Owned::Send(message),
         Action::Write { runs, data } => Owned::Write(pages_of(runs, Some(data))),
@@ -622,6 +685,7 @@ fn own(action: target::Action<'_>) -> Owned {
         Action::Zero { runs } => Owned::Write(pages_of(runs, None)),
         Action::Place { runs, data } => Owned::Place(pages_of(runs, Some(data)), listed(runs)),
         Action::PlaceZeros { runs } => Owned::Place(pages_of(runs, None), listed(runs)),
+        Action::Discard(runs) => Owned::Discard(runs),
         Action::RegisterMissing(missing) => Owned::Arm(missing),
         Action::Restore(_) => Owned::Restore,
         Action::MarkReady(_) => Owned::Stand,
@@ -645,6 +709,12 @@ fn check(plan: &Plan) {
         }
         (_, end) => assert!(end.is_ok(), "{end:?}"),
     }
+    assert!(
+        !plan.discards_early || world.late_discards <= world.late_writes,
+        "{} pages were discarded in the blackout for {} late writes",
+        world.late_discards,
+        world.late_writes
+    );
     let receipt = &end.as_ref().unwrap().receipt;
     let post_copy = receipt.post_copy.expect("the receipt of a post-copy");
     assert!(receipt.pages + receipt.zero_pages >= plan.pages && post_copy.faults <= post_copy.pages);
@@ -665,6 +735,12 @@ proptest! {
 #[should_panic(expected = "had left it")]
 fn the_harness_detects_a_target_that_keeps_stale_pages() {
     sabotage(|plan| plan.keep_stale = true);
+}
+
+#[test]
+#[should_panic(expected = "had left it")]
+fn the_harness_detects_a_target_that_ignores_early_discards() {
+    sabotage(|plan| (plan.keep_stale, plan.discards_early) = (true, true));
 }
 
 #[test]
@@ -713,6 +789,7 @@ fn sabotage(change: impl Fn(&mut Plan)) {
             burst: 1,
             step_us: 200,
             drop_deferred: false,
+            discards_early: false,
         };
         change(&mut plan);
         check(&plan);
@@ -906,7 +983,7 @@ fn migrate_with(
 }
 
 /// A guest that reads and writes all over its memory, each page as it was or lost; gives how many pages were.
-fn roam(vm: &FakeVm, mut expected: Vec<u8>) -> usize {
+pub(crate) fn roam(vm: &FakeVm, mut expected: Vec<u8>) -> usize {
     let (mut rng, mut lost) = (Rng(5), 0);
     for _ in 0..6000 {
         let (page, value) = (rng.below(expected.len()), rng.byte());
@@ -982,7 +1059,7 @@ fn a_broken_page_stream_loses_nothing() {
 }
 
 #[test]
-fn a_broken_control_channel_loses_the_vm_and_no_access_reads_zeroes() {
+fn without_reconnect_a_broken_control_channel_loses_the_vm_and_no_access_reads_zeroes() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let lost = AtomicUsize::new(0);
     let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, wires| {

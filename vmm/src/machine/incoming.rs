@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use drover_migration::Control;
+use drover_migration::codec::Run;
 use drover_migration::post_copy::{self, PostCopyVm};
 use drover_migration::target::{self, Params, Received, StreamAuth};
 use drover_migration::transport::{IDLE_TIMEOUT, LocalListener};
@@ -102,6 +103,10 @@ impl PostCopyVm for Target<'_> {
         self.memory().make_missing(self.uffd()?, missing)
     }
 
+    fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
+        self.memory().make_runs_missing(self.uffd()?, runs)
+    }
+
     fn faults(&self, wait: Duration, pages: &mut Vec<u64>) -> Result<(), ApiError> {
         let mut addresses = Vec::new();
         self.uffd()?.faults(wait, &mut addresses)?;
@@ -161,14 +166,27 @@ pub fn run(
     control: &Control,
 ) {
     sandbox::apply_seccomp(Thread::Migration);
-    match resources.and_then(|resources| receive(machine, incoming, resources, control)) {
-        Ok(()) => info!(
+    let received = resources.and_then(|resources| receive(machine, incoming, resources, control));
+    let was_post_copy = matches!(received, Ok(Arrival::PostCopy));
+    match received {
+        Ok(_) => info!(
             migration = incoming.migration,
             "everything is verified and restored"
         ),
         Err(fault) => machine.migration_failed(&incoming.migration, fault),
     }
     machine.incoming_engine_ended();
+    if was_post_copy {
+        let exit = machine.exit();
+        let huge_pages = machine.built().memory().restore_huge_pages(|| *exit.borrow());
+        info!(huge_pages, "restored huge pages after the post-copy");
+    }
+}
+
+/// How a VM's memory has arrived.
+enum Arrival {
+    BeforeResume,
+    PostCopy,
 }
 
 fn receive(
@@ -176,10 +194,11 @@ fn receive(
     incoming: &Incoming,
     IncomingResources { listener, disks }: IncomingResources,
     control: &Control,
-) -> Result<(), ApiError> {
+) -> Result<Arrival, ApiError> {
     let (credentials, uffd, listener) = match listener {
         IncomingListener::Local(listener) => {
-            return receive_local(machine, incoming, listener, disks, control);
+            return receive_local(machine, incoming, listener, disks, control)
+                .map(|()| Arrival::BeforeResume);
         }
         IncomingListener::Host {
             credentials,
@@ -202,8 +221,9 @@ fn receive(
     drover_failpoints::pause_point("target.listening");
     let verify = |chain: &[CertificateDer<'_>]| check_peer(chain, &config.cluster_id, &incoming.from_host);
     let accept = || listener.accept(&credentials.rustls_server(), verify, control);
-    let admit =
-        |auth: &StreamAuth| listener.accept_streams(&credentials.rustls_server(), verify, auth, control);
+    let admit = |auth: &StreamAuth, control: &Control| {
+        listener.accept_streams(&credentials.rustls_server(), verify, auth, control)
+    };
     let engine = (&**machine, incoming.migration.as_str(), control);
     let received = moving_disks::receive(engine, disks, accept, |disks| {
         let vm = Target {
@@ -212,14 +232,15 @@ fn receive(
             uffd,
             disks,
         };
-        let received = target::run(&vm, accept()?, admit, &params(machine, incoming), control)?;
+        let received =
+            target::run_with_reconnect(&vm, accept()?, admit, &params(machine, incoming), control)?;
         Ok(disks.add_to(received))
     })?;
     if received.receipt.post_copy.is_some() {
         machine.post_copy_complete(received);
-        return Ok(());
+        return Ok(Arrival::PostCopy);
     }
-    machine.received(received)
+    machine.received(received).map(|()| Arrival::BeforeResume)
 }
 
 fn params(machine: &Machine, incoming: &Incoming) -> Params {

@@ -15,7 +15,7 @@ use drover_migration::convergence::Costs;
 use drover_migration::disks::Mirror;
 use drover_migration::handshake::STREAMS_MAX;
 use drover_migration::source::{self, ConnectionKind, Outcome, Params};
-use drover_migration::transport::{self, IDLE_TIMEOUT, Stream, connect_local, pass_memory};
+use drover_migration::transport::{self, IDLE_TIMEOUT, SpareSocket, Stream, connect_local, pass_memory};
 use drover_migration::vm::{Layout, PageSet, SourceVm};
 use drover_migration::{Control, vm};
 use drover_pki::{Credentials, host_dns};
@@ -215,13 +215,22 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
         let hand_over = |_| pass_memory_to(Path::new(path), machine.built().memory().file().as_fd());
         return ended(machine, id, send(machine, request, hand_over, control));
     }
-    let dial = |way| {
+    // The sandbox allows no new socket, and the agent may be restarting when a post-copy needs one.
+    let spare = SpareSocket::default();
+    let allows_post_copy = request.options.is_some_and(|options| options.allow_postcopy);
+    let dial = |way: ConnectionKind| {
         let addr: SocketAddr = request.target_addr.parse().map_err(|_| {
             let message = format!("invalid target_addr {:?}, expected ip:port", request.target_addr);
             ApiError::new(Code::InvalidArgument, message).field("target_addr")
         })?;
         let plaintext = way == (ConnectionKind::Pages { plaintext: true });
-        let socket = sandbox::socket(id)?;
+        let socket = match way {
+            ConnectionKind::Reconnect => spare.reuse()?,
+            _ => sandbox::socket(id)?,
+        };
+        if let (ConnectionKind::Control, Some(socket), true) = (way, &socket, allows_post_copy) {
+            spare.keep(socket)?;
+        }
         if let (true, None) = (plaintext, &socket) {
             return transport::connect_plain(addr);
         }
@@ -233,7 +242,9 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
             (Some(socket), false) => transport::connect_on(socket, addr, Some((&dns, client()?)), control),
         }
     };
-    ended(machine, id, send(machine, request, dial, control));
+    let outcome = send(machine, request, dial, control);
+    drop(spare);
+    ended(machine, id, outcome);
 }
 
 /// Sends the disks that move, and then the VM, over the connections that `dial` makes.

@@ -25,7 +25,11 @@ impl Memory {
     /// # Errors
     /// `postcopy_unavailable`: a page still exists, in a huge page that the kernel cannot split.
     pub fn discard(&self, pages: &PageSet) -> Result<(), ApiError> {
-        for run in pages.runs() {
+        self.discard_runs(&pages.runs())
+    }
+
+    fn discard_runs(&self, runs: &[codec::Run]) -> Result<(), ApiError> {
+        for &run in runs {
             let mut tries = 0;
             while !self.discard_run(run)? {
                 tries += 1;
@@ -57,7 +61,17 @@ impl Memory {
     /// # Errors
     /// As for [`Self::discard`]. Then no access waits.
     pub fn make_missing(&self, uffd: &Uffd, pages: &PageSet) -> Result<(), ApiError> {
-        let made = self.catch_missing(uffd).and_then(|()| self.discard(pages));
+        self.make_runs_missing(uffd, &pages.runs())
+    }
+
+    /// As [`Self::make_missing`]. A further call adds its pages.
+    pub fn make_runs_missing(&self, uffd: &Uffd, runs: &[codec::Run]) -> Result<(), ApiError> {
+        let caught = if self.catches_missing.load(Ordering::SeqCst) {
+            Ok(())
+        } else {
+            self.catch_missing(uffd)
+        };
+        let made = caught.and_then(|()| self.discard_runs(runs));
         if made.is_err() {
             // The first error says more.
             let _ = self.stop_catching_missing(uffd);

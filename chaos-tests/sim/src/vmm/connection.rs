@@ -36,7 +36,8 @@ pub fn lost(what: &str) -> ApiError {
 
 /// One side's end.
 pub struct Connection {
-    stream: Stream<Packet>,
+    /// `None` after [`Connection::hang_up`].
+    stream: Option<Stream<Packet>>,
     cancelled: watch::Receiver<bool>,
     timeout: Duration,
     silent_since: Instant,
@@ -47,7 +48,7 @@ impl Connection {
     pub fn new(stream: Stream<Packet>, cancelled: watch::Receiver<bool>) -> Self {
         let factor = if random::chance(25) { SLOW_PEER_FACTOR } else { 1 };
         Self {
-            stream,
+            stream: Some(stream),
             cancelled,
             timeout: IDLE_TIMEOUT * factor,
             silent_since: Instant::now(),
@@ -59,7 +60,18 @@ impl Connection {
         *self.cancelled.borrow()
     }
 
-    /// From now on a lost connection costs the VM.
+    /// Closes the stream. Until [`Connection::replace`] nothing is sent or received, and nothing times out.
+    pub fn hang_up(&mut self) {
+        self.stream = None;
+    }
+
+    /// Continues on another stream.
+    pub fn replace(&mut self, stream: Stream<Packet>) {
+        self.stream = Some(stream);
+        self.restart_timeout();
+    }
+
+    /// The source waits longer for its target from now on.
     pub fn begin_post_copy(&mut self) {
         self.timeout = self.timeout.max(IDLE_TIMEOUT * TIMEOUT_FACTOR);
     }
@@ -71,17 +83,28 @@ impl Connection {
 
     /// Sends a packet. A failure shows at the next [`Connection::receive`].
     pub fn send(&self, packet: Packet) {
-        self.stream.send(packet);
+        if let Some(stream) = &self.stream {
+            stream.send(packet);
+        }
     }
 
     /// The next packet, or `None` at `until`.
     pub async fn receive(&mut self, until: Option<Instant>) -> Result<Option<Packet>, StreamError> {
+        let Some(stream) = &mut self.stream else {
+            sleep_until(until.ok_or_else(|| lost("the link is closed"))?).await;
+            let is_cancelled = *self.cancelled.borrow();
+            return if is_cancelled {
+                Err(StreamError::Cancelled)
+            } else {
+                Ok(None)
+            };
+        };
         let lost_at = self.silent_since + self.timeout;
         let wake_at = until.map_or(lost_at, |until| until.min(lost_at));
         tokio::select! {
             biased;
             _ = self.cancelled.wait_for(|cancelled| *cancelled) => Err(StreamError::Cancelled),
-            packet = self.stream.recv() => {
+            packet = stream.recv() => {
                 self.silent_since = Instant::now();
                 Ok(Some(packet.ok_or_else(|| lost("the peer closed the link"))?))
             }

@@ -24,6 +24,8 @@ pub struct Migration {
     pub post_copy_requested: bool,
     /// For a source: the target still fetches pages from it.
     pub serving: bool,
+    /// For a target: its agent has said that the source has ended.
+    pub source_ended: bool,
 }
 
 /// The state of a VMM's migrations.
@@ -58,6 +60,7 @@ impl Migrations {
             cancelled: watch::Sender::new(false),
             post_copy_requested: false,
             serving: false,
+            source_ended: false,
         });
     }
 
@@ -217,6 +220,8 @@ impl Core {
                 migrations.cancel();
                 (migrations.current, migrations.throttle) = (None, 0);
                 self.permission.aborted();
+            } else if let Some(incoming) = migrations.current.as_mut().filter(|m| m.report.id == *id) {
+                incoming.source_ended = true;
             }
             return Ok(());
         }

@@ -13,7 +13,7 @@ use drover_migration::vm::{PAGE_SIZE, PageSet};
 use drover_proto::v1::{MigrationOptions, StartOutgoingRequest};
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{Connection, Packet, lost};
 use super::guest::{self, Guest, PAGES};
@@ -112,6 +112,7 @@ async fn send(
     let mut driver = Driver {
         instance,
         connection: Connection::new(stream, cancelled),
+        addr,
         local,
         has_stream: false,
         batch_time: random::millis(10, 300),
@@ -132,6 +133,7 @@ struct Background {
 struct Driver<'a> {
     instance: &'a Instance,
     connection: Connection,
+    addr: SocketAddr,
     local: bool,
     has_stream: bool,
     /// How long a full batch takes on this network.
@@ -220,6 +222,17 @@ impl Driver<'_> {
             Action::Save => {
                 let (state, took) = (instance.core().save(), Duration::ZERO);
                 return Some(Event::Saved { state, took });
+            }
+            Action::Reconnect { delay, .. } => {
+                // The page stream was part of the connection.
+                self.background = None;
+                self.connection.hang_up();
+                sleep(delay).await;
+                let Ok(Ok(stream)) = timeout(IDLE_TIMEOUT, Stream::connect(self.addr)).await else {
+                    return Some(Event::ConnectionFailed(lost("cannot connect to the target")));
+                };
+                self.connection.replace(stream);
+                return Some(Event::Connected);
             }
             Action::StartPostCopy => {
                 if let Some(migration) = &mut instance.core().migrations.current {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_migration::codec::{self, Frame, Message, Pages, Runs};
 use drover_migration::post_copy::{self, KEEPALIVE_INTERVAL};
@@ -19,6 +19,9 @@ use super::instance::Instance;
 use crate::kernel::net::stream::Listener;
 use crate::kernel::random;
 use crate::timeline::violation;
+
+/// Shorter than the real one, so that it expires within a run.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Receives the VM. If that fails, the VMM stays until it is destroyed, and never runs.
 pub async fn run(instance: Arc<Instance>) {
@@ -51,7 +54,12 @@ fn protocol(config: &Config) -> Result<(TargetProtocol, bool), ApiError> {
         .post_copy
         .then_some(())
         .ok_or_else(post_copy::unavailable);
-    Ok((params.protocol(guest::layout(), post_copy)?, incoming.local))
+    let mut protocol = params.protocol(guest::layout(), post_copy)?;
+    // The others are like older VMMs.
+    if random::chance(75) {
+        protocol = protocol.with_reconnect(RECONNECT_TIMEOUT);
+    }
+    Ok((protocol, incoming.local))
 }
 
 async fn receive(instance: &Instance) -> Result<(), ApiError> {
@@ -69,10 +77,10 @@ async fn receive(instance: &Instance) -> Result<(), ApiError> {
         core.migrations.cancel_flag()
     });
     let stream = listener.accept().await;
-    drop(listener);
     let mut driver = Driver {
         instance,
         protocol,
+        listener,
         connection: Connection::new(stream, cancelled),
         origin: Instant::now(),
         memory: BTreeMap::new(),
@@ -99,6 +107,7 @@ type End = Option<Result<ReadyVm, ApiError>>;
 struct Driver<'a> {
     instance: &'a Instance,
     protocol: TargetProtocol,
+    listener: Listener<Packet>,
     connection: Connection,
     origin: Instant,
     /// The content of the pages that have arrived.
@@ -115,13 +124,21 @@ impl Driver<'_> {
             let keepalive = self
                 .in_post_copy
                 .then(|| tokio::time::Instant::now() + KEEPALIVE_INTERVAL);
-            let received = self.connection.receive(keepalive).await;
+            let received = tokio::select! {
+                biased;
+                stream = self.listener.accept(), if self.in_post_copy => Err(stream),
+                received = self.connection.receive(keepalive) => Ok(received),
+            };
             self.instance.responsive().await;
             let end = match received {
-                Ok(None) => None,
-                Ok(Some(packet)) => self.on_packet(packet),
-                Err(StreamError::Cancelled) => self.handle(Event::Cancelled),
-                Err(StreamError::Failed(fault)) => self.handle(Event::ConnectionFailed(fault)),
+                Ok(Ok(None)) => None,
+                Ok(Ok(Some(packet))) => self.on_packet(packet),
+                Ok(Err(StreamError::Cancelled)) => self.handle(Event::Cancelled),
+                Ok(Err(StreamError::Failed(fault))) => self.handle(Event::LinkBroken(fault)),
+                Err(stream) => {
+                    self.connection.replace(stream);
+                    self.handle(Event::Reconnected)
+                }
             };
             if let Some(result) = end.or_else(|| self.continue_post_copy()) {
                 return result;
@@ -172,6 +189,14 @@ impl Driver<'_> {
         if let Some(actions) = self.protocol.complete(now) {
             return self.execute_all(actions);
         }
+        let source_ended = {
+            let core = self.instance.core();
+            let current = core.migrations.current.as_ref();
+            current.is_some_and(|migration| migration.source_ended)
+        };
+        if let Some(actions) = self.protocol.check_link(now, source_ended) {
+            return self.execute_all(actions);
+        }
         if random::chance(20) {
             self.protocol.fault(now, random::below(PAGES));
         }
@@ -214,6 +239,12 @@ impl Driver<'_> {
                         .map_or_else(Event::VmFailed, |()| Event::Restored),
                 );
             }
+            Action::HangUp => self.connection.hang_up(),
+            Action::Discard(runs) => {
+                for page in runs.iter().flat_map(|run| run.first..run.end()) {
+                    self.memory.remove(&page);
+                }
+            }
             Action::RegisterMissing(missing) => {
                 self.memory.retain(|page, _| !missing.contains(*page));
                 return Some(Event::MissingRegistered);
@@ -226,7 +257,9 @@ impl Driver<'_> {
             }
             Action::MarkReady(done) => {
                 self.in_post_copy = true;
-                self.connection.begin_post_copy();
+                if self.protocol.reconnect_auth().is_none() {
+                    self.connection.begin_post_copy();
+                }
                 let received = done.into_received(self.origin);
                 let marked = self.instance.change(|core| core.on_received(received, true));
                 return Some(marked.map_or_else(Event::VmFailed, |()| Event::MarkedReady));

@@ -1,0 +1,132 @@
+//! Has the target of a post-copy discard its outdated pages while the guest still runs at the source.
+//!
+//! ```text
+//!  (end of the open round) ─▶ FetchingOutdated ─▶ SendingMissingSet ─▶ AwaitingAck ─▶ Pausing
+//!                                    ▲                  while the passes shrink │
+//!                                    └──────────────────────────────────────────┘
+//! ```
+//!
+//! Each pass is a round without pages that names only the pages that no earlier pass has named. The one after the
+//! pause therefore has few: a guest mostly rewrites the pages that it wrote before.
+//!
+//! The open round is ended first, since a page in flight could otherwise arrive after its discard. From the first
+//! pass on there is no way back to pre-copy: the attempt ends by post-copy or fails, and the next one has a new target.
+
+use std::time::Duration;
+
+use super::{SourceProtocol, State};
+use crate::codec::Message;
+use crate::handshake::feature;
+use crate::pages::PageSet;
+use crate::post_copy;
+use crate::source::events::Action;
+
+/// Most passes before the pause.
+const PASSES_MAX: u32 = 5;
+/// A pass with at most this many pages takes a few milliseconds, in which the guest writes little.
+const FEW_PAGES: u64 = 256;
+
+/// The passes so far.
+#[derive(Debug, Default)]
+pub(super) struct Discards {
+    is_supported: bool,
+    passes: u32,
+    /// Pages of the last pass.
+    last_pages: u64,
+    /// Another pass would not shorten the blackout.
+    are_enough: bool,
+}
+
+impl Discards {
+    /// For a target that has agreed to these features.
+    pub(super) fn new(features: u32) -> Self {
+        // The first round may be ended early.
+        let needed = feature::EARLY_DISCARD | feature::LATE_PAGES;
+        Self {
+            is_supported: features & needed == needed,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the missing set has taken the place of the page queue.
+    pub(super) fn have_begun(&self) -> bool {
+        self.passes > 0
+    }
+
+    fn count_pass(&mut self, pages: u64) {
+        let shrinks = !self.have_begun() || pages < self.last_pages;
+        (self.passes, self.last_pages) = (self.passes + 1, pages);
+        self.are_enough = pages <= FEW_PAGES || !shrinks || self.passes >= PASSES_MAX;
+    }
+}
+
+impl SourceProtocol {
+    /// Whether this is a post-copy whose missing pages are named in `Discard` frames.
+    pub(super) fn discards_early(&self) -> bool {
+        self.post_copy && self.discards.is_supported
+    }
+
+    /// The next step before the pause; `None`: the VM can be paused.
+    pub(super) fn discard_before_pause(&mut self) -> Option<Vec<Action>> {
+        if !self.discards_early() || self.discards.are_enough {
+            return None;
+        }
+        if self.in_round {
+            let (round, last) = (self.round, false);
+            return Some(self.transition(State::EndingStreams, [Action::EndStreams { round, last }]));
+        }
+        Some(self.transition(State::FetchingOutdated, [Action::FetchDirty]))
+    }
+
+    pub(super) fn on_outdated_fetched(&mut self, now: Duration, dirty: PageSet) -> Vec<Action> {
+        if self.discards.have_begun() {
+            return self.send_discards(now, &dirty);
+        }
+        self.queue.next_round(dirty);
+        let unsent = self.queue.take_all();
+        self.missing = PageSet::empty(self.config.total_pages);
+        self.send_discards(now, &unsent)
+    }
+
+    /// One pass: adds `outdated` to the missing set.
+    pub(super) fn send_discards(&mut self, now: Duration, outdated: &PageSet) -> Vec<Action> {
+        let (messages, added) = post_copy::add_missing(&mut self.missing, outdated);
+        self.missing_count += added;
+        self.discards.count_pass(added);
+        self.open_round(now);
+        self.state = State::SendingMissingSet;
+        let mut actions: Vec<Action> = messages
+            .into_iter()
+            .map(Message::Discard)
+            .map(Action::Send)
+            .collect();
+        actions.push(Action::EndStreams {
+            round: self.round,
+            last: false,
+        });
+        actions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Number of passes for a guest that adds so many pages in each.
+    fn passes(added: &[u64]) -> u32 {
+        let mut discards = Discards::new(feature::ALL);
+        for pages in added {
+            if !discards.are_enough {
+                discards.count_pass(*pages);
+            }
+        }
+        discards.passes
+    }
+
+    #[test]
+    fn passes_end_when_they_are_small_or_stop_shrinking_or_reach_the_limit() {
+        assert_eq!(passes(&[90_000, 4000, 100, 1]), 3);
+        assert_eq!(passes(&[90_000, 4000, 4000, 1]), 3);
+        assert_eq!(passes(&[9000, 8000, 7000, 6000, 5000, 4000, 3000]), PASSES_MAX);
+    }
+}

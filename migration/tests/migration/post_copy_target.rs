@@ -1,0 +1,171 @@
+//! The target's state machine in a post-copy: what it refuses around discards, and how long it waits for its link.
+
+use std::time::Duration;
+
+use drover_migration::codec::{self, Batch, Frame, Message, Missing, PageAnswer, RoundEnd, Run, StateFrame};
+use drover_migration::convergence::Costs;
+use drover_migration::digest::{Totals, digest};
+use drover_migration::handshake::feature;
+use drover_migration::target::{Action, Event, TargetProtocol};
+use drover_proto::{ApiError, Code};
+
+use crate::common::cluster::{source_params, target_params};
+use crate::common::layout;
+
+const PAGES: u64 = 64;
+const START: Duration = Duration::ZERO;
+const TIMEOUT: Duration = Duration::from_secs(100);
+
+/// A target whose source offers these features, and sends its pages on the control channel.
+fn greeted(features: u32) -> TargetProtocol {
+    let mut hello = source_params(1, false)
+        .config(&layout(PAGES), PAGES, Costs::NONE)
+        .hello;
+    (hello.streams, hello.features) = (0, features);
+    let target = target_params(false).protocol(layout(PAGES), Ok(()));
+    let mut target = target.unwrap().with_reconnect(TIMEOUT);
+    assert_eq!(tell(&mut target, Message::Hello(hello)), None);
+    target
+}
+
+fn failure(actions: &[Action<'_>]) -> Option<Code> {
+    match actions.last()? {
+        Action::End(Err(fault)) => Some(fault.code),
+        _ => None,
+    }
+}
+
+fn tell(target: &mut TargetProtocol, message: Message) -> Option<Code> {
+    failure(&target.handle(START, Event::Received(Frame::Message(message), 0)))
+}
+
+fn send_page(target: &mut TargetProtocol) -> Option<Code> {
+    let mut batch = Batch::default();
+    batch.begin(1);
+    batch.add_zeros(Run { first: 0, count: 1 });
+    let (frame, _) = codec::decode(batch.seal_zeros(0).unwrap().unwrap(), 0).unwrap();
+    failure(&target.handle(START, Event::Received(frame, 0)))
+}
+
+fn discard(pages: u64) -> Message {
+    Message::Discard(Missing {
+        first: 0,
+        bitmap: pages.to_le_bytes().to_vec(),
+    })
+}
+
+fn last_round(post_copy: bool, missing: u64) -> Message {
+    Message::RoundEnd(RoundEnd {
+        round: 1,
+        last: true,
+        post_copy,
+        missing,
+        ..RoundEnd::default()
+    })
+}
+
+/// A target that has the state, and misses every page.
+fn restoring(features: u32) -> TargetProtocol {
+    let mut target = greeted(features);
+    assert_eq!(tell(&mut target, discard(u64::MAX)), None);
+    assert_eq!(tell(&mut target, last_round(true, PAGES)), None);
+    target.handle(START, Event::MissingRegistered);
+    let totals = Totals {
+        rounds: 1,
+        pages: 0,
+        zero_pages: 0,
+    };
+    let state = StateFrame {
+        digest: digest(&[], totals).to_vec(),
+        rounds: 1,
+        ..StateFrame::default()
+    };
+    assert_eq!(tell(&mut target, Message::State(state)), None);
+    target
+}
+
+fn running(features: u32) -> TargetProtocol {
+    let mut target = restoring(features);
+    target.handle(START, Event::Restored);
+    target.handle(START, Event::MarkedReady);
+    target
+}
+
+fn cut(target: &mut TargetProtocol, now: Duration) -> Option<Code> {
+    failure(&target.handle(now, Event::LinkBroken(ApiError::new(Code::LinkLost, "cut"))))
+}
+
+fn check_link(target: &mut TargetProtocol, now: Duration, source_ended: bool) -> Option<Code> {
+    failure(&target.check_link(now, source_ended)?)
+}
+
+#[test]
+fn a_discard_is_refused_unless_it_was_negotiated_and_the_round_has_no_pages() {
+    let mut target = greeted(feature::ALL & !feature::EARLY_DISCARD);
+    assert_eq!(tell(&mut target, discard(1)), Some(Code::BadFrame));
+    let mut target = greeted(feature::ALL);
+    assert_eq!(send_page(&mut target), None);
+    assert_eq!(tell(&mut target, discard(1)), Some(Code::BadFrame));
+}
+
+#[test]
+fn after_a_discard_pre_copy_can_neither_continue_nor_complete() {
+    let mut target = greeted(feature::ALL);
+    assert_eq!(tell(&mut target, discard(1)), None);
+    assert_eq!(send_page(&mut target), Some(Code::BadFrame));
+    let mut target = greeted(feature::ALL);
+    assert_eq!(tell(&mut target, discard(u64::MAX)), None);
+    assert_eq!(tell(&mut target, last_round(false, 0)), Some(Code::BadFrame));
+}
+
+#[test]
+fn a_page_that_was_neither_sent_nor_discarded_is_noticed() {
+    let mut target = greeted(feature::ALL);
+    assert_eq!(tell(&mut target, discard(u64::MAX - 1)), None);
+    assert_eq!(
+        tell(&mut target, last_round(true, PAGES - 1)),
+        Some(Code::DigestMismatch)
+    );
+}
+
+#[test]
+fn a_target_does_not_wait_before_it_is_ready_nor_for_an_old_source() {
+    assert_eq!(cut(&mut restoring(feature::ALL), START), Some(Code::LinkLost));
+    let mut target = running(feature::ALL & !feature::RECONNECT);
+    assert_eq!(cut(&mut target, START), Some(Code::PostCopyLost));
+}
+
+#[test]
+fn the_wait_for_the_link_is_reported_and_bounded() {
+    let mut target = running(feature::ALL);
+    assert_eq!(cut(&mut target, START), None);
+    assert_eq!(target.next_request(TIMEOUT / 2), None);
+    let actions = target.check_link(TIMEOUT / 2, false).unwrap();
+    assert!(
+        matches!(&actions[..], [Action::Report(progress)] if progress.link_lost_ms == 50_000),
+        "{actions:?}"
+    );
+    assert_eq!(check_link(&mut target, TIMEOUT, false), Some(Code::PostCopyLost));
+}
+
+#[test]
+fn only_an_answer_of_the_source_restarts_the_timeout() {
+    for (is_answered, end) in [(false, Some(Code::PostCopyLost)), (true, None)] {
+        let mut target = running(feature::ALL);
+        assert_eq!(cut(&mut target, START), None);
+        target.handle(START, Event::Reconnected);
+        if is_answered {
+            assert_eq!(tell(&mut target, Message::PageAnswer(PageAnswer {})), None);
+        }
+        assert_eq!(cut(&mut target, TIMEOUT), None);
+        assert_eq!(check_link(&mut target, TIMEOUT, false), end);
+    }
+}
+
+#[test]
+fn the_end_of_the_source_ends_a_wait_but_not_a_working_link() {
+    let mut target = running(feature::ALL);
+    assert_eq!(check_link(&mut target, START, true), None);
+    assert_eq!(cut(&mut target, START), None);
+    assert_eq!(check_link(&mut target, START, true), Some(Code::PostCopyLost));
+}
