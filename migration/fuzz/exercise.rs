@@ -47,8 +47,9 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        // These are used only with streams.
-        features: feature::ALL & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD),
+        // The corpus was recorded without these.
+        features: feature::ALL
+            & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD | feature::EARLY_STATE),
         local: false,
     }
 }

@@ -15,7 +15,7 @@
 //!                                once; else abort. During a
 //!                                VMM upgrade, the source
 //!                                keeps running beside it
-//!   SERVING (post-copy source)   –                           deliver the commit, then let it send its pages
+//!   SERVING (post-copy source)   report that it has ended    deliver the commit, then let it send its pages
 //!   not desired                  –                           destroy it; Outcome (committed) if HANDED_OVER
 //!   stopping                     report STOPPED              destroy it, then report STOPPED
 //! ```
@@ -297,6 +297,14 @@ fn step_for_role(
         return (status.state == VmmState::Waiting).then_some(Action::BeginRestore { id, restore });
     }
     let migration = desired_vm.migration.as_ref();
+    if let Some(incoming) = migration.filter(|m| m.phase() == MigrationPhase::PostCopy && m.source_ended) {
+        // Repeat this until the post-copy has ended, with the VMM's receipt or its failure.
+        return Some(Action::Outcome {
+            id,
+            migration: incoming.id.clone(),
+            committed: false,
+        });
+    }
     let migration =
         migration.filter(|m| m.from == observed.host && m.epoch == desired_vm.epoch.saturating_add(1))?;
     if let Some(outgoing) = &status.outgoing
@@ -373,7 +381,17 @@ fn step_without_vmm(observed: &Observed, desired_vm: &VmDesired) -> Option<Actio
     match desired_vm.role() {
         VmRole::Run => start_run(observed, desired_vm),
         VmRole::Incoming => Some(start_incoming(observed, desired_vm)),
-        VmRole::PostCopySource | VmRole::Unspecified => None,
+        VmRole::PostCopySource => {
+            // Its target may be waiting for it to connect again.
+            let is_news = desired_vm.migration.as_ref().is_some_and(|m| !m.source_ended);
+            is_news.then(|| {
+                abort(
+                    desired_vm,
+                    reason(Code::PostCopyLost, "the source's VMM has ended"),
+                )
+            })
+        }
+        VmRole::Unspecified => None,
     }
 }
 

@@ -217,6 +217,8 @@ pub struct ProgressView {
     pub by_stream: Vec<StreamView>,
     /// The copy of the disks, which precedes round 1; null if none moves.
     pub disks: Option<BytesView>,
+    /// Time for which a post-copy has been waiting for the link between its hosts, in milliseconds; null if it is not waiting.
+    pub link_lost_ms: Option<u64>,
 }
 
 /// The progress of one TCP stream of a migration.
@@ -351,6 +353,7 @@ impl From<v1::Progress> for ProgressView {
             dirty_bytes_per_s: progress.dirty_bytes_per_s,
             bandwidth_bytes_per_s: progress.bandwidth_bytes_per_s,
             eta_ms: some(progress.eta_ms),
+            link_lost_ms: some(progress.link_lost_ms),
             throttle_percent: progress.throttle_percent,
             streams: progress.streams,
             by_stream: progress.by_stream.into_iter().map(StreamView::from).collect(),

@@ -144,6 +144,8 @@ impl Detailed for MigrationView {
                 ("throttle", throttle(progress.throttle_percent)),
                 ("ETA", dash(progress.eta_ms.map(millis).as_deref())),
             ]);
+            let lost = |ms| format!("lost {} ago; waiting for the source to connect again", millis(ms));
+            fields.extend(progress.link_lost_ms.map(|ms| ("link", lost(ms))));
             let streams = progress.by_stream.iter();
             fields
                 .extend(streams.map(|stream| ("  stream", format!("{}: {}", stream.number, stream.line()))));

@@ -940,6 +940,30 @@ fn a_source_is_told_once_to_switch_to_post_copy_and_only_after_it_has_begun() {
 }
 
 #[test]
+fn the_target_of_a_post_copy_is_told_that_its_source_has_ended() {
+    let id = VmmId::incoming("vm1", 3, "m3");
+    let actions = |phase, source_ended| {
+        let newest = Migration {
+            source_ended,
+            ..migration("m3", "host2", HOST, 3, phase)
+        };
+        let vmm = ObservedVmm {
+            epoch_confirmed: true,
+            ..observed_vmm(id.clone(), responsive(VmmState::Running))
+        };
+        reconcile(&arrived(3, "m3", Some(newest)), &observed(vec![vmm]))
+    };
+    let tell = Action::Outcome {
+        id: id.clone(),
+        migration: "m3".into(),
+        committed: false,
+    };
+    assert_eq!(actions(MigrationPhase::PostCopy, true), [tell]);
+    assert_eq!(actions(MigrationPhase::PostCopy, false), []);
+    assert_eq!(actions(MigrationPhase::Done, true), []);
+}
+
+#[test]
 fn a_source_that_serves_is_told_the_commit_and_left_alone_until_it_is_not_needed() {
     let newest = migration("m3", HOST, "host2", 3, MigrationPhase::PostCopy);
     let desired = HostDesired {
@@ -986,7 +1010,14 @@ fn a_source_that_serves_is_told_the_commit_and_left_alone_until_it_is_not_needed
         vmms: vec![],
         ..here(ProcessState::Unresponsive)
     };
-    assert_eq!(reconcile(&desired, &nobody), []);
+    let actions = reconcile(&desired, &nobody);
+    assert!(
+        matches!(&actions[..], [Action::Abort { reason, .. }] if reason.code == "postcopy_lost"),
+        "{actions:?}"
+    );
+    let mut reported = desired.clone();
+    reported.vms[0].migration.as_mut().unwrap().source_ended = true;
+    assert_eq!(reconcile(&reported, &nobody), []);
     let over = HostDesired {
         revision: 2,
         ..HostDesired::default()

@@ -70,7 +70,7 @@ pub(super) async fn execute(
             },
             Some(vmm),
         ) => {
-            tracing::info!(vmm = %id, migration, committed, "reporting the migration's outcome to the source");
+            tracing::info!(vmm = %id, migration, committed, "reporting the migration's outcome");
             report_outcome(context, vmm, migration, committed, kill).await?;
             Ok(if committed {
                 Effect::CommitDelivered(id)
@@ -225,7 +225,11 @@ pub(super) async fn execute(
             },
             _,
         ) => {
-            tracing::warn!(migration, "requesting the abort: {}", reason.message);
+            if phase == drover_proto::v1::MigrationPhase::PostCopy {
+                tracing::info!(migration, "reporting that {}", reason.message);
+            } else {
+                tracing::warn!(migration, "requesting the abort: {}", reason.message);
+            }
             vmm::abort(context, migration, reason, phase.into()).await?;
             Ok(Effect::Nothing)
         }

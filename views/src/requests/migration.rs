@@ -39,7 +39,7 @@ pub struct NewMigration {
     /// throttling. Default: the migration policy.
     pub max_throttle_percent: Option<u32>,
     /// If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
-    /// if either host or the network fails during post-copy. Default: the migration policy.
+    /// if either host fails during post-copy, or the network for 15 minutes. Default: the migration policy.
     pub allow_postcopy: Option<bool>,
     /// Whether the migration only balances the load. The cluster's policy then allows neither throttling nor post-copy.
     pub balancing: bool,

@@ -21,8 +21,8 @@ pub struct MigrationPolicyChange {
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u32>)]
     pub max_throttle_percent: Option<Option<u32>>,
-    /// Whether a migration that does not converge may switch to post-copy. The VM fails if either host or the network
-    /// fails during post-copy.
+    /// Whether a migration that does not converge may switch to post-copy. The VM fails if either host fails
+    /// during post-copy, or the network for 15 minutes.
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<bool>)]
     pub allow_postcopy: Option<Option<bool>>,

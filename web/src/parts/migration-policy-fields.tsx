@@ -29,7 +29,7 @@ export function MigrationPolicyFields({ value, onValue, inherited }: MigrationPo
       <TextField label="Bandwidth limit, MiB/s" hint="0: no limit" min={0} {...number("bandwidthMibS")} />
       <Choice<PolicyForm["postcopy"]>
         label="Post-copy"
-        hint="If a migration does not converge, the guest runs on the target before all its memory has arrived. If a host or the network fails in that time, the VM fails"
+        hint="If a migration does not converge, the guest runs on the target before all its memory has arrived. If a host fails in that time, or the network for 15 minutes, the VM fails"
         value={value.postcopy}
         onValue={(postcopy) => onValue({ ...value, postcopy })}
         options={[

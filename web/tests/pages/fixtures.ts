@@ -341,6 +341,7 @@ export const migration: Migration = {
     throttle_percent: 0,
     streams: 4,
     by_stream: [],
+    link_lost_ms: null,
     disks: null,
   },
   options,

@@ -1,6 +1,7 @@
-//! Post-copy: a guest that no pause is short enough for, and a source that is lost while pages are missing.
+//! Post-copy: a guest that no pause is short enough for, and a source or a link that is lost while pages are missing.
 
 use drover_chaos_cluster::VmmSample;
+use drover_chaos_cluster::cluster::host_ip;
 use drover_proto::Code;
 use drover_proto::v1::{Compression, MigrationOptions, RestartPolicy, VmmState};
 
@@ -158,6 +159,22 @@ impl Lacking {
         assert_sound_at_the_end(cluster, &mut Console::new(VM));
     }
 
+    /// Cuts the link between the two hosts, resets their connections, and waits until users can see that. A kernel that cannot reset
+    /// connections takes a few seconds longer.
+    fn lose_link(&self) {
+        let (source, target) = (self.source, next(self.source));
+        self.cluster.cut_hosts(source, target);
+        for (host, peer) in [(source, target), (target, source)] {
+            self.cluster
+                .at_host(host, "ss", &format!("-Ktn dst {}", host_ip(peer)));
+        }
+        let (_, waiting) = follow(&self.cluster, &self.id, |migration| {
+            let progress = migration.progress.as_ref();
+            progress.is_some_and(|progress| progress.link_lost_ms >= 1000) || has_ended(migration)
+        });
+        assert_eq!(waiting.phase(), MigrationPhase::PostCopy, "{waiting:?}");
+    }
+
     fn assert_nothing_left_over(&self) {
         drover_chaos_cluster::await_some("one VMM to be left", || {
             let left: Vec<usize> = (0..HOSTS)
@@ -217,11 +234,30 @@ fn a_targets_agent_killed_while_pages_are_missing_costs_nothing() {
 }
 
 #[test]
-fn a_link_cut_while_pages_are_missing_ends_the_run_and_the_vm_starts_again_with_nothing_left_over() {
-    let Some(lacking) = Lacking::begin() else { return };
-    lacking.cluster.cut_hosts(lacking.source, next(lacking.source));
-    lacking.assert_lost("postcopy_lost");
+fn a_link_cut_and_reset_while_pages_are_missing_costs_nothing() {
+    let Some(mut lacking) = Lacking::begin() else {
+        return;
+    };
+    lacking.lose_link();
     lacking.cluster.heal_host(lacking.source);
+    let ended = lacking.cluster.client.await_end(&lacking.id);
+    assert_done(&ended);
+    assert!(ended.reason.is_none() && ended.receipt.is_some(), "{ended:?}");
+    let here = lacking.cluster.await_runs_exactly_once(VM);
+    assert_eq!(here, (next(lacking.source), lacking.epoch + 1));
+    lacking.assert_nothing_left_over();
+    lacking.console.await_more(&lacking.cluster.client, 2);
+    assert_sound_at_the_end(&lacking.cluster, &mut lacking.console);
+}
+
+#[test]
+fn a_vm_that_waits_for_its_link_can_be_stopped() {
+    let Some(lacking) = Lacking::begin() else { return };
+    lacking.lose_link();
+    lacking.cluster.client.stop_vm(VM).expect("the VM is stopped");
+    let ended = lacking.cluster.client.await_end(&lacking.id);
+    assert_eq!(ended.ended_in(), MigrationPhase::PostCopy, "{ended:?}");
+    lacking.cluster.await_no_vmm(VM);
 }
 
 #[test]

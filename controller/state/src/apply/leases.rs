@@ -122,6 +122,7 @@ impl Tx<'_> {
     pub(super) fn on_host_off(&mut self, host: &str, who: &str) {
         let message = format!("{who} confirmed that {host} is off: nothing runs there");
         self.host_event("host.confirmed_off", host, message);
+        self.end_post_copy_sources(host);
         self.stop_awaiting_host(host);
     }
 

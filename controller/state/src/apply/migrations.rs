@@ -24,7 +24,9 @@ use crate::cloud::without_secrets;
 use crate::cpu;
 use crate::fields::quoted;
 use crate::index::VmBy;
-use crate::levels::{COMMIT_PARTS, CORDONED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES};
+use crate::levels::{
+    COMMIT_PARTS, CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES,
+};
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::moving_disks::Selection;
 use crate::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
@@ -301,6 +303,15 @@ impl Tx<'_> {
             .reason
             .as_ref()
             .map_or_else(|| reason(Code::Internal, "no reason was given"), bounded);
+        // It is too late for an abort, but only the source's agent can tell a lost VMM from a lost link.
+        if self.state.feature_level >= ENDED_SOURCES
+            && migration.phase() == MigrationPhase::PostCopy
+            && abort.host == migration.from
+            && why.code == Code::PostCopyLost.as_str()
+        {
+            self.migration_mut(&abort.migration).source_ended = true;
+            return Ok(self.migration_response(&abort.migration, true));
+        }
         // Tell a user that the migration has already ended; ignore a repeated report from an agent or the leader.
         let by_a_person = why.code == Code::Cancelled.as_str();
         if is_committed(migration) || (is_ended(migration) && by_a_person) {
@@ -310,6 +321,23 @@ impl Tx<'_> {
             self.end_aborted(&abort.migration, why, Some(abort.phase()));
         }
         Ok(self.migration_response(&abort.migration, true))
+    }
+
+    /// The host is off, and with it the sources of its post-copies. That it is down does not tell: the targets may be
+    /// waiting for the same link as the controllers.
+    pub(super) fn end_post_copy_sources(&mut self, host: &str) {
+        if self.state.feature_level < ENDED_SOURCES {
+            return;
+        }
+        let ids: Vec<String> = self
+            .state
+            .active_migrations()
+            .filter(|migration| migration.from == host && migration.phase() == MigrationPhase::PostCopy)
+            .map(|migration| migration.id.clone())
+            .collect();
+        for id in ids {
+            self.migration_mut(&id).source_ended = true;
+        }
     }
 
     pub(super) fn finish_migration(&mut self, finish: &FinishMigration) -> Applied {

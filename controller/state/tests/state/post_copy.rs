@@ -99,6 +99,45 @@ fn a_run_that_ends_before_its_pages_are_there_ends_the_migration_and_says_why() 
     );
 }
 
+fn target_knows_that_the_source_ended(c: &Cluster) -> bool {
+    let told = desired(&c.state, "host2");
+    told.vms[0].migration.as_ref().unwrap().source_ended
+}
+
+#[test]
+fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
+    let mut c = Cluster::running();
+    let id = commit_with_pages_missing(&mut c, true);
+    c.ok(missing(&id));
+    assert_eq!(
+        c.refused(abort(&id, "host2", Code::PostCopyLost)),
+        Code::MigrationEnded
+    );
+    assert!(!target_knows_that_the_source_ended(&c));
+    let before = desired(&c.state, "host2").revision;
+    c.ok(abort(&id, "host1", Code::PostCopyLost));
+    assert!(target_knows_that_the_source_ended(&c));
+    assert_ne!(desired(&c.state, "host2").revision, before);
+    // A source also ends after its last page.
+    assert_eq!(c.phase(&id), MigrationPhase::PostCopy);
+    c.ok(finish(&id, 5));
+    assert_eq!(c.state.migration(&id).unwrap().reason, None);
+}
+
+#[test]
+fn a_source_whose_host_is_down_has_ended_only_when_the_host_is_confirmed_off() {
+    let mut c = Cluster::running();
+    let id = commit_with_pages_missing(&mut c, true);
+    c.ok(missing(&id));
+    c.ok(host_down("host1"));
+    assert!(!target_knows_that_the_source_ended(&c));
+    c.ok(Kind::ConfirmHostOff(drover_proto::v1::ConfirmHostOffRequest {
+        name: "host1".into(),
+        ..Default::default()
+    }));
+    assert!(target_knows_that_the_source_ended(&c));
+}
+
 #[test]
 fn pages_may_be_missing_at_the_commit_only_where_that_was_allowed() {
     let mut c = Cluster::running();

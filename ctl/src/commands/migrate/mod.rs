@@ -47,7 +47,7 @@ pub struct MigrateArgs {
     /// [default: migration policy]
     #[arg(long, value_parser = parse_throttle, value_name = "PERCENT")]
     pub throttle: Option<u32>,
-    /// Switch to post-copy if the migration does not converge. If the source or the network fails then, the VM is lost
+    /// Switch to post-copy if the migration does not converge. If the source fails then, the VM is lost
     #[arg(long)]
     pub allow_postcopy: bool,
     /// Forbid post-copy, even if the migration policy allows it

@@ -31,7 +31,7 @@ pub struct PolicyArgs {
     /// drains and evacuations throttle
     #[arg(long, value_parser = parse_throttle, value_name = "PERCENT", help_heading = HEADING)]
     migration_throttle: Option<u32>,
-    /// Switch to post-copy if a migration does not converge. If the source or the network fails then, the VM is lost
+    /// Switch to post-copy if a migration does not converge. If the source fails then, the VM is lost
     #[arg(long, help_heading = HEADING)]
     allow_postcopy: bool,
     /// Forbid post-copy

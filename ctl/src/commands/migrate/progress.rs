@@ -186,6 +186,14 @@ fn details(migration: &MigrationView) -> String {
     let Some(progress) = &migration.progress else {
         return format!("{} {} -> {}", migration.vm, migration.from, migration.to);
     };
+    if let Some(ms) = progress.link_lost_ms {
+        let left = bytes(progress.bytes_remaining);
+        return format!(
+            "waiting for the link to {} for {}, {left} left",
+            migration.from,
+            millis(ms)
+        );
+    }
     if let Some(disks) = progress.disks.filter(|_| progress.round == 0) {
         let left = progress.eta_ms.map(|ms| format!(", about {} left", millis(ms)));
         let rate = Some(progress.bandwidth_bytes_per_s).filter(|&rate| rate > 0);
@@ -225,6 +233,21 @@ mod tests {
     use drover_proto::v1;
 
     use super::*;
+
+    #[test]
+    fn a_post_copy_without_its_link_says_that_it_waits() {
+        let migration = MigrationView::from(v1::Migration {
+            phase: v1::MigrationPhase::PostCopy.into(),
+            from: "host1".into(),
+            progress: Some(v1::Progress {
+                link_lost_ms: 4000,
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let line = details(&migration);
+        assert!(line.starts_with("waiting for the link to host1 for 4"), "{line}");
+    }
 
     fn in_pre_copy(remaining: u64, total: u64) -> MigrationView {
         let progress = v1::Progress {

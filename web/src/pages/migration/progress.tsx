@@ -61,6 +61,11 @@ export function ProgressPanel({ progress }: { progress: Progress }) {
           ["Time left", progress.eta_ms === null ? "not known yet" : `about ${millis(progress.eta_ms)}`],
           ["vCPUs", progress.throttle_percent > 0 && `throttled by ${progress.throttle_percent} %`],
           ["Streams", progress.streams],
+          [
+            "Link",
+            typeof progress.link_lost_ms === "number" &&
+              `lost ${millis(progress.link_lost_ms)} ago; waiting for the source to connect again`,
+          ],
         ]}
       />
     </Panel>
