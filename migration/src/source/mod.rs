@@ -4,6 +4,7 @@
 //! `SourceVm::pause` until it returned; its share of `last_pages`, from then until it began to save; and
 //! the time before the blackout. The rest is measured by the target and its VMM (see [`crate::target`]).
 
+mod dial;
 mod encoder;
 mod events;
 mod hole_merger;
@@ -23,10 +24,12 @@ use drover_failpoints::{pause_point, seeded_bug};
 use drover_proto::v1::MigrationOptions;
 use drover_proto::{ApiError, Code};
 
+pub use dial::ConnectionKind;
 pub use events::{Action, Config, Event, Outcome, Sent};
 pub use protocol::SourceProtocol;
 pub use stream_count::{processors, streams, streams_for};
 
+use dial::{AtOnce, Dial, InTurn};
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
 use page_sender::{Job, PageSender};
@@ -78,26 +81,31 @@ pub struct Params {
     pub idle_timeout: Duration,
 }
 
-/// What a connection to the target is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionKind {
-    /// The control channel between the two VMMs: always encrypted and authenticated.
-    Control,
-    /// A stream that carries pages.
-    Pages {
-        /// Without TLS.
-        plaintext: bool,
-    },
-    /// A control channel that replaces a broken one in a post-copy. The broken one is not used again.
-    Reconnect,
-}
-
 /// Migrates `vm` over the connections that `dial` makes. Blocks until the attempt has ended. The dirty log is off
 /// then, unless the VM was paused: stopping it takes milliseconds that the start of the target could use, and it does
 /// not slow a paused VM down.
 pub fn run<S: Stream>(
     vm: &dyn SourceVm,
-    mut dial: impl FnMut(ConnectionKind) -> Result<S, ApiError>,
+    dial: impl FnMut(ConnectionKind) -> Result<S, ApiError>,
+    params: &Params,
+    control: &Control,
+) -> Outcome {
+    run_with(vm, InTurn(dial), params, control)
+}
+
+/// As [`run`], but all page streams are connected at the same time.
+pub fn run_with_parallel_dial<S: Stream>(
+    vm: &dyn SourceVm,
+    dial: impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync,
+    params: &Params,
+    control: &Control,
+) -> Outcome {
+    run_with(vm, AtOnce(dial), params, control)
+}
+
+fn run_with<S: Stream>(
+    vm: &dyn SourceVm,
+    mut dial: impl Dial<S>,
     params: &Params,
     control: &Control,
 ) -> Outcome {
@@ -107,12 +115,15 @@ pub fn run<S: Stream>(
         Err(fault) => return Outcome::FailedRunning(fault),
     };
     let costs = vm.costs();
-    let config = params.config(&layout, total_pages, costs);
+    let mut config = params.config(&layout, total_pages, costs);
     pause_point("source.before_connect");
-    let stream = match dial(ConnectionKind::Control) {
+    let stream = match dial.one(ConnectionKind::Control) {
         Ok(stream) => stream,
         Err(fault) => return Outcome::FailedRunning(fault),
     };
+    if let (0, false, Some(round_trip)) = (params.options.streams, params.local, stream.round_trip()) {
+        config.hello.streams = stream_count::for_round_trip(config.hello.streams, round_trip);
+    }
     let origin = Instant::now();
     let stream_stats = AllStreamStats::new(control, origin);
     let stream = match FramedStream::new(stream, params.idle_timeout, &stream_stats) {
@@ -246,7 +257,7 @@ struct Driver<'scope, 'env, S, D> {
     throttled: bool,
 }
 
-impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Driver<'_, 'env, S, D> {
+impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
     fn drive(&mut self, mut protocol: SourceProtocol) -> Outcome {
         let mut actions = VecDeque::from(protocol.handle(self.origin.elapsed(), Event::Connected));
         loop {
@@ -411,11 +422,11 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
     }
 
     fn open_streams(&mut self, count: u32, token: &[u8], page_lists: bool) -> Result<(), StreamError> {
-        for index in 0..count {
-            let kind = ConnectionKind::Pages {
-                plaintext: self.plaintext,
-            };
-            let mut stream = FramedStream::new((self.dial)(kind)?, self.idle_timeout, self.control)?;
+        let kind = ConnectionKind::Pages {
+            plaintext: self.plaintext,
+        };
+        for (index, stream) in (0..).zip(self.dial.several(kind, count)) {
+            let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
             stream.send(&Message::Join(Join {
                 token: token.to_vec(),
                 stream: index,
@@ -433,7 +444,7 @@ impl<'env, S: Stream + 'env, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dr
     fn reconnect(&mut self, token: Vec<u8>, delay: Duration) -> Result<(), StreamError> {
         self.sender.stream.hang_up();
         thread::sleep(delay);
-        let stream = (self.dial)(ConnectionKind::Reconnect)?;
+        let stream = self.dial.one(ConnectionKind::Reconnect)?;
         let mut stream = FramedStream::new(stream, self.idle_timeout, self.control)?;
         stream.send(&Message::Join(Join { token, stream: 0 }))?;
         Ok(self.sender.stream.replace(stream.into_stream())?)

@@ -2,9 +2,11 @@
 //!
 //! A stream keeps a processor busy on either side. A few saturate most networks, so more are used only where both the
 //! host and the guest are large: each one costs a TLS handshake, and memory that the cache for deltas then lacks.
+//! A long link needs more streams for another reason: each has at most a socket buffer in flight.
 
 use std::num::NonZero;
 use std::thread;
+use std::time::Duration;
 
 use drover_proto::v1::MigrationOptions;
 
@@ -18,6 +20,19 @@ const STREAMS_AUTO_MAX: u32 = 8;
 const PROCESSORS_PER_STREAM: u32 = 4;
 /// Guest memory for each stream beyond that, in pages (4 GiB).
 const PAGES_PER_STREAM: u64 = 1 << 20;
+
+/// Round-trip time for each stream. With Linux's largest default send buffer, 4 MiB, a stream has about 3 MiB in flight,
+/// which is 10 Gbit/s at this round trip.
+const ROUND_TRIP_PER_STREAM: Duration = Duration::from_micros(2500);
+
+/// Raises an automatic number of `streams` as far as a link with this round trip needs.
+pub(super) fn for_round_trip(streams: u32, round_trip: Duration) -> u32 {
+    let needed = round_trip.as_nanos() / ROUND_TRIP_PER_STREAM.as_nanos();
+    match u32::try_from(needed).unwrap_or(u32::MAX) {
+        0 | 1 => streams,
+        needed => streams.max(needed.min(STREAMS_AUTO_MAX)),
+    }
+}
 
 /// Number of processors that this process may use.
 pub fn processors() -> u32 {
@@ -61,6 +76,13 @@ mod tests {
     fn a_large_guest_gets_up_to_eight_streams_by_the_hosts_processors() {
         let streams = [1, 2, 8, 16, 32, 64, 256].map(|processors| automatic(processors, 1024 * GIB));
         assert_eq!(streams, [1, 2, 4, 4, 8, 8, 8]);
+    }
+
+    #[test]
+    fn a_long_link_gets_more_streams() {
+        let streams = |usual| [0, 4, 10, 20, 300].map(|ms| for_round_trip(usual, Duration::from_millis(ms)));
+        assert_eq!(streams(0), [0, 0, 4, 8, 8]);
+        assert_eq!(streams(6), [6, 6, 6, 8, 8]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ const HANDSHAKE_SLOT_MIN: Duration = Duration::from_secs(2);
 /// Most handshakes at the same time; further connections wait. The source waits for at least [`IDLE_TIMEOUT`], so
 /// only some thirty strangers before it that all use up their time could keep it out.
 const HANDSHAKES_MAX: usize = 16;
-/// A source opens its streams one after the other; the next comes at the latest after this.
+/// A source may open its streams one after the other; the next comes at the latest after this.
 const NEXT_STREAM_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_mul(SLOW_PEER_FACTOR);
 /// Interval at which running handshakes are polled.
 const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(2);

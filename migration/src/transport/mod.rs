@@ -57,6 +57,10 @@ pub trait Stream: Read + Write + Send {
     fn unacknowledged(&self) -> Option<u64> {
         None
     }
+    /// The shortest round trip to the peer's host so far, if known.
+    fn round_trip(&self) -> Option<Duration> {
+        None
+    }
     /// For how long the peer's host has not answered, if known. Zero: no answer is outstanding.
     fn unanswered_for(&self) -> Option<Duration> {
         None
@@ -77,6 +81,10 @@ impl Stream for TcpStream {
 
     fn unanswered_for(&self) -> Option<Duration> {
         socket_info::unanswered_for(self.as_fd())
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        socket_info::round_trip(self.as_fd())
     }
 
     fn hang_up(&self) {

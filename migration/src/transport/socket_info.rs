@@ -31,8 +31,22 @@ pub(super) fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
 
 /// For how long the peer's host has not answered data or a keepalive probe. Zero: no answer is outstanding. None if
 /// the kernel does not report it (`TCP_INFO`, tcp(7)).
-#[allow(unsafe_code, reason = "a socket option that no crate wraps")]
 pub(super) fn unanswered_for(socket: BorrowedFd<'_>) -> Option<Duration> {
+    let info = tcp_info(socket)?;
+    // Between two probes of a full window, which become less and less frequent, no answer is outstanding.
+    let owes = info.tcpi_probes > 0 || info.tcpi_retransmits > 0;
+    let since = if owes { info.tcpi_last_ack_recv } else { 0 };
+    Some(Duration::from_millis(since.into()))
+}
+
+/// The shortest round trip that the kernel has measured, if any.
+pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
+    let micros = tcp_info(socket)?.tcpi_min_rtt;
+    (micros != u32::MAX).then(|| Duration::from_micros(micros.into()))
+}
+
+#[allow(unsafe_code, reason = "a socket option that no crate wraps")]
+fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
     // SAFETY: the struct is integers, for which zeroes are values.
     let mut info: libc::tcp_info = unsafe { zeroed() };
     let mut size = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
@@ -46,10 +60,7 @@ pub(super) fn unanswered_for(socket: BorrowedFd<'_>) -> Option<Duration> {
             &raw mut size,
         )
     };
-    // Between two probes of a full window, which become less and less frequent, no answer is outstanding.
-    let owes = info.tcpi_probes > 0 || info.tcpi_retransmits > 0;
-    let since = if owes { info.tcpi_last_ack_recv } else { 0 };
-    (done == 0).then(|| Duration::from_millis(since.into()))
+    (done == 0).then_some(info)
 }
 
 /// Bytes written to `socket` that the peer's host has not acknowledged (`SIOCOUTQ`, tcp(7) and unix(7); for a Unix

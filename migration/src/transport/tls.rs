@@ -200,6 +200,10 @@ impl Stream for HostStream {
         self.tcp().hang_up();
     }
 
+    fn round_trip(&self) -> Option<Duration> {
+        self.tcp().round_trip()
+    }
+
     fn has_integrity(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

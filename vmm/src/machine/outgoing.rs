@@ -251,7 +251,7 @@ pub fn run(machine: &Machine, request: &StartOutgoingRequest, control: &Control)
 fn send<S: Stream>(
     machine: &Machine,
     request: &StartOutgoingRequest,
-    dial: impl Fn(ConnectionKind) -> Result<S, ApiError>,
+    dial: impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync,
     control: &Control,
 ) -> Outcome {
     let params = params(machine, request);
@@ -270,7 +270,7 @@ fn send<S: Stream>(
             // Without rounds of memory the engine pauses the VM at once.
             source.flush_disks();
         }
-        source::run(&source, &dial, &params, control)
+        source::run_with_parallel_dial(&source, &dial, &params, control)
     };
     if request.disk_slots.is_empty() {
         return migrate(None);
