@@ -44,9 +44,16 @@ struct State {
     copied: bool,
     last: bool,
     uncapped: bool,
+    uncapped_until: Option<Instant>,
     /// When the sender's current step began; `None` while it has no work or keeps to the bandwidth limit.
     step_began: Option<Instant>,
     end: Option<Result<(), ApiError>>,
+}
+
+impl State {
+    fn is_uncapped(&self) -> bool {
+        self.uncapped || self.uncapped_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 /// The mirror of a VM's moving disks.
@@ -111,10 +118,20 @@ impl Mirror {
         result
     }
 
-    /// The switchover is near: from now on the bandwidth limit does not delay the guest's writes.
+    /// The VM is being paused: from now on the bandwidth limit does not delay the guest's writes.
     pub fn uncap(&self) {
         self.state().uncapped = true;
         self.work.notify_one();
+    }
+
+    /// The switchover may be near: as [`Mirror::uncap`], but only for `time`.
+    pub fn uncap_for(&self, time: Duration) {
+        self.state().uncapped_until = Some(Instant::now() + time);
+        self.work.notify_one();
+    }
+
+    pub(super) fn is_uncapped(&self) -> bool {
+        self.state().is_uncapped()
     }
 
     /// The disks change no more. On success the target has flushed the same content.
@@ -222,7 +239,7 @@ impl Mirror {
     pub(super) fn delay(&self, until: Instant) -> bool {
         let mut state = self.state();
         let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() || state.uncapped {
+        if left.is_zero() || state.is_uncapped() {
             state.step_began = Some(Instant::now());
             return false;
         }

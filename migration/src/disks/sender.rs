@@ -215,7 +215,11 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         if self.extents.is_empty() {
             return Ok(());
         }
-        let until = Instant::now() + self.rate_limiter.charge(self.filled);
+        let mut until = Instant::now();
+        // Bytes that are charged without waiting would be a debt that holds up the pages, and later the guest's writes.
+        if !self.mirror.is_uncapped() {
+            until += self.rate_limiter.charge(self.filled);
+        }
         while self.mirror.delay(until) {
             self.check_wanted()?;
         }

@@ -2,7 +2,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::MigrationOptions;
 use proptest::prelude::*;
@@ -248,6 +248,34 @@ fn a_flush_covers_the_writes_before_it() {
         [Ok(()), Ok(())]
     );
     assert!(is_covered, "the copy lacks a write");
+}
+
+#[test]
+fn the_bandwidth_limit_returns_after_a_flush_but_not_after_the_pause() {
+    let (mirror, hour) = (Mirror::default(), Duration::from_secs(3600));
+    let is_delayed = || mirror.delay(Instant::now() + hour);
+    mirror.uncap_for(hour);
+    assert!(!is_delayed());
+    mirror.uncap_for(Duration::ZERO);
+    assert!(is_delayed());
+    mirror.uncap();
+    assert!(!is_delayed());
+}
+
+#[test]
+fn bytes_that_are_exempt_from_the_bandwidth_limit_do_not_delay_later_ones() {
+    let (from, to, mirror) = (Memory::new(MIB), Memory::new(MIB), Mirror::default());
+    from.fill(&mirror, 0, MIB, 1);
+    let (one, other) = UnixStream::pair().unwrap();
+    let (disks, control) = ([(SLOT, &from as &dyn SourceDisk)], Control::new(drop));
+    control.set_bandwidth(Some(1));
+    mirror.uncap_for(Duration::from_secs(3600));
+    thread::scope(|scope| {
+        // The receiver ends when the sender is dropped.
+        scope.spawn(|| drop(receive(other, &to)));
+        DiskSender::copy(one, &disks, (&mirror, &control), &params(), 0).unwrap();
+    });
+    assert_eq!(control.rate_limiter(None).charge(0), Duration::ZERO);
 }
 
 #[test]

@@ -33,6 +33,9 @@ use crate::sandbox::{self, Thread};
 const ARMED_AHEAD_PAGES: u64 = 1 << 18;
 /// The dirty log is armed in multiples of this many pages, 256 MiB.
 const ARMED_STEP_PAGES: u64 = 1 << 16;
+/// How long moving disks are exempt from the bandwidth limit once a flush begins: a second for the flush, which must be as
+/// fast as the one at the pause, and a second for the round that usually leads to the pause.
+const UNCAPPED_TIME: Duration = Duration::from_secs(2);
 
 /// Closes the descriptors passed for a migration with its engine: a key of the host, and sockets.
 struct PassedFdsGuard<'a>(&'a str);
@@ -125,7 +128,7 @@ impl SourceVm for Source<'_> {
     }
 
     fn flush_disks(&self) -> Option<Duration> {
-        self.mirror.inspect(|mirror| mirror.uncap());
+        self.mirror.inspect(|mirror| mirror.uncap_for(UNCAPPED_TIME));
         self.flusher
             .as_ref()
             .map_or(Some(Duration::ZERO), Flusher::flush_until_short)
