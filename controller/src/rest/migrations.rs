@@ -7,7 +7,7 @@ use drover_proto::v1::{
     CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit, ListMigrationsRequest,
     MigrateVmRequest, Migration, PostcopyMigrationRequest, WatchMigrationRequest,
 };
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::{DryRunView, MigrationView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -64,8 +64,8 @@ fn number(id: &str) -> u64 {
 /// Migrate a running VM to another host
 ///
 /// The request returns immediately; `GET /migrations/{id}` shows the progress.
-#[utoipa::path(post, path = "/migrations", request_body = NewMigration, responses((status = 200, body = MigrationView)))]
-async fn migrate_vm(call: Call, Input(new): Input<NewMigration>) -> Answer<MigrationView> {
+#[utoipa::path(post, path = "/migrations", request_body = MigrationRequest, responses((status = 200, body = MigrationView)))]
+async fn migrate_vm(call: Call, Input(new): Input<MigrationRequest>) -> Answer<MigrationView> {
     let request = call.change::<rpc::MigrateVm>(new.into());
     answer(call.api.migrate_vm(request)).await
 }

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use drover_proto::{rpc, v1};
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::{BalanceMoveView, ExplanationView, MigrationPhase};
 
 use super::{Session, migrate};
@@ -51,11 +51,11 @@ pub async fn balance(session: &Session, apply: bool, timeout: TimeoutArg) -> Res
         return Ok(());
     }
     for planned in moves {
-        let new = NewMigration {
+        let new = MigrationRequest {
             vm: planned.vm,
             to: Some(planned.to),
             balancing: true,
-            ..NewMigration::default()
+            ..MigrationRequest::default()
         };
         let started = migrate::start(session, new).await?;
         let (ended, _) = migrate::watch(session, started, deadline).await?;

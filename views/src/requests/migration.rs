@@ -11,8 +11,9 @@ use crate::wire::some;
 /// that of the cluster.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schema(as = NewMigration)]
 #[schema(example = json!({"vm": "web", "to": "host2"}))]
-pub struct NewMigration {
+pub struct MigrationRequest {
     /// Name of the VM to migrate.
     #[schema(required = true)]
     pub vm: String,
@@ -45,9 +46,9 @@ pub struct NewMigration {
     pub balancing: bool,
 }
 
-impl From<NewMigration> for v1::MigrateVmRequest {
-    fn from(new: NewMigration) -> Self {
-        let NewMigration {
+impl From<MigrationRequest> for v1::MigrateVmRequest {
+    fn from(new: MigrationRequest) -> Self {
+        let MigrationRequest {
             vm,
             to,
             pool,

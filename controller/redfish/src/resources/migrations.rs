@@ -6,7 +6,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::is_ended;
 use drover_views::MigrationPhase;
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use serde_json::{Value, json};
 
 use super::tasks::{Outcome, Progress, Task};
@@ -28,7 +28,7 @@ pub(super) async fn start(call: &Call<'_>, vm: &str) -> Answer {
     let mut parameters = call.parameters(MIGRATE)?;
     let expected = r#"a link such as {"@odata.id": "/redfish/v1/Systems/host.host2"}"#;
     let to = parameters.take("TargetHost", expected, linked_host)?;
-    let request = MigrateVmRequest::from(NewMigration {
+    let request = MigrateVmRequest::from(MigrationRequest {
         vm: vm.to_owned(),
         to,
         max_downtime_ms: parameters.number("MaxDowntimeMilliseconds")?,
@@ -37,7 +37,7 @@ pub(super) async fn start(call: &Call<'_>, vm: &str) -> Answer {
             .map(|seconds| u64::from(seconds) * 1000),
         bandwidth_mib_s: parameters.number("BandwidthMiBPerSecond")?.map(u64::from),
         allow_postcopy: parameters.flag("AllowPostCopy")?,
-        ..NewMigration::default()
+        ..MigrationRequest::default()
     });
     parameters.finish(&Value::Null)?;
     match call

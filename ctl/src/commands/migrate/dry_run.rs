@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use drover_proto::{Code, rpc};
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::{DryRunView, ReasonView};
 
 use crate::client::RetryPolicy;
@@ -14,14 +14,14 @@ use crate::failure::{CliError, Exit, Result, exit_for};
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Checks a migration or a VMM upgrade without starting it.
-pub async fn forecast(session: &Session, new: NewMigration) -> Result<DryRunView> {
+pub async fn forecast(session: &Session, new: MigrationRequest) -> Result<DryRunView> {
     let (client, policy) = (&session.client, RetryPolicy::default());
     let answer = client.ask_with::<rpc::ForecastMigration>(new.into(), policy, FORECAST_TIMEOUT);
     Ok(answer.await?.into())
 }
 
 /// `ctl migrate … --dry-run`
-pub async fn run(session: &Session, new: NewMigration) -> Result<()> {
+pub async fn run(session: &Session, new: MigrationRequest) -> Result<()> {
     let view = forecast(session, new).await?;
     if session.out.json() || !session.out.quiet {
         session.out.show(&view)?;

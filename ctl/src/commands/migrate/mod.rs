@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::{Compression, MigrationPhase, MigrationView, ReasonView};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -194,7 +194,7 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
         detach,
         timeout,
     } = args;
-    let new = NewMigration {
+    let new = MigrationRequest {
         vm,
         to: host,
         pool,
@@ -252,7 +252,7 @@ pub fn max_downtime_ms(length: Option<Duration>) -> Result<Option<u32>> {
 }
 
 /// Starts a migration or a VMM upgrade.
-pub async fn start(session: &Session, new: NewMigration) -> Result<MigrationView> {
+pub async fn start(session: &Session, new: MigrationRequest) -> Result<MigrationView> {
     Ok(session.client.ask::<rpc::MigrateVm>(new.into()).await?.into())
 }
 

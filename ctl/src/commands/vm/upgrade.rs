@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use drover_proto::v1;
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::{MigrationPhase, ReasonView, UpgradeOutcome, UpgradeView, VmmView};
 
 use crate::client::RetryPolicy;
@@ -57,7 +57,7 @@ pub async fn run(session: &Session, args: &UpgradeArgs) -> Result<()> {
     for vm in chosen(session, args).await? {
         let installed = installed_on(&hosts, &vm);
         let mut row = UpgradeView::new(&vm, installed.as_ref());
-        let new = NewMigration {
+        let new = MigrationRequest {
             max_downtime_ms,
             deadline_ms: args.deadline.map(to_ms),
             ..new_upgrade(&row)
@@ -95,11 +95,11 @@ pub async fn outdated_on(session: &Session, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn new_upgrade(row: &UpgradeView) -> NewMigration {
-    NewMigration {
+fn new_upgrade(row: &UpgradeView) -> MigrationRequest {
+    MigrationRequest {
         vm: row.vm.clone(),
         upgrade: true,
-        ..NewMigration::default()
+        ..MigrationRequest::default()
     }
 }
 
@@ -136,7 +136,7 @@ fn installed_on(hosts: &[v1::Host], vm: &v1::Vm) -> Option<v1::VmmBuild> {
         .clone()
 }
 
-async fn check(session: &Session, row: &mut UpgradeView, new: NewMigration) -> Result<()> {
+async fn check(session: &Session, row: &mut UpgradeView, new: MigrationRequest) -> Result<()> {
     let view = dry_run::forecast(session, new).await?;
     row.outcome = if view.feasible {
         UpgradeOutcome::WouldUpgrade
@@ -152,7 +152,7 @@ async fn check(session: &Session, row: &mut UpgradeView, new: NewMigration) -> R
 async fn upgrade(
     session: &Session,
     row: &mut UpgradeView,
-    new: NewMigration,
+    new: MigrationRequest,
     deadline: Deadline,
 ) -> Result<()> {
     let planned = match migrate::start(session, new).await {

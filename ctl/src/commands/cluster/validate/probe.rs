@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use drover_probe::journal::BLOCKS_MAX;
 use drover_proto::console::is_passing;
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::NewMigration;
+use drover_views::requests::MigrationRequest;
 use drover_views::units::micros;
 use drover_views::{Compression, MigrationPhase, MigrationView};
 
@@ -86,14 +86,14 @@ impl<'a> Probe<'a> {
         check_room(run, to).await?;
         let time_max = run.timeout.min(MIGRATION_TIME_MAX);
         let max_downtime_ms = run.cluster.settings.unwrap_or_default().max_downtime_ms;
-        let new = NewMigration {
+        let new = MigrationRequest {
             vm: VM.to_owned(),
             to: Some(to.to_owned()),
             pool: pool.map(str::to_owned),
             max_downtime_ms: Some(max_downtime_ms.max(MAX_DOWNTIME_MS_MIN)),
             deadline_ms: Some(to_ms(time_max)),
             compression: Compression::Off,
-            ..NewMigration::default()
+            ..MigrationRequest::default()
         };
         let mut seen = migrate::start(&run.session, new).await?;
         // The cluster aborts it earlier, and says why.
