@@ -415,6 +415,8 @@ async fn commit_handover(
     call.caller.check_speaks_for(&request.host)?;
     // The response contains a lease, so the call also renews it.
     let lease_ms_max = note_contact(&call, &request.host);
+    // A hand-over overtakes other commands. Ahead of its host's HostDown it would fail a guest that its source could resume.
+    may_answer(&call, &request.host)?;
     reach("controller.before_commit_propose").await;
     let (vm, epoch) = (request.vm.clone(), request.epoch);
     let host = request.host.clone();
