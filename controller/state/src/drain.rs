@@ -11,6 +11,7 @@ use drover_proto::{ApiError, Code};
 use crate::admission::{assign_to, enforce, missing_capacity};
 use crate::affinity::are_together;
 use crate::fields::quoted;
+use crate::former_limits::FormerLimits;
 use crate::host_bandwidth::{host_limit, limit_alone};
 use crate::hosts::{drain_phase, host_name};
 use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
@@ -101,12 +102,12 @@ struct MigrationSpeed {
 }
 
 impl MigrationSpeed {
-    fn measured(state: &State) -> Option<Self> {
+    fn measured(state: &State, former_limits: &FormerLimits<'_>) -> Option<Self> {
         let (mut ms, mut memory_mib, mut sent_bytes, mut blackouts) = (0, 0, 0_u64, Vec::new());
         let moves = state
             .migrations()
             .rev()
-            .filter(|migration| !migration.is_upgrade());
+            .filter(|migration| !migration.is_upgrade() && !former_limits.affected(migration));
         for migration in moves
             .filter(|migration| migration.receipt.is_some())
             .take(RECENT_MIGRATIONS)
@@ -183,7 +184,8 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
         let message = format!("host {} not found", quoted(name));
         return Err(ApiError::new(Code::HostNotFound, message).field("name"));
     }
-    let speed = MigrationSpeed::measured(state);
+    let former_limits = FormerLimits::of(state);
+    let speed = MigrationSpeed::measured(state, &former_limits);
     let mut later = state.clone();
     if let Some(host) = later.hosts.get_mut(name) {
         host.cordon.get_or_insert_with(Cordon::default);
@@ -209,13 +211,16 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             let last = state
                 .migration(&vm.last_migration)
                 .filter(|last| !last.is_upgrade());
-            let expected = last.and_then(took).or_else(|| {
-                let speed = speed.as_ref()?;
-                Some((
-                    speed.ms.saturating_mul(spec.memory_mib) / speed.memory_mib,
-                    speed.blackout_us,
-                ))
-            });
+            let expected = last
+                .filter(|last| !former_limits.affected(last))
+                .and_then(took)
+                .or_else(|| {
+                    let speed = speed.as_ref()?;
+                    Some((
+                        speed.ms.saturating_mul(spec.memory_mib) / speed.memory_mib,
+                        speed.blackout_us,
+                    ))
+                });
             let assumed = (
                 spec.memory_mib.saturating_mul(1_000) / ASSUMED_MIB_PER_S,
                 u64::from(found.options.max_downtime_ms) * 1_000,

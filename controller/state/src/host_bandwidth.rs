@@ -12,6 +12,9 @@ use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase};
 use crate::preflight::Preflight;
 use crate::state::{State, is_committed, is_ended};
 
+/// The kind of the event that records a change of a host's limit.
+pub(crate) const LIMIT_EVENT: &str = "host.bandwidth";
+
 /// The host's limit in MiB/s, if it has one.
 pub(crate) fn host_limit(state: &State, host: &str) -> Option<u64> {
     Some(state.host(host)?.migration_bandwidth_mib_s).filter(|mib_s| *mib_s > 0)

@@ -36,6 +36,7 @@ mod essentials;
 pub mod evacuation;
 pub mod fencing;
 mod fields;
+pub mod former_limits;
 mod gateways;
 pub mod host_bandwidth;
 mod host_only_flags;

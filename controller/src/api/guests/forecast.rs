@@ -14,6 +14,7 @@ use drover_proto::v1::{
     MigrationPhase, PlanMigration, PreflightCheck, Reason, Receipt,
 };
 use drover_proto::{ApiError, Code, check_free_space};
+use drover_state::former_limits::FormerLimits;
 use drover_state::host_bandwidth::share_if_planned;
 use drover_state::levels::{FORECAST_RANGES, MIGRATION_POLICIES, VOLUME_MOVES};
 use drover_state::migration_policy::effective_policy;
@@ -209,9 +210,10 @@ async fn ask_vmm(
     Ok(forecast)
 }
 
-/// The bandwidth between two hosts in recent migrations without a limit, bytes per second.
+/// The bandwidth between two hosts in recent migrations without a limit of their own or a former one of a host, bytes per second.
 fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Option<u64> {
     let between = |from: &str, to: &str| (from == one && to == other) || (from == other && to == one);
+    let former_limits = FormerLimits::of(state);
     let receipts = state
         .migrations()
         .rev()
@@ -219,7 +221,10 @@ fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Opt
             let capped = migration
                 .options
                 .is_some_and(|options| options.bandwidth_mib_s > 0);
-            migration.phase() == MigrationPhase::Done && between(&migration.from, &migration.to) && !capped
+            migration.phase() == MigrationPhase::Done
+                && between(&migration.from, &migration.to)
+                && !capped
+                && !former_limits.affected(migration)
         })
         .filter_map(|migration| migration.receipt.as_ref());
     bandwidth_of(&receipts.collect::<Vec<_>>(), plaintext)

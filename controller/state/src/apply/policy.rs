@@ -10,6 +10,7 @@ use super::{Applied, Tx};
 use crate::admission;
 use crate::dependents::check_host_unused;
 use crate::fields::check_range;
+use crate::host_bandwidth::LIMIT_EVENT;
 use crate::labels::changed_labels;
 use crate::limits::{BANDWIDTH_MIB_S_MAX, REMOVED_HOSTS_MAX};
 
@@ -47,7 +48,7 @@ impl Tx<'_> {
                 0 => format!("{caller} removed the migration bandwidth limit of {name}"),
                 _ => format!("{caller} limited the migrations of {name} to {mib_s} MiB/s"),
             };
-            self.host_event("host.bandwidth", name, message);
+            self.host_event(LIMIT_EVENT, name, message);
         }
         Ok(self.host_response(name))
     }

@@ -3,6 +3,7 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{DrainHostRequest, MigrationPolicy, SetHostBandwidthRequest, VmPriority, VmRole};
+use drover_state::former_limits::FormerLimits;
 use drover_state::host_bandwidth::share_if_planned;
 use drover_state::levels::level_of;
 use drover_state::limits::DRAIN_MS;
@@ -123,4 +124,27 @@ fn a_limit_needs_a_known_host_a_valid_value_and_feature_level_3() {
     assert_eq!(c.refused(limit("host9", 1)), Code::HostNotFound);
     assert_eq!(c.fault(limit("host1", u64::MAX)).field, "bandwidth_mib_s");
     assert_eq!(level_of(&limit("host1", 1)), 3);
+}
+
+#[test]
+fn only_migrations_under_a_former_limit_are_ignored_in_forecasts() {
+    let mut c = cluster();
+    let migrate = |c: &mut Cluster, vm: &str, to: &str| {
+        let id = c.copying(vm, to);
+        let epoch = c.epoch(vm) + 1;
+        c.ok(commit(&id, to, vm, epoch));
+        c.ok(finish(&id, 1_000));
+    };
+    let ignored = |c: &Cluster| -> Vec<bool> {
+        let former_limits = FormerLimits::of(&c.state);
+        let migrations = c.state.migrations();
+        migrations.map(|one| former_limits.affected(one)).collect()
+    };
+    migrate(&mut c, "a", "host2");
+    c.ok(limit("host2", 10));
+    migrate(&mut c, "b", "host2");
+    assert_eq!(ignored(&c), [false, false]);
+    c.ok(limit("host2", 0));
+    migrate(&mut c, "c", "host1");
+    assert_eq!(ignored(&c), [false, true, false]);
 }
