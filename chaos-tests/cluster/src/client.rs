@@ -20,9 +20,9 @@ use drover_proto::v1::{
     ListHostsRequest, ListMigrationsRequest, ListVolumesRequest, MigrateVmRequest, Migration,
     MigrationForecast, MigrationOptions, MigrationPhase, Network, OnStuck, PostcopyMigrationRequest,
     ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest, ResizeVolumeRequest, RestartPolicy,
-    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, SetVmAvailabilityRequest,
-    SetVmMemoryRequest, ShutdownVmRequest, Snapshot, SnapshotPhase, StartVmRequest, StopVmRequest, Vm,
-    VmDisk, VmNic, VmSpec, VmState, Volume, WatchMigrationRequest, WriteConsoleRequest,
+    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, SetHostBandwidthRequest,
+    SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, Snapshot, SnapshotPhase, StartVmRequest,
+    StopVmRequest, Vm, VmDisk, VmNic, VmSpec, VmState, Volume, WatchMigrationRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::runtime::Runtime;
@@ -193,6 +193,18 @@ impl Client {
         };
         self.call(&request, |mut client, request| async move {
             client.release_host(request).await
+        })
+    }
+
+    /// Limits the bandwidth of a host's migrations; 0 removes the limit.
+    pub fn set_host_bandwidth(&self, name: &str, bandwidth_mib_s: u64) -> Result<Host, ApiError> {
+        let request = SetHostBandwidthRequest {
+            request_id: request_id(),
+            name: name.to_owned(),
+            bandwidth_mib_s,
+        };
+        self.call(&request, |mut client, request| async move {
+            client.set_host_bandwidth(request).await
         })
     }
 

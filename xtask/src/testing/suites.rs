@@ -210,6 +210,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("cancel::"),
             cluster!("dry_run::", Guest),
             cluster!("follow::"),
+            cluster!("host_bandwidth::"),
             cluster!("links::"),
             cluster!("migration_port::"),
             cluster!("packaged::"),

@@ -20,6 +20,7 @@ mod follow;
 mod full_pool;
 mod half_broken;
 mod harness;
+mod host_bandwidth;
 mod hotplug;
 mod installed;
 mod kills;
