@@ -54,7 +54,7 @@ use crate::controllers::REPORT_TIMEOUT;
 use crate::events::{Event, VmmEvent};
 use crate::grants::{LeaseTerms, deadline_ns};
 use crate::host::background::within;
-use crate::host::store::{is_restored, note_granted, was_granted};
+use crate::host::store::{is_restored, note_granted};
 use crate::machine::Exit;
 use crate::pause::pause_point;
 use crate::reports::{Report, Reported, add_commit_parts};
@@ -349,7 +349,7 @@ async fn send_grant(vmm: &VmmHandle, request: GrantRequest, lease_end_ns: u64) -
 /// has given it the epoch, which a later agent also learns from the VMM's state and from the desired state.
 async fn note_first_grant(vmm: &VmmHandle) {
     let (is_incoming, folder) = (vmm.id.migration().is_some(), vmm.folder.clone());
-    let note = move || match (is_incoming || is_restored(&folder)) && !was_granted(&folder) {
+    let note = move || match is_incoming || is_restored(&folder) {
         true => note_granted(&folder),
         false => Ok(()),
     };

@@ -57,6 +57,7 @@ tests! {
     data_folder_tests::a_stop_is_confirmed_although_the_epoch_cannot_be_stored,
     data_folder_tests::a_vmm_that_hangs_before_its_first_answer_is_stopped_and_killed,
     migration_tests::a_committed_target_runs_although_its_folder_cannot_be_written,
+    migration_tests::a_committed_target_runs_and_is_renewed_while_writing_its_marker_hangs,
     fleet_tests::a_host_registers_what_it_has_and_again_when_an_image_is_added,
     fleet_tests::a_host_unknown_to_the_controllers_registers_again,
     fleet_tests::calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer,

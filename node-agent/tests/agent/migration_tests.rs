@@ -325,3 +325,20 @@ pub async fn a_source_follows_its_bandwidth_limit_also_under_the_next_agent() {
         }
     }
 }
+
+pub async fn a_committed_target_runs_and_is_renewed_while_writing_its_marker_hangs() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(prepare);
+    world.until_state(TARGET, VmmState::Incoming).await;
+    // A FIFO blocks its writer until somebody reads it.
+    let granted = world.folder(TARGET).join("granted");
+    nix::unistd::mkfifo(granted.as_path(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    world.fleet.say(|script| script.commit = Some(true));
+    world.happen(TARGET, "progress ready").await;
+    let first = world.until_state(TARGET, VmmState::Running).await;
+    let is_renewed = |now: &VmmInfo| now.deadline_boottime_ns > first.deadline_boottime_ns;
+    world.until_vmm(TARGET, "granted again", is_renewed).await;
+    // Returns only because the writer still waits.
+    std::fs::read(&granted).unwrap();
+}
