@@ -42,6 +42,7 @@
 //! connection that may hang.
 
 mod discard;
+mod failure;
 mod progress;
 mod reconnect;
 mod state_transfer;
@@ -52,7 +53,7 @@ use drover_proto::v1::MigrationPhase;
 use drover_proto::{ApiError, Code};
 
 use crate::bandwidth;
-use crate::codec::{Cancel, HelloAck, Message, PageAnswer, Ready, RoundEnd, bad_frame};
+use crate::codec::{HelloAck, Message, PageAnswer, Ready, RoundEnd, bad_frame};
 use crate::convergence::{self, Decision, FLUSHES_MAX, Flush, Sample, Trend};
 use crate::handshake::{self, Negotiated, feature};
 use crate::meter::Meter;
@@ -695,20 +696,6 @@ impl SourceProtocol {
         )
     }
 
-    /// Aborts because of a rule. If post-copy was allowed and only the target does not support it, that is the reason
-    /// reported.
-    fn abort(&mut self, fault: ApiError) -> Vec<Action> {
-        let fault = match &self.post_copy_unavailable {
-            Some(why) => ApiError::new(
-                Code::PostCopyUnavailable,
-                format!("post-copy is allowed, but {why}; without it: {}", fault.message),
-            )
-            .field("allow_postcopy"),
-            None => fault,
-        };
-        self.fail_and_notify(fault)
-    }
-
     fn on_paused(&mut self, now: Duration, took: Duration, flush: Duration) -> Vec<Action> {
         let blackout = self.blackout.get_or_insert_default();
         (blackout.pause, blackout.flush) = (took, flush);
@@ -769,36 +756,5 @@ impl SourceProtocol {
                 end,
             ],
         )
-    }
-
-    /// Ends the attempt, and tells the target why.
-    fn fail_and_notify(&mut self, fault: ApiError) -> Vec<Action> {
-        // First: on a connection that hangs, sending takes a while.
-        let mut actions = self.release_throttle();
-        if self.state != State::New {
-            actions.push(Action::Send(Message::Cancel(Cancel::from(&fault))));
-        }
-        actions.extend(self.fail(fault));
-        actions
-    }
-
-    /// Nothing holds the vCPUs back any more.
-    fn release_throttle(&mut self) -> Vec<Action> {
-        match std::mem::take(&mut self.throttle) {
-            0 => Vec::new(),
-            _ => vec![Action::Throttle(0)],
-        }
-    }
-
-    fn fail(&mut self, fault: ApiError) -> Vec<Action> {
-        let mut actions = self.release_throttle();
-        let end = if self.has_paused() {
-            Outcome::FailedPaused(fault)
-        } else {
-            Outcome::FailedRunning(fault)
-        };
-        self.state = State::Ended;
-        actions.push(Action::End(end));
-        actions
     }
 }
