@@ -47,6 +47,15 @@ fn committed(source: &Machine) {
     source.outcome(&request).unwrap();
 }
 
+/// As the target's agent does: by itself a target cannot tell a source that has ended from a lost link.
+fn report_ended_source(target: &Machine) {
+    let request = OutcomeRequest {
+        migration: "m1".into(),
+        committed: false,
+    };
+    target.outcome(&request).unwrap();
+}
+
 #[test]
 fn a_guest_that_writes_faster_than_the_link_runs_while_its_pages_come_and_finds_them_all() {
     if !can() {
@@ -138,6 +147,7 @@ fn a_source_that_ends_while_pages_are_missing_takes_the_vm_with_it_and_nothing_r
     assert_eq!(grant(&target).state(), VmmState::Running);
     committed(&source);
     source.destroy(None);
+    report_ended_source(&target);
     let info = await_state(&target, VmmState::Failed);
     let reason = info.reason.unwrap();
     assert_eq!(reason.code, Code::PostCopyLost.as_str(), "{}", reason.message);
@@ -183,6 +193,7 @@ fn an_abort_after_the_state_resumes_the_source_and_the_target_never_ran() {
     };
     source.outcome(&request).unwrap();
     assert_eq!(source.info().state(), VmmState::Running);
+    report_ended_source(&target);
     let info = await_state(&target, VmmState::Failed);
     assert_eq!(info.reason.unwrap().code, Code::PostCopyLost.as_str());
     let before = seconds(&text(source.console()), "t").len();
