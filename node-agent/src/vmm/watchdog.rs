@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use drover_proto::v1::{RestartPolicy, VmDesired, VmRole};
+use drover_proto::v1::{MigrationPhase, RestartPolicy, VmDesired, VmRole};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ const STEP_NS_MAX: u64 = 2_000_000_000;
 const REPORT_S: u32 = 10;
 /// Silence after which it is killed, seconds.
 const KILL_S: u32 = 30;
-/// The same for a VMM that may only be waiting for a processor or for a pool that is out.
+/// The same for a VMM that may only be waiting for a processor, a pool that is out, or a page of a post-copy.
 const KILL_EXCUSED_S: u32 = 300;
 /// Undisturbed steps before a kill, in which a VMM can answer after its host has recovered.
 const SETTLE_S: u32 = 5;
@@ -34,7 +34,7 @@ const SETTLE_S: u32 = 5;
 enum Step {
     /// The agent was held up, or had no grant to send.
     Disturbed,
-    /// The VMM may be waiting for a processor or a pool.
+    /// The VMM may be waiting for a processor, a pool or a page.
     Excused,
     Silent,
 }
@@ -157,6 +157,10 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     if (has_lease && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
         return Step::Disturbed;
     }
+    // Without a lease the VM may be failing over, which needs this VMM's locks.
+    if has_lease && is_desired(context, vmm, may_wait_for_page) {
+        return Step::Excused;
+    }
     let pools = context.storage.pool_statuses();
     let is_out = |name: &str| {
         pools
@@ -172,6 +176,14 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
         true => Step::Disturbed,
         false => Step::Silent,
     }
+}
+
+/// Whether pages of a post-copy are missing and can still arrive. A vCPU may wait for one where no signal interrupts it, and
+/// a VMM that began to pause it does not answer until the page is there.
+fn may_wait_for_page(vm: &VmDesired) -> bool {
+    vm.migration
+        .as_ref()
+        .is_some_and(|migration| migration.phase() == MigrationPhase::PostCopy && !migration.source_ended)
 }
 
 /// Whether the VMM's run is in the desired state and meets `condition`.
@@ -204,6 +216,22 @@ mod tests {
             assert!(!is_fatal(&[(step, limit_s - 1)]));
             assert!(is_fatal(&[(step, limit_s)]));
         }
+    }
+
+    #[test]
+    fn only_a_post_copy_whose_source_has_not_ended_excuses_a_vmm() {
+        let vm = |phase: MigrationPhase, source_ended| VmDesired {
+            migration: Some(drover_proto::v1::Migration {
+                phase: phase.into(),
+                source_ended,
+                ..Default::default()
+            }),
+            ..VmDesired::default()
+        };
+        assert!(may_wait_for_page(&vm(MigrationPhase::PostCopy, false)));
+        assert!(!may_wait_for_page(&vm(MigrationPhase::PostCopy, true)));
+        assert!(!may_wait_for_page(&vm(MigrationPhase::Done, false)));
+        assert!(!may_wait_for_page(&VmDesired::default()));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::Code;
-use drover_proto::v1::{PlacementRuleKind, Vm, VmState};
+use drover_proto::v1::{MigrationPhase, PlacementRuleKind, Vm, VmState};
 use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING};
 use drover_state::{State, epoch_of, host_of, is_permanent, occupies};
 use tokio::time::sleep;
@@ -30,7 +30,7 @@ use crate::vmm::{self, Observed};
 const FAILOVER_TIME: Duration = Duration::from_millis(9_500);
 /// How long an agent waits for a VMM that does not answer.
 pub const HANG_TIME: Duration = Duration::from_secs(30);
-/// The same while the VMM may be waiting for a pool.
+/// The same while the VMM may be waiting for a pool, or for a page of a post-copy.
 const EXCUSED_HANG_TIME: Duration = Duration::from_secs(300);
 /// How long agents and the leader take to be sure of a lost uplink.
 const UPLINK_TIME: Duration = Duration::from_secs(15);
@@ -176,9 +176,13 @@ impl Scene<'_> {
             .vms()
             .filter(|other| *other == vm || is_companion(other));
         let is_locked = trouble == Trouble::DeadHost && self.locks_disks(vm, host_of(vm));
+        let migration = self.state.migration(&vm.migration);
+        let lacks_pages = migration.is_some_and(|migration| migration.phase() == MigrationPhase::PostCopy);
         let patience = if is_locked {
             HANG_TIME
-        } else if trouble == Trouble::LostPool && self.hangs_as_reader(vm) {
+        } else if (trouble == Trouble::LostPool && self.hangs_as_reader(vm))
+            || (trouble == Trouble::HungVmm && lacks_pages)
+        {
             EXCUSED_HANG_TIME
         } else {
             trouble.rule().1
