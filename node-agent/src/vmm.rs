@@ -88,6 +88,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const NOTE_GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The feature level from which controllers accept reports of hung VMMs (`drover_state::levels::UNRESPONSIVE_VMMS`).
 const UNRESPONSIVE_VMMS_LEVEL: u32 = 3;
+/// The feature level from which the log records that the source of a post-copy has ended.
+const ENDED_SOURCES_LEVEL: u32 = 3;
 /// Pause after such a report, in which the desired state can follow.
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -167,6 +169,11 @@ pub async fn supervise(
 fn knows_hung_vmms(context: &Context) -> bool {
     // The level is `u32::MAX` before the registration.
     (UNRESPONSIVE_VMMS_LEVEL..u32::MAX).contains(&context.registered_level.load(Ordering::Relaxed))
+}
+
+/// Whether the controllers accept the report that the source of a post-copy has ended.
+pub(crate) fn knows_ended_sources(context: &Context) -> bool {
+    context.registered_level.load(Ordering::Relaxed) >= ENDED_SOURCES_LEVEL
 }
 
 /// Reports whether the VMM hangs, whenever the desired state says otherwise.

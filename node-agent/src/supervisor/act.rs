@@ -226,6 +226,10 @@ pub(super) async fn execute(
             _,
         ) => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
+                // A refused report would be repeated for as long as the target waits.
+                if !vmm::knows_ended_sources(context) {
+                    return Ok(Effect::Nothing);
+                }
                 tracing::info!(migration, "reporting that {}", reason.message);
             } else {
                 tracing::warn!(migration, "requesting the abort: {}", reason.message);
