@@ -19,6 +19,10 @@ pub const VENDORS: [&str; 5] = [
 /// one may have it all the same.
 pub const FEATURES_NAMED_LATER: [&str; 4] = ["arat", "flush_l1d", "tsa_l1_no", "tsa_sq_no"];
 
+/// Optional features that a guest keeps on a host that does not name them. Every KVM has `arat`. KVM offers `flush_l1d` in
+/// Linux 6.12 but not in 6.1; it serves hypervisors, which no guest can run.
+pub const FEATURES_NOT_REQUIRED: [&str; 2] = ["arat", "flush_l1d"];
+
 /// Among the optional CPU features of a VMM's configuration: the rate of the guest's TSC may change.
 pub const VARIABLE_TSC: &str = "variable_tsc";
 /// Likewise, followed by a number: the rate of the guest's TSC, in kHz.

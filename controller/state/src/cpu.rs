@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::cpu::{CLUSTER_PROFILE, FEATURES_NAMED_LATER, VENDORS, can_go_on};
+use drover_proto::cpu::{CLUSTER_PROFILE, FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, VENDORS, can_go_on};
 use drover_proto::v1::{Host, HostSpec, KvmCpu, RunCpu, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
@@ -370,8 +370,11 @@ pub(crate) fn check_cpu(
     }
     let missing = optional.iter().filter(|name| !offers(host, name));
     let mut missing: Vec<&str> = missing.map(String::as_str).collect();
-    if spec.cpu_profile == "host" && state.feature_level() >= KVM_CPUS {
-        missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
+    if state.feature_level() >= KVM_CPUS {
+        missing.retain(|name| !FEATURES_NOT_REQUIRED.contains(name));
+        if spec.cpu_profile == "host" {
+            missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
+        }
     }
     refuse_missing(purpose, &missing)
 }

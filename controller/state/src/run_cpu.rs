@@ -13,7 +13,7 @@
 //!
 //! A guest of the profile `host` sees the invariant TSC of its host, and so never has a variable one.
 
-use drover_proto::cpu::tsc_rates_match;
+use drover_proto::cpu::{FEATURES_NOT_REQUIRED, tsc_rates_match};
 use drover_proto::v1::{KvmCpu, RunCpu};
 
 /// Memory beyond 3 GiB lies above a hole of 1 GiB. No device has a higher address.
@@ -112,5 +112,6 @@ pub(crate) fn missing_features<'a>(run: &'a RunCpu, host: &KvmCpu) -> Vec<&'a st
     level
         .chain(other)
         .map(|feature| feature.split_once('/').map_or(feature.as_str(), |(_, name)| name))
+        .filter(|name| !FEATURES_NOT_REQUIRED.contains(name))
         .collect()
 }

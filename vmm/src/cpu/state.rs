@@ -17,7 +17,7 @@
 use std::cell::OnceCell;
 
 use drover_proto::ApiError;
-use drover_proto::cpu::{FEATURES_NAMED_LATER, can_go_on, tsc_rates_match};
+use drover_proto::cpu::{FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, can_go_on, tsc_rates_match};
 use drover_vmm_config::CpuProfile;
 use kvm_bindings::{
     CpuId, KVM_CLOCK_HOST_TSC, KVM_CLOCK_REALTIME, KVM_MP_STATE_HALTED, KVM_MP_STATE_RUNNABLE,
@@ -378,6 +378,7 @@ pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> R
             ));
         }
         let mut missing = features::missing(&vcpu.cpuid, &host.cpuid);
+        missing.retain(|name| !FEATURES_NOT_REQUIRED.contains(name));
         // Earlier VMMs may have brought such a guest here without them, and it must remain able to leave that VMM.
         if guests == CpuProfile::Host {
             missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));

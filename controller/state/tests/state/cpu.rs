@@ -493,6 +493,31 @@ fn features_that_linux_lists_but_kvm_lacks_are_missing() {
 }
 
 #[test]
+fn a_guest_can_return_to_a_kernel_or_vmm_without_flush_l1d() {
+    let mut c = cluster([&[]; 3]);
+    for name in ["host1", "host2", "host3"] {
+        let mut cpu = kvm(2_000_000, true);
+        cpu.other_features.push("7.0.edx.28/flush_l1d".to_owned());
+        let Kind::RegisterHost(mut spec) = host_with(name, cpu) else {
+            unreachable!()
+        };
+        spec.optional_cpu_features = vec!["arat".to_owned(), "flush_l1d".to_owned()];
+        c.ok(Kind::RegisterHost(spec));
+    }
+    for (vm, profile) in [("vm1", "baseline"), ("vm2", "host")] {
+        c.ok(create_as(vm, profile));
+        c.run(vm, "host1");
+        assert_eq!(sees(&c, vm), ["arat", "flush_l1d"]);
+    }
+    c.ok(host_with("host2", kvm(2_000_000, true)));
+    c.ok(host("host3", INTEL, &[]));
+    for to in ["host2", "host3"] {
+        moved(&mut c, "vm1", to);
+        moved(&mut c, "vm2", to);
+    }
+}
+
+#[test]
 fn a_host_must_be_able_to_address_all_memory() {
     let mut c = cluster([&[]; 3]);
     let narrow = KvmCpu {
