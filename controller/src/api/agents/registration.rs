@@ -12,6 +12,7 @@
 
 use std::time::Instant;
 
+use drover_proto::cpu::FEATURES_NAMED_LATER;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, UpdateHost, VmRef, VmRun,
@@ -64,7 +65,7 @@ pub(crate) async fn register_host(
             spec.cpu_extensions.clear();
         }
         if state.feature_level() < KVM_CPUS {
-            spec.kvm_cpu = None;
+            clear_newer_cpu_features(&mut spec);
         }
         if state.feature_level() < FIRMWARE {
             spec.firmware.clear();
@@ -221,6 +222,14 @@ async fn adopt(
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
 }
 
+/// Below [`KVM_CPUS`], `apply` requires every optional feature of a target. Earlier VMMs have fewer names for them, so guests
+/// and snapshots could not go back to those.
+fn clear_newer_cpu_features(spec: &mut HostSpec) {
+    spec.kvm_cpu = None;
+    spec.optional_cpu_features
+        .retain(|name| !FEATURES_NAMED_LATER.contains(&name.as_str()));
+}
+
 /// An agent may know fields above feature level `level` from the lost cluster. An older controller would stop at an entry that
 /// has them.
 fn clear_newer_fields(run: &mut VmRun, level: u32) {
@@ -292,6 +301,16 @@ mod tests {
         assert!(check_has_vms(&state, "host9", true).is_err());
         assert_eq!(check_has_vms(&state, "host9", false), Ok(()));
         assert_eq!(check_has_vms(&state, "host1", true), Ok(()));
+    }
+
+    #[test]
+    fn cpu_features_that_earlier_vmms_do_not_name_are_cleared() {
+        let mut spec = HostSpec {
+            optional_cpu_features: ["arat", "pcid", "tsa_l1_no"].map(str::to_owned).into(),
+            ..HostSpec::default()
+        };
+        clear_newer_cpu_features(&mut spec);
+        assert_eq!(spec.optional_cpu_features, ["pcid"]);
     }
 
     #[test]
