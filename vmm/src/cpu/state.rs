@@ -17,7 +17,7 @@
 use std::cell::OnceCell;
 
 use drover_proto::ApiError;
-use drover_proto::cpu::{FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, can_go_on, tsc_rates_match};
+use drover_proto::cpu::{FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, can_go_on};
 use drover_vmm_config::CpuProfile;
 use kvm_bindings::{
     CpuId, KVM_CLOCK_HOST_TSC, KVM_CLOCK_REALTIME, KVM_MP_STATE_HALTED, KVM_MP_STATE_RUNNABLE,
@@ -79,8 +79,9 @@ pub fn init(
 /// Gives a vCPU that has not run the TSC rate that the `optional` features ask for, if this host can scale to it.
 pub fn init_tsc(vcpu: &VcpuFd, caps: &Caps, optional: &[String]) -> Result<(), ApiError> {
     let host_khz = vcpu.get_tsc_khz().unwrap_or(0);
+    // Also within KVM's tolerance: it then does not scale, but reports the requested rate, which placement compares.
     let Some(khz) =
-        tsc_rate::requested_khz(optional).filter(|khz| caps.tsc_control && !tsc_rates_match(*khz, host_khz))
+        tsc_rate::requested_khz(optional).filter(|khz| caps.tsc_control && ![0, host_khz].contains(khz))
     else {
         return Ok(());
     };

@@ -489,6 +489,18 @@ fn a_guest_boots_with_the_requested_tsc_rate_if_its_host_can_scale() {
 }
 
 #[test]
+fn a_requested_tsc_rate_close_to_the_hosts_is_the_one_that_is_saved() {
+    needs_kvm!();
+    let host = reported_cpu();
+    let close_khz = host.tsc_khz + 100;
+    let saved = booted_with(&format!("{TSC_KHZ}{close_khz}")).save().unwrap();
+    assert_eq!(
+        saved.vcpus[0].tsc_khz,
+        if host.tsc_scaling { close_khz } else { host.tsc_khz }
+    );
+}
+
+#[test]
 fn what_is_typed_reaches_the_guest_before_and_after_a_move() {
     needs_kvm!();
     let source = probe_vm(1, "own=16M");
