@@ -187,7 +187,7 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the lease or the start delay */
+        /** Change the lease, the start delay or the migration policy */
         patch: operations["change_settings"];
         trace?: never;
     };
@@ -521,6 +521,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/hosts/{host}/migration-bandwidth": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Set the migration bandwidth limit of a host
+         * @description The limit also applies to migrations that have begun.
+         */
+        post: operations["set_host_bandwidth"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/hosts/{host}/release": {
         parameters: {
             query?: never;
@@ -781,7 +804,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Switch a migration that was started with `allow_postcopy` to post-copy now */
+        /** Switch a migration that allows post-copy to post-copy now */
         post: operations["continue_by_postcopy"];
         delete?: never;
         options?: never;
@@ -1707,6 +1730,7 @@ export interface components {
              * @description Time from when the target was ready until it received its grant, in microseconds.
              */
             commit: number;
+            commit_parts: components["schemas"]["CommitPartsView"] | null;
             /**
              * Format: int64
              * @description Part of `pause` spent flushing the guest's last disk writes, in microseconds.
@@ -1935,6 +1959,29 @@ export interface components {
              */
             term: number;
         };
+        /** @description The parts of a blackout's commit. `queue`, `log` and `delivery` add up to it. */
+        CommitPartsView: {
+            /**
+             * Format: int64
+             * @description Remaining time, from the target's VMM through its agent to the leader and back, in microseconds.
+             */
+            delivery: number;
+            /**
+             * Format: int64
+             * @description Part of `log` spent waiting for the leader's disk, in microseconds.
+             */
+            leader_sync: number;
+            /**
+             * Format: int64
+             * @description Time to sync, replicate and apply the entry, in microseconds.
+             */
+            log: number;
+            /**
+             * Format: int64
+             * @description Time that the hand-over waited on the leader for a log entry, in microseconds.
+             */
+            queue: number;
+        };
         /**
          * @description Compression of the pages that a migration sends.
          *
@@ -2020,7 +2067,8 @@ export interface components {
         Drain: {
             /**
              * Format: int64
-             * @description Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes, and the time to copy local disks.
+             * @description Duration after which the drain fails, in milliseconds; at most a week. Default: 30 minutes, plus the time that local
+             *     disks and the host's bandwidth limit need.
              */
             deadline_ms?: number | null;
             on_stuck?: components["schemas"]["OnStuck"] | null;
@@ -2210,6 +2258,19 @@ export interface components {
             /** @description Whether the check passed. */
             passed: boolean;
         };
+        /** @description A range that is meant to contain 90 % of the results, if the bandwidth was measured. */
+        ForecastRangeView: {
+            /**
+             * Format: int64
+             * @description Upper end of the range, at most four times `low`.
+             */
+            high: number;
+            /**
+             * Format: int64
+             * @description Lower end of the range, in the unit of the predicted value.
+             */
+            low: number;
+        };
         /** @description The predicted course of a migration. */
         ForecastView: {
             /**
@@ -2219,6 +2280,7 @@ export interface components {
             bandwidth_bytes_per_s: number;
             /** @description Source of the assumed bandwidth. */
             bandwidth_source: components["schemas"]["BandwidthSource"];
+            blackout_range_us: components["schemas"]["ForecastRangeView"] | null;
             /**
              * Format: int64
              * @description Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
@@ -2290,6 +2352,7 @@ export interface components {
              * @description Predicted time until the guest runs on the target or the migration is aborted, in milliseconds.
              */
             total_ms: number;
+            total_range_ms: components["schemas"]["ForecastRangeView"] | null;
             /** @description Measurements of the guest's writes, shortest window first. */
             windows: components["schemas"]["WindowView"][];
             /**
@@ -2300,6 +2363,15 @@ export interface components {
         };
         /** @description A single dry run if the request names a target host; otherwise a page with one for each other host. */
         Forecasts: components["schemas"]["DryRunView"] | components["schemas"]["Page_DryRunView"];
+        /** @description The bandwidth limit that the migrations of a host share. */
+        HostBandwidth: {
+            /**
+             * Format: int64
+             * @description Limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; 0 means no
+             *     limit.
+             */
+            bandwidth_mib_s: number;
+        };
         /** @description Changes to a host. */
         HostChange: {
             /** @description Labels to set or remove. Other labels stay unchanged. */
@@ -2406,6 +2478,11 @@ export interface components {
         HostState: "up" | "down" | "unspecified";
         /** @description A host. */
         HostView: {
+            /**
+             * Format: int32
+             * @description Width of guests' physical addresses on the host, in bits; null if not reported.
+             */
+            address_bits: number | null;
             /** @description Address of the host's agent, as `ip:port`. */
             agent_addr: string;
             /** @description URL of the BMC that powers the host off when it is lost; null if none is configured. */
@@ -2458,6 +2535,12 @@ export interface components {
              * @description Memory that the host offers to guests, in MiB.
              */
             memory_mib: number;
+            /**
+             * Format: int64
+             * @description Bandwidth limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; null
+             *     if there is no limit.
+             */
+            migration_bandwidth_mib_s: number | null;
             /** @description IP address at which the host receives migrations. */
             migration_ip: string;
             /** @description Name of the host. */
@@ -2494,6 +2577,13 @@ export interface components {
             sandbox: string | null;
             /** @description Current state of the host. */
             state: components["schemas"]["HostState"];
+            /**
+             * Format: int32
+             * @description Rate of the host's time stamp counter (TSC), in kHz; null if not reported.
+             */
+            tsc_khz: number | null;
+            /** @description Whether the host can run guests whose TSC has another rate; null if not reported. */
+            tsc_scaling: boolean | null;
             /**
              * Format: int64
              * @description Memory of the VMs on the host, including reservations for migrations, in MiB.
@@ -2753,6 +2843,61 @@ export interface components {
          * @enum {string}
          */
         MigrationPhase: "planned" | "preparing" | "pre-copy" | "switchover" | "ready" | "committed" | "post-copy" | "done" | "aborted" | "unspecified";
+        /**
+         * @description Changes to a migration policy. Absent fields stay unchanged. Null resets a field: a VM then inherits it from the
+         *     cluster, and the cluster uses the default.
+         * @example {
+         *       "allow_postcopy": null,
+         *       "max_downtime_ms": 500
+         *     }
+         */
+        MigrationPolicyChange: {
+            /**
+             * @description Whether a migration that does not converge may switch to post-copy. The VM fails if either host fails
+             *     during post-copy, or the network for 15 minutes.
+             */
+            allow_postcopy?: boolean | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each migration, in MiB per second; 0 means no limit.
+             */
+            bandwidth_mib_s?: number | null;
+            /**
+             * Format: int32
+             * @description Limit of the blackout, in milliseconds; 1 to 600000.
+             */
+            max_downtime_ms?: number | null;
+            /**
+             * Format: int32
+             * @description Maximum throttle if a migration does not converge, in percent of each vCPU's time; at most 99. 0 forbids
+             *     throttling, also in drains and evacuations.
+             */
+            max_throttle_percent?: number | null;
+        };
+        /** @description A migration policy. The options of a migration win over the policy of its VM, which wins over that of the cluster. */
+        MigrationPolicyView: {
+            /**
+             * @description Whether a migration that does not converge may switch to post-copy; null if it is inherited. By default it may
+             *     not.
+             */
+            allow_postcopy: boolean | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each migration, in MiB per second; 0 means no limit; null if it is inherited.
+             */
+            bandwidth_mib_s: number | null;
+            /**
+             * Format: int32
+             * @description Limit of the blackout, in milliseconds; null if it is inherited.
+             */
+            max_downtime_ms: number | null;
+            /**
+             * Format: int32
+             * @description Maximum throttle, in percent of each vCPU's time; 0 forbids throttling; null if it is inherited. By default only
+             *     drains and evacuations throttle.
+             */
+            max_throttle_percent: number | null;
+        };
         /** @description A live migration, or a VMM upgrade. */
         MigrationView: {
             /**
@@ -2993,7 +3138,8 @@ export interface components {
             valid_ms?: number | null;
         };
         /**
-         * @description A new migration.
+         * @description A new migration. Downtime, bandwidth, throttle and post-copy default to the migration policy of the VM, and then to
+         *     that of the cluster.
          * @example {
          *       "to": "host2",
          *       "vm": "web"
@@ -3002,13 +3148,18 @@ export interface components {
         NewMigration: {
             /**
              * @description If the migration does not converge, run the VM on the target before all of its pages have arrived. The VM fails
-             *     if either host or the network fails during post-copy.
+             *     if either host fails during post-copy, or the network for 15 minutes. Default: the migration policy.
+             * @default null
+             */
+            allow_postcopy?: boolean | null;
+            /**
+             * @description Whether the migration only balances the load. The cluster's policy then allows neither throttling nor post-copy.
              * @default false
              */
-            allow_postcopy?: boolean;
+            balancing?: boolean;
             /**
              * Format: int64
-             * @description Bandwidth limit, in MiB per second. Default: no limit.
+             * @description Bandwidth limit, in MiB per second; 0 means no limit. Default: the migration policy.
              * @default null
              */
             bandwidth_mib_s?: number | null;
@@ -3026,14 +3177,14 @@ export interface components {
             deadline_ms?: number | null;
             /**
              * Format: int32
-             * @description Limit of the blackout, in milliseconds. Default: the cluster's setting `max_downtime_ms`.
+             * @description Limit of the blackout, in milliseconds. Default: the migration policy.
              * @default null
              */
             max_downtime_ms?: number | null;
             /**
              * Format: int32
-             * @description Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. Default: no
-             *     throttle.
+             * @description Maximum throttle if the migration does not converge, in percent of each vCPU's time; at most 99. 0 forbids
+             *     throttling. Default: the migration policy.
              * @default null
              */
             max_throttle_percent?: number | null;
@@ -3347,6 +3498,7 @@ export interface components {
              * @description Memory size, in MiB; 16 to 1048576. Default: 256.
              */
             memory_mib?: number;
+            migration_policy?: components["schemas"]["MigrationPolicyChange"] | null;
             /** @description Name of the VM: 1 to 63 lower-case letters, digits and inner hyphens. */
             name: string;
             /** @description NICs of the VM, at most 4. */
@@ -3758,6 +3910,11 @@ export interface components {
              */
             eta_ms: number | null;
             /**
+             * Format: int64
+             * @description Time for which a post-copy has been waiting for the link between its hosts, in milliseconds; null if it is not waiting.
+             */
+            link_lost_ms: number | null;
+            /**
              * Format: int32
              * @description Number of the current round over the dirty pages.
              */
@@ -3943,6 +4100,7 @@ export interface components {
              *     and at least three times `heartbeat_ms`. A longer lease delays failover.
              */
             lease_ms?: number | null;
+            migration_policy?: components["schemas"]["MigrationPolicyChange"] | null;
             /**
              * Format: int64
              * @description Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
@@ -3971,9 +4129,12 @@ export interface components {
             lease_ms: number;
             /**
              * Format: int32
-             * @description Default limit of a migration's blackout, in milliseconds.
+             * @description Default limit of a migration's blackout, in milliseconds: that of `migration_policy`, or else the one with which
+             *     the cluster was formed.
              */
             max_downtime_ms: number;
+            /** @description Migration policy of the cluster, without the fields that have their defaults. */
+            migration_policy: components["schemas"]["MigrationPolicyView"];
             /**
              * Format: int64
              * @description Time within which the target VMM of a migration must listen, in milliseconds.
@@ -4140,6 +4301,8 @@ export interface components {
              * @description Memory that the guest should keep, in MiB. It equals `memory_mib` unless a lower balloon target is set.
              */
             memory_target_mib: number;
+            /** @description Migration policy of the VM, without the fields that it inherits from the cluster. */
+            migration_policy: components["schemas"]["MigrationPolicyView"];
             /** @description NICs of the VM, in the order of their slots. */
             nics: components["schemas"]["NicView"][];
             /** @description Placement rules of the VM. */
@@ -4313,6 +4476,7 @@ export interface components {
              * @description Memory that the guest should keep, in MiB; from 16 to the memory size of the VM. Requires a balloon.
              */
             memory_target_mib?: number | null;
+            migration_policy?: components["schemas"]["MigrationPolicyChange"] | null;
             /** @description Placement rules that replace all current rules. Cannot be combined with `rules`. */
             placement_rules?: components["schemas"]["NewPlacementRule"][] | null;
             priority?: components["schemas"]["Priority"] | null;
@@ -5457,6 +5621,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["LoadHistoryView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_host_bandwidth: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["HostBandwidth"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostView"];
                 };
             };
             default: components["responses"]["Refusal"];

@@ -2,7 +2,12 @@ import { expect, test } from "vitest";
 
 import { INHERITED, policyChange, policyForm, policyInWords, policyOf } from "./migration-policy";
 
-const POLICY = { max_downtime_ms: 500, max_throttle_percent: 0, allow_postcopy: false, bandwidth_mib_s: null };
+const POLICY = {
+  max_downtime_ms: 500,
+  max_throttle_percent: 0,
+  allow_postcopy: false,
+  bandwidth_mib_s: null,
+};
 
 test("a form that was not touched changes nothing", () => {
   expect(policyChange(POLICY, policyForm(POLICY))).toEqual({});

@@ -162,7 +162,12 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
       restart: "on-failure",
       priority: "normal",
       autostart: false,
-      migration_policy: { max_downtime_ms: null, max_throttle_percent: null, allow_postcopy: null, bandwidth_mib_s: null },
+      migration_policy: {
+        max_downtime_ms: null,
+        max_throttle_percent: null,
+        allow_postcopy: null,
+        bandwidth_mib_s: null,
+      },
       host: null,
       rules: ["apart web", "on rack=a (preferred)"],
       placement_rules: [
@@ -264,7 +269,12 @@ export const cluster: Cluster = {
   settings: {
     lease_ms: 5000,
     start_delay_ms: 0,
-    migration_policy: { max_downtime_ms: null, max_throttle_percent: null, allow_postcopy: null, bandwidth_mib_s: null },
+    migration_policy: {
+      max_downtime_ms: null,
+      max_throttle_percent: null,
+      allow_postcopy: null,
+      bandwidth_mib_s: null,
+    },
     drift_margin_ms: 500,
     heartbeat_ms: 1000,
     max_downtime_ms: 300,
