@@ -1,5 +1,7 @@
 //! Starting a cluster, breaking its parts, and taking it down.
 
+mod setup;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -14,14 +16,14 @@ use drover_pki::{ClusterCa, Credentials, IdentityKind, TlsFiles};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::{HostState, VmState, VmmState};
 use nix::sys::signal::{Signal, kill};
-use serde::Serialize;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+pub use self::setup::{Settings, Setup};
 use crate::at_most_one_runner::AtMostOneRunner;
 use crate::huge_pages::HugePages;
-use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, assert_built, can_run_guests, sweep, target_dir};
+use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, can_run_guests, sweep};
 use crate::network::Network;
 use crate::privileges::{Privileges, needs_root, packaged_user};
 use crate::process::{Daemon, Spawner, find, kill_all};
@@ -49,82 +51,6 @@ const POOL: &str = "pool";
 
 /// Lines of each log that a failed test shows.
 const LOG_TAIL: usize = 40;
-
-/// The cluster's settings, in the form of the controllers' configuration. Shorter than a user's, so that what a test
-/// waits for comes soon.
-#[derive(Clone, Debug, Serialize)]
-#[allow(
-    missing_docs,
-    reason = "named and explained in common.proto, message Settings"
-)]
-pub struct Settings {
-    pub lease_ms: u64,
-    pub drift_margin_ms: u64,
-    pub heartbeat_ms: u64,
-    pub max_downtime_ms: u32,
-    pub prepare_timeout_ms: u64,
-    pub stall_timeout_ms: u64,
-    pub switchover_timeout_ms: u64,
-    pub allow_plaintext: bool,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        let slowdown = slowdown();
-        let slowed = |ms: u64| ms * u64::from(slowdown);
-        Self {
-            lease_ms: slowed(4000),
-            drift_margin_ms: 500,
-            heartbeat_ms: slowed(400),
-            // Where a processor is emulated, saving and restoring the devices' state alone takes 1.6 s.
-            max_downtime_ms: if slowdown == 1 { 300 } else { 1000 * slowdown },
-            prepare_timeout_ms: slowed(6000),
-            stall_timeout_ms: slowed(3000),
-            switchover_timeout_ms: slowed(4000),
-            allow_plaintext: false,
-        }
-    }
-}
-
-/// What a cluster is started from.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    /// The cluster's settings.
-    pub settings: Settings,
-    /// The folder of the daemons' programs.
-    pub binaries: PathBuf,
-    /// The probe guest's kernel.
-    pub probe: PathBuf,
-    /// How many hosts there are.
-    pub hosts: usize,
-    /// What each host says that guests may use.
-    pub host_memory_mib: u64,
-    /// Whether [`AtMostOneRunner`] polls the VMMs. It asks each many times a second, which costs them time.
-    pub watched: bool,
-    /// The agents' setting `sandbox`; `None`: its default.
-    pub sandbox: Option<&'static str>,
-    /// Whether the daemons run as root, instead of with the privileges of the packaged units.
-    pub as_root: bool,
-}
-
-impl Setup {
-    /// The programs of the chaos build. Fails the test if they have not been built.
-    fn of_test(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Self {
-        let target = target_dir().expect("tests run from a target folder");
-        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
-        assert_built(&binaries, &probe, "cargo xtask test");
-        Self {
-            settings: settings.clone(),
-            binaries,
-            probe,
-            hosts,
-            host_memory_mib: 2048,
-            watched: true,
-            sandbox,
-            as_root: false,
-        }
-    }
-}
 
 struct ClusterProcess {
     dir: PathBuf,
