@@ -324,7 +324,7 @@ impl Simulation<'_> {
     /// Simulates a round with this much content; returns its duration.
     fn send(&mut self, content: u64) -> Duration {
         let took = time(content, self.link).saturating_add(ROUND_TRIP);
-        self.meter.round(content, took);
+        self.meter.acknowledged_round(content, took, ROUND_TRIP);
         self.round += 1;
         self.elapsed = self.elapsed.saturating_add(took);
         self.bytes = self.bytes.saturating_add(content);

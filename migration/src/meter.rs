@@ -4,8 +4,8 @@
 //! memory. A quarter of what encoding saves is not counted on ([`crate::source::Sent`]).
 //!
 //! A round lasts from its first byte until the target's acknowledgement, including reading and scanning, since the
-//! last pages will need all of that too. So socket buffers cannot make a short round look fast. The caller takes out the
-//! round trip, which the stop rule counts by itself. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
+//! last pages will need all of that too. So socket buffers cannot make a short round look fast. The round trip is taken
+//! out, because the stop rule counts it by itself. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
 //! is ignored.
 
 use std::collections::VecDeque;
@@ -46,6 +46,12 @@ impl Meter {
             self.rounds.pop_front();
         }
         self.rounds.push_back((bytes, took));
+    }
+
+    /// As [`Meter::round`], without the wait for the acknowledgement. Half of the time is kept in case `round_trip` is
+    /// overstated.
+    pub(crate) fn acknowledged_round(&mut self, bytes: u64, took: Duration, round_trip: Duration) {
+        self.round(bytes, took - round_trip.min(took / 2));
     }
 
     /// Bytes a second as measured, if they were.
@@ -99,6 +105,20 @@ mod tests {
         assert!(meter.estimate(None) < 101 * MIB, "{}", meter.estimate(None));
         meter.round(10 * MIB, Duration::from_secs(1));
         assert_eq!(meter.estimate(None), 10 * MIB);
+    }
+
+    #[test]
+    fn a_long_round_trip_does_not_lower_the_estimate_and_at_most_doubles_it() {
+        let rate_with = |round_trip_ms| {
+            let mut meter = Meter::default();
+            meter.acknowledged_round(
+                12 * MIB,
+                Duration::from_millis(60),
+                Duration::from_millis(round_trip_ms),
+            );
+            meter.estimate(None) / MIB
+        };
+        assert_eq!([0, 20, 59].map(rate_with), [200, 300, 400]);
     }
 
     #[test]

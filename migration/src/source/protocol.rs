@@ -584,10 +584,11 @@ impl SourceProtocol {
         if self.post_copy {
             return self.begin_switchover(now, true);
         }
-        // The stop rule counts the round trip by itself. Half of the time is kept in case the round trip is overstated.
-        let took = now.saturating_sub(self.round_began);
-        let waited = self.round_trip.unwrap_or_default().min(took / 2);
-        self.meter.round(self.round_sent.effective_bytes(), took - waited);
+        self.meter.acknowledged_round(
+            self.round_sent.effective_bytes(),
+            now.saturating_sub(self.round_began),
+            self.round_trip.unwrap_or_default(),
+        );
         self.asked_at = now;
         self.transition(
             State::FetchingDirty,

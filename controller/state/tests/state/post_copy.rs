@@ -4,9 +4,11 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    MigrationOptions, MigrationPhase, PlanMigration, ReportVmRequest, RequestPostCopy, VmRole, VmState,
+    MigrationOptions, MigrationPhase, PlanMigration, RaiseFeatureLevel, ReportVmRequest, RequestPostCopy,
+    VmRole, VmState,
 };
 use drover_state::desired;
+use drover_state::levels::ENDED_SOURCES;
 use drover_state::preflight::preflight;
 
 fn commit_with_pages_missing(c: &mut Cluster, allowed: bool) -> String {
@@ -107,6 +109,9 @@ fn target_knows_that_the_source_ended(c: &Cluster) -> bool {
 #[test]
 fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
     let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: ENDED_SOURCES,
+    }));
     let id = commit_with_pages_missing(&mut c, true);
     c.ok(missing(&id));
     assert_eq!(
@@ -127,6 +132,9 @@ fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
 #[test]
 fn a_source_whose_host_is_down_has_ended_only_when_the_host_is_confirmed_off() {
     let mut c = Cluster::running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: ENDED_SOURCES,
+    }));
     let id = commit_with_pages_missing(&mut c, true);
     c.ok(missing(&id));
     c.ok(host_down("host1"));
