@@ -17,6 +17,7 @@ shopt -s inherit_errexit
 export PATH=$PATH:/usr/sbin:/sbin LC_ALL=C
 sources=$(dirname "$(realpath "$0")")
 cache=$(realpath -m "${CARGO_TARGET_DIR:-$sources/../../../target}")/firmware-guests
+source "$sources/modules.sh"
 
 # Prints the direct dependencies of package $1 whose names match $2.
 dependencies() {
@@ -97,17 +98,6 @@ build_memtest() {
 
 build_grub-font() {
   cp "$(grub_files)/usr/share/grub/ascii.h" "$name"
-}
-
-# Adds the module $2 of the kernel in the folder $1 to `root`, after the modules that it needs.
-add_module() {
-  local file needed module=${2//-/_}
-  file=$(find "$1" -name "${module//_/[-_]}.ko*")
-  # Without a file it is built in.
-  if test -z "$file" || test -e "root/modules/$module.ko"; then return; fi
-  xz -dcf "$file" >"root/modules/$module.ko"
-  for needed in $(sed -zn 's/^depends=//p' "root/modules/$module.ko" | tr ',\0' '  '); do add_module "$1" "$needed"; done
-  echo "$module.ko" >>root/modules/order
 }
 
 build_debian() {
