@@ -67,11 +67,12 @@ const TO_TEST: [Package; 5] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 10] = [
+const TO_TEST_ALL: [Package; 11] = [
     DPKG_DEV,
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
     ["fdisk", "util-linux", "util-linux"],
+    ["lz4", "", ""],
     ["mmdebstrap", "", ""],
     ["ovmf", "", ""],
     ["seabios", "", ""],

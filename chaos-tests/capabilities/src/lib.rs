@@ -137,6 +137,8 @@ capabilities! {
     EmulatedHost = "emulated-host",
     /// Debian's firmware and the programs that build guests for it are installed, and apt has the guests' packages.
     FirmwareGuests = "firmware-guests",
+    /// The programs that build an emulated Intel host are installed, and apt knows a Debian mirror for Bochs and kernels.
+    IntelHost = "intel-host",
 }
 
 impl Capability {
@@ -197,6 +199,7 @@ impl Capability {
             Self::Qemu => packages::qemu(),
             Self::EmulatedHost => packages::emulated_host(),
             Self::FirmwareGuests => packages::firmware_guests(),
+            Self::IntelHost => packages::intel_host(),
         };
         probe.err().map(|reason| reason.replace('\n', " "))
     }

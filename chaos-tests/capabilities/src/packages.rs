@@ -102,3 +102,24 @@ pub fn firmware_guests() -> Probe {
     // An archive with this kernel is Debian's, and has the other packages too.
     present_or_in_apt(false, &["linux-image-cloud-amd64"])
 }
+
+pub fn intel_host() -> Probe {
+    for (file, package) in [
+        (
+            "/usr/share/keyrings/debian-archive-keyring.gpg",
+            "debian-archive-keyring",
+        ),
+        ("cpio", "cpio"),
+        ("lz4", "lz4"),
+        ("mke2fs", "e2fsprogs"),
+        ("objcopy", "binutils"),
+        ("xorrisofs", "xorriso"),
+        ("xz", "xz-utils"),
+    ] {
+        installed(&[file], package)?;
+    }
+    match output(Command::new("apt-get").args(["indextargets", "Label: Debian"])) {
+        Ok(lists) if !lists.is_empty() => Ok(()),
+        _ => Err("apt knows no Debian mirror".to_owned()),
+    }
+}

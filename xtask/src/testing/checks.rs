@@ -1,4 +1,4 @@
-//! The jobs that are one check: formatters, linters, the console's pages, the demo, fuzzing and packages.
+//! The jobs that are one check: formatters, linters, the console's pages, the demo, Intel hosts, fuzzing and packages.
 
 use std::process::Command;
 
@@ -91,6 +91,17 @@ pub fn demo(context: &Context) -> Vec<Job<'_>> {
         linux.locking(CARGO).needing(&[Capability::EmulatedHost]),
         xtask(context, &["demo"], load).locking(CARGO),
     ]
+}
+
+/// The tests of `chaos-tests/intel`, the longer one first.
+pub fn intel(context: &Context) -> Vec<Job<'_>> {
+    let job = |test| {
+        let mut run = command(format!("{ROOT}/chaos-tests/intel/run.sh"), &[test]);
+        run.env("CARGO_TARGET_DIR", &context.target);
+        Job::command(&format!("intel {test}"), Load::Processor, minutes(30), || Ok(run))
+            .needing(&[Capability::IntelHost])
+    };
+    vec![job("snapshot"), job("migration")]
 }
 
 pub fn fuzz(context: &Context) -> Vec<Job<'_>> {

@@ -483,6 +483,20 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "intel",
+        tier: Tier::Rotating,
+        minutes: 5,
+        paths: &[
+            "vmm/",
+            "migration/",
+            "node-agent/src/inventory/",
+            "controller/state/src/cpu",
+            "chaos-tests/intel/",
+            "chaos-tests/firmware/guests/modules.sh",
+        ],
+        content: Content::Jobs(checks::intel),
+    },
+    Suite {
         name: "firmware-bios",
         tier: Tier::Rotating,
         minutes: 8,
