@@ -489,6 +489,7 @@ pub const SUITES: &[Suite] = &[
         paths: &[
             "vmm/",
             "migration/",
+            "guest/",
             "node-agent/src/inventory/",
             "controller/state/src/cpu",
             "chaos-tests/intel/",
