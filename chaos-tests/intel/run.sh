@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs one test of Drover under kvm_intel, in hosts that Bochs emulates. It needs neither privileges nor /dev/kvm.
 #
-#   usage: run.sh migration | snapshot
+#   usage: run.sh migration | snapshot | tsc
 #
 # The programs are those that `cargo xtask test` has built. Each line of output begins with the real seconds since the start.
 set -euo pipefail
@@ -29,8 +29,18 @@ test_snapshot() {
   run_host restore-snapshot.sh cpu=sapphire_rapids linux=6.12 tsc_mhz=300 clock_s=3600
 }
 
+# Neither host can scale the TSC. The cluster knows both rates when the guest boots, and lets the guest's rate change.
+test_tsc() {
+  local second=(cpu=broadwell_ult linux=6.12 tsc_mhz=300)
+  add_linux_guest
+  pack_disk
+  run_host register.sh "${second[@]}" clock_s=0
+  run_host take-snapshot.sh cpu=corei7_haswell_4770 linux=6.1 tsc_mhz=200 clock_s=600
+  run_host restore-snapshot.sh "${second[@]}" clock_s=3600
+}
+
 if test $# != 1 || ! declare -F "test_$1" >/dev/null; then
-  echo "usage: $0 migration | snapshot" >&2
+  echo "usage: $0 migration | snapshot | tsc" >&2
   exit 2
 fi
 work=$target/intel/$1

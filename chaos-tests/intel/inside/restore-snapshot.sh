@@ -10,6 +10,7 @@ expect "the host's CPU model" "$model" != "$old_model"
 expect "the host's TSC rate" "$tsc_mhz" -gt "$old_tsc_mhz"
 
 start_cluster 2
+ask host uncordon host2
 ask vm snapshot restore vm before --timeout 5m
 attach
 

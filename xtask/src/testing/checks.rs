@@ -101,7 +101,7 @@ pub fn intel(context: &Context) -> Vec<Job<'_>> {
         Job::command(&format!("intel {test}"), Load::Processor, minutes(30), || Ok(run))
             .needing(&[Capability::IntelHost])
     };
-    vec![job("snapshot"), job("migration")]
+    vec![job("tsc"), job("snapshot"), job("migration")]
 }
 
 pub fn fuzz(context: &Context) -> Vec<Job<'_>> {

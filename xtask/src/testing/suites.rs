@@ -485,7 +485,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "intel",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 7,
         paths: &[
             "vmm/",
             "migration/",
