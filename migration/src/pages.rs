@@ -199,7 +199,7 @@ impl PageSet {
                 push_run(&mut runs, *from as u64 * 64 + u64::from(bit), count);
                 left -= count;
             }
-            if *word != 0 {
+            if left == 0 {
                 break;
             }
             *from += 1;

@@ -8,6 +8,8 @@
 //! `hash` is the 64-bit XXH3 of the content, which takes a third of the time of a CRC-32. It is 0 and is not checked on a stream
 //! with TLS, which detects changed bytes itself.
 
+use std::hash::Hasher;
+
 use drover_proto::ApiError;
 use twox_hash::XxHash3_64;
 
@@ -58,7 +60,7 @@ impl<'a> PageList<'a> {
     /// A check to which the content is added as it arrives.
     pub fn content_check(&self) -> ContentCheck {
         ContentCheck {
-            hasher: XxHash3_64::new(),
+            hash: PartialHash::Empty(self.content_bytes()),
             announced: self.hash,
         }
     }
@@ -66,19 +68,43 @@ impl<'a> PageList<'a> {
 
 /// Compares the content of a [`PageList`] with its hash.
 pub struct ContentCheck {
-    hasher: XxHash3_64,
+    hash: PartialHash,
     announced: u64,
+}
+
+/// The hash of the content so far.
+enum PartialHash {
+    /// None of so many bytes was added.
+    Empty(usize),
+    /// The content came in one part, as it mostly does. Hashing it at once takes half the time.
+    Whole(u64),
+    Parts(Box<XxHash3_64>),
 }
 
 impl ContentCheck {
     /// Adds the next part of the content.
     pub fn add(&mut self, part: &[u8]) {
-        std::hash::Hasher::write(&mut self.hasher, part);
+        match &mut self.hash {
+            PartialHash::Empty(bytes) if part.len() == *bytes => {
+                self.hash = PartialHash::Whole(content_hash(part));
+            }
+            PartialHash::Parts(hasher) => hasher.write(part),
+            PartialHash::Whole(_) if part.is_empty() => {}
+            PartialHash::Empty(_) | PartialHash::Whole(_) => {
+                let mut hasher = Box::new(XxHash3_64::new());
+                hasher.write(part);
+                self.hash = PartialHash::Parts(hasher);
+            }
+        }
     }
 
     /// All of the content was added.
     pub fn finish(self) -> Result<(), ApiError> {
-        let found = std::hash::Hasher::finish(&self.hasher);
+        let found = match self.hash {
+            PartialHash::Empty(_) => content_hash(&[]),
+            PartialHash::Whole(hash) => hash,
+            PartialHash::Parts(hasher) => hasher.finish(),
+        };
         if found != self.announced {
             return Err(bad_frame(format!(
                 "the content of a PageList frame has the checksum {found:016x}, the frame announces {:016x}",
@@ -167,6 +193,7 @@ mod tests {
 
         #[test]
         fn the_content_passes_in_parts_of_any_size(runs in any_runs(), part_bytes in 500_usize..100_000) {
+            prop_assert_eq!(check(&listed(&runs), usize::MAX), Ok(runs.clone()));
             prop_assert_eq!(check(&listed(&runs), part_bytes), Ok(runs));
         }
 
@@ -175,7 +202,9 @@ mod tests {
             let mut bytes = listed(&runs);
             let at = bytes.len() - from_end;
             bytes[at] ^= 1_u8 << bit;
-            prop_assert_eq!(check(&bytes, PAGE_SIZE).unwrap_err().code, Code::BadFrame);
+            for part_bytes in [PAGE_SIZE, usize::MAX] {
+                prop_assert_eq!(check(&bytes, part_bytes).unwrap_err().code, Code::BadFrame);
+            }
         }
 
         #[test]

@@ -111,7 +111,10 @@ impl PageQueue {
             std::mem::swap(&mut self.pending_pages, &mut self.hot_pages);
             self.cursor = 0;
         }
-        let runs = self.pending.take_runs(&mut self.cursor, max);
+        // With the exact number the set is not searched beyond its last page.
+        let runs = self
+            .pending
+            .take_runs(&mut self.cursor, max.min(self.pending_pages));
         self.pending_pages -= runs.iter().map(|run| run.count).sum::<u64>();
         runs
     }
