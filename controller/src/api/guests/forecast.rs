@@ -31,6 +31,8 @@ pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const RECEIPTS: usize = 3;
 /// Smaller migrations measure latency rather than bandwidth, bytes.
 const RECEIPT_BYTES_MIN: u64 = 32 << 20;
+/// With more zero pages for each sent page, the time of a migration says more about the guest's size than about the link.
+const ZERO_PAGES_PER_PAGE_MAX: u64 = 32;
 
 /// The forecast of a recent dry run of this migration, as far as all controllers can store it.
 pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<Forecast> {
@@ -244,14 +246,18 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     if rates.is_empty() {
         rates = rates_with(!plaintext);
     }
-    // A rate that differs much from the newest is from before a change of the network or its load.
-    let newest = *rates.first()?;
+    // One slow migration is no change of the network: busy hosts slow single ones down. One fast migration is.
+    let newest = *rates.iter().take(2).max()?;
+    // A rate that differs much from that is from before such a change.
     rates.retain(|rate| rate.abs_diff(newest) <= newest / 2);
     Some(rates.iter().map(|rate| rate / rates.len() as u64).sum())
 }
 
 /// Bytes per second while pages were sent, unless too few were.
 fn rate_of(receipt: &Receipt) -> Option<u64> {
+    if receipt.zero_pages / ZERO_PAGES_PER_PAGE_MAX > receipt.pages {
+        return None;
+    }
     let blackout = receipt.blackout_us.unwrap_or_default();
     let idle_us = blackout.total.saturating_sub(blackout.last_pages);
     let copy_ms = receipt.disks.map_or(0, |disks| disks.copy_ms);
@@ -286,9 +292,23 @@ mod tests {
         let encrypted =
             |mib: &[u64]| mib_per_s(&mib.iter().map(|mib| (*mib, false)).collect::<Vec<_>>(), false);
         assert_eq!(encrypted(&[500, 1, 400, 600, 700]), Some(500));
-        assert_eq!(encrypted(&[110, 500, 500]), Some(110), "the link became slower");
+        assert_eq!(encrypted(&[110, 500, 500]), Some(500), "one migration was slow");
+        assert_eq!(encrypted(&[110, 110, 500]), Some(110), "the link became slower");
         assert_eq!(encrypted(&[500, 110, 110]), Some(500), "the link became faster");
         assert_eq!(encrypted(&[1]), None);
+    }
+
+    #[test]
+    fn a_nearly_empty_guest_does_not_measure_the_link() {
+        let with_zeros = |zero_pages| Receipt {
+            total_ms: 1_000,
+            bytes: 256 << 20,
+            pages: 1 << 16,
+            zero_pages,
+            ..Receipt::default()
+        };
+        assert_eq!(rate_of(&with_zeros(1 << 20)), Some(256 << 20));
+        assert_eq!(rate_of(&with_zeros(1 << 26)), None);
     }
 
     #[test]
