@@ -18,6 +18,7 @@ use serde::Serialize;
 use crate::many::{millis, to_error, vm_name};
 use crate::options::ClusterOptions;
 use crate::prefault::touch_memory;
+use crate::sync_probe::SyncProbe;
 use crate::{blackout_parts, table};
 
 /// VMs of the host that is emptied.
@@ -60,6 +61,8 @@ struct Run {
     blackout_ms: f64,
     /// The parts of that blackout.
     blackout_us: serde_json::Value,
+    /// The longest sync of an unrelated file on the controllers' disk during the drain.
+    disk_sync_ms: u64,
 }
 
 /// Measures, prints the figures, and writes the JSON.
@@ -118,6 +121,7 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         console.catch_up(&cluster.client);
     }
     let heard: Vec<usize> = consoles.iter().map(|console| console.reports.len()).collect();
+    let probe = SyncProbe::start(&cluster.scratch().join("sync-probe"))?;
     let began = Instant::now();
     cluster
         .client
@@ -135,6 +139,7 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         }
     });
     let drain = began.elapsed();
+    let disk_sync = probe.stop()?;
     let mut gap_us = 0;
     for (console, heard) in consoles.iter_mut().zip(heard) {
         console.await_more(&cluster.client, crate::REPORTS_AFTER);
@@ -160,6 +165,7 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         guest_gap_ms: gap_us as f64 / 1000.0,
         blackout_ms: Duration::from_micros(longest.total).as_secs_f64() * 1000.0,
         blackout_us: blackout_parts::json(&longest),
+        disk_sync_ms: millis(disk_sync),
     })
 }
 

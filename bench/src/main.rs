@@ -50,6 +50,7 @@ mod sparse;
 mod storage;
 mod summary;
 mod svg;
+mod sync_probe;
 mod table;
 mod tail;
 mod trials;
