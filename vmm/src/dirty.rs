@@ -66,7 +66,7 @@ pub trait DirtyTracker: Send {
 /// duration of a call, and a vCPU that takes a fault in the meantime waits for it.
 const STEP_PAGES: u64 = 1 << 16;
 const STEP_WORDS: usize = STEP_PAGES as usize / 64;
-/// Most threads that read bitmaps during the blackout. Each holds up to 4 MiB.
+/// Most threads that read bitmaps during the blackout. Each holds up to 1 MiB.
 const THREADS_MAX: usize = 4;
 /// Pages for each of these threads, 16 GiB: reading the bitmaps of fewer takes no longer than starting a thread.
 const PAGES_PER_THREAD: u64 = 1 << 22;

@@ -48,9 +48,9 @@ pub const FIRMWARE: Range<u64> = HOLE_END - (4 << 20)..HOLE_END;
 /// KVM's own pages on Intel hosts without unrestricted guests: one for an identity map, then three for a task-state segment.
 pub const KVM_PAGES: Range<u64> = 0xfeff_c000..0xff00_0000;
 
-/// Largest piece that is mapped, and registered with KVM, as one. KVM returns the dirty log of a piece as a whole:
-/// for a large guest that would take tens of MiB.
-const PIECE_BYTES_MAX: u64 = 64 << 30;
+/// Largest piece that is mapped, and registered with KVM, as one. The dirty log of a piece is read as a whole, also in
+/// the blackout, and at this size its 512 KiB stay in a processor's second-level cache.
+const PIECE_BYTES_MAX: u64 = 16 << 30;
 
 /// The guest's memory for `vm-memory`.
 pub type Mapped = GuestMemoryMmap<AtomicBitmap>;

@@ -145,10 +145,10 @@ fn first_and_repeated_writes_read_back_and_are_marked() {
 fn a_large_guest_is_mapped_in_contiguous_pieces() {
     let tib = split_regions(&layout(1 << 40), PIECE_BYTES_MAX);
     assert!(
-        tib.len() == 17 && tib.iter().all(|piece| piece.len <= PIECE_BYTES_MAX),
+        tib.len() == 65 && tib.iter().all(|piece| piece.len <= PIECE_BYTES_MAX),
         "{tib:?}"
     );
-    let bytes = (64 << 30) + (4 << 30);
+    let bytes = PIECE_BYTES_MAX + (4 << 30);
     let memory = Memory::new(bytes, true).unwrap();
     assert_eq!((memory.layout().len(), memory.pieces().len()), (2, 3));
     let told: u64 = memory.pieces().iter().map(|piece| piece.len).sum();
