@@ -135,9 +135,14 @@ impl Cluster {
 
     /// The same with agents that run as root, which all layers of the sandbox need.
     pub fn with_whole_sandbox_or_skip(settings: &Settings) -> Option<Self> {
+        Self::as_root_or_skip(settings, Some("required"))
+    }
+
+    /// A cluster whose daemons run as root, outside of user namespaces. `sandbox`: the agents' setting.
+    pub fn as_root_or_skip(settings: &Settings, sandbox: Option<&'static str>) -> Option<Self> {
         let setup = || Setup {
             as_root: true,
-            ..Setup::of_test(settings, HOSTS, Some("required"))
+            ..Setup::of_test(settings, HOSTS, sandbox)
         };
         can_run_guests().then(|| Self::start(&setup()).expect("the cluster starts"))
     }

@@ -4,7 +4,7 @@ use drover_chaos_cluster::await_some;
 use drover_chaos_cluster::nbd::NbdServer;
 use serde_json::Value;
 
-use super::networks::{add_pinger, await_answer, wide, with_nic};
+use super::networks::{add_pinger, await_answer, cluster_for_pinger, wide, with_nic};
 use super::volumes::with_volume;
 use super::*;
 
@@ -44,7 +44,7 @@ fn await_busy(cluster: &Cluster, host: usize) {
 
 #[test]
 fn load_of_a_busy_guest_on_nbd_is_measured_before_and_after_a_migration() {
-    let Some(cluster) = cluster_with(&[Capability::QemuUtils]) else {
+    let Some(cluster) = cluster_for_pinger(&[Capability::QemuUtils]) else {
         return;
     };
     let client = &cluster.client;

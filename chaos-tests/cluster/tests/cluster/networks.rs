@@ -69,6 +69,12 @@ pub(super) fn await_answer(cluster: &Cluster, from: usize) {
     });
 }
 
+/// A cluster for [`add_pinger`], whose rules change packets. Recent kernels forbid that in a user namespace.
+pub(super) fn cluster_for_pinger(needed: &[Capability]) -> Option<Cluster> {
+    (require(&[Capability::Kvm]) && require(needed))
+        .then(|| Cluster::as_root_or_skip(&Settings::default(), None))?
+}
+
 /// Gives a host a tunnel of its own into the network, without its agent, which offers none: what it sends goes to all `peers`.
 pub(super) fn add_pinger(cluster: &Cluster, host: usize, peers: &[usize]) {
     let peers: Vec<usize> = peers.iter().map(|peer| CONTROLLERS + peer).collect();
@@ -79,7 +85,9 @@ pub(super) fn add_pinger(cluster: &Cluster, host: usize, peers: &[usize]) {
 
 #[test]
 fn a_guest_is_reached_by_its_address_before_and_after_its_vm_moves() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_for_pinger(&[]) else {
+        return;
+    };
     let last = HOSTS - 1;
     let fault = cluster
         .client
@@ -210,7 +218,9 @@ fn await_no_nic(cluster: &Cluster) {
 
 #[test]
 fn a_nic_that_comes_to_a_running_vm_moves_and_restarts_with_it_until_its_guest_gives_it_up() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_for_pinger(&[]) else {
+        return;
+    };
     boot_without_nic(&cluster);
     let last = HOSTS - 1;
     add_pinger(&cluster, last, &[0, 1]);
@@ -259,7 +269,9 @@ fn a_nic_that_comes_to_a_running_vm_moves_and_restarts_with_it_until_its_guest_g
 
 #[test]
 fn an_agent_that_dies_while_a_nic_comes_or_goes_leaves_one_tap_or_none() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster_for_pinger(&[]) else {
+        return;
+    };
     boot_without_nic(&cluster);
     // The TAP exists, but the VMM has not got it: the next agent passes it.
     cluster.hold(AFTER_TAP);
@@ -302,7 +314,7 @@ fn an_agent_that_dies_while_a_nic_comes_or_goes_leaves_one_tap_or_none() {
 #[test]
 fn a_clone_has_a_nic_of_its_own_and_the_one_that_its_guest_remembers_leads_nowhere() {
     const CLONE: &str = "vm2";
-    let Some(cluster) = cluster_with(&SNAPSHOTS) else {
+    let Some(cluster) = cluster_for_pinger(&SNAPSHOTS) else {
         return;
     };
     let last = HOSTS - 1;
