@@ -40,6 +40,8 @@ impl SyncProbe {
     /// Returns the longest sync.
     pub fn stop(self) -> Result<Duration> {
         drop(self.running);
-        self.thread.join().map_err(|_| anyhow!("the sync probe panicked"))?
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the sync probe panicked"))?
     }
 }

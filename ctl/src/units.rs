@@ -58,7 +58,10 @@ pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
         return Err("expected bytes per second, not bits, e.g. 500MiB or 1GB".to_owned());
     }
     match mib_bounds(bare) {
-        None => Err("expected MiB per second, or a number with a unit, e.g. 500MiB or 1.5G".to_owned()),
+        None => Err(
+            "expected a positive number of MiB per second, or with the unit M, G or T, e.g. 500MiB or 1.5G"
+                .to_owned(),
+        ),
         Some((0, _)) => Err("must be at least 1MiB per second".to_owned()),
         Some((down, up)) if down < up => Err(format!(
             "must be a whole number of MiB per second; the nearest are {down}MiB and {up}MiB"
@@ -116,11 +119,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         "h" => 3_600_000,
         _ => return Err(help()),
     };
-    number
-        .checked_mul(ms_per_unit)
-        .filter(|&ms| ms > 0)
-        .map(Duration::from_millis)
-        .ok_or_else(help)
+    match number.checked_mul(ms_per_unit) {
+        None => Err("is too long".to_owned()),
+        Some(0) => Err("must be at least 1ms".to_owned()),
+        Some(ms) => Ok(Duration::from_millis(ms)),
+    }
 }
 
 /// A length of time in milliseconds, as requests have it.
@@ -301,7 +304,8 @@ mod tests {
         assert_eq!(parse_duration("60s"), Ok(Duration::from_secs(60)));
         assert_eq!(parse_duration("5m"), Ok(Duration::from_secs(300)));
         assert_eq!(parse_duration("1h"), Ok(Duration::from_secs(3600)));
-        for text in ["300", "s", "0s", "1d", "-1s", "1.5s"] {
+        assert_eq!(parse_duration("0s").unwrap_err(), "must be at least 1ms");
+        for text in ["300", "s", "1d", "-1s", "1.5s"] {
             assert!(parse_duration(text).unwrap_err().contains("300ms"), "{text}");
         }
     }

@@ -44,9 +44,10 @@ fn remedies(forecast: &ForecastView) -> Option<String> {
 }
 
 /// How it would go, a line a field.
-fn course(forecast: &ForecastView) -> Vec<(&'static str, String)> {
+fn course(forecast: &ForecastView, limit_mib_s: Option<u64>) -> Vec<(&'static str, String)> {
     let watched = forecast.windows.last().map_or(0, |window| window.us);
     let source = match forecast.bandwidth_source {
+        _ if limit_mib_s == Some(forecast.bandwidth_bytes_per_s >> 20) => "the migration's bandwidth limit",
         BandwidthSource::Measured => "measured in previous migrations between the hosts",
         BandwidthSource::Assumed => "assumed, no previous migration between the hosts",
     };
@@ -120,7 +121,7 @@ impl Detailed for DryRunView {
             fields.push(("unknown", unknown.line()));
         }
         if let Some(forecast) = &self.forecast {
-            fields.extend(course(forecast));
+            fields.extend(course(forecast, self.options.bandwidth_mib_s));
         }
         if let Some(seconds) = self.network_delay_s {
             let what = format!(

@@ -29,7 +29,7 @@ pub struct DrainArgs {
     /// Abort the drain; the host stays cordoned
     #[arg(long, conflicts_with_all = ["deadline", "on_stuck", "no_wait"])]
     pub abort: bool,
-    /// Fail the drain after this time [default: 30m, and the time to copy local disks]
+    /// Fail the drain after this time [default: 30m, plus the time for local disks and for a bandwidth limit]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub deadline: Option<Duration>,
     /// If a VM cannot be migrated: migrate the others and `fail` (default), retry (`wait`) until the deadline, or shut the guest down
