@@ -20,8 +20,8 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
-    AUTOSTART, CLUSTER_CPUS, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, KVM_CPUS, MIGRATION_POLICIES,
-    NETWORKS, OPTIONAL_CPU_FEATURES,
+    AUTOSTART, CLUSTER_CPUS, ENDED_SOURCES, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, KVM_CPUS,
+    MIGRATION_POLICIES, NETWORKS, OPTIONAL_CPU_FEATURES,
 };
 use prost::Message;
 
@@ -236,6 +236,9 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
     desired.run_cpu.take_if(|_| level < KVM_CPUS);
+    if let Some(migration) = &mut desired.migration {
+        migration.source_ended &= level >= ENDED_SOURCES;
+    }
     let source = desired
         .restore
         .as_mut()
