@@ -158,6 +158,8 @@ fn start(config: &RunConfig) -> Soak {
         stall_timeout_ms: 10_000,
         ..Settings::default()
     };
-    let setup = config.setup(settings, HOSTS);
+    let mut setup = config.setup(settings, HOSTS);
+    // Recent kernels forbid the rules of `Network::join` in a user namespace.
+    setup.as_root = true;
     Soak::new(Cluster::start(&setup).expect("the cluster starts"))
 }

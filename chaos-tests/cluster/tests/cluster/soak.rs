@@ -3,6 +3,7 @@
 use drover_chaos_cluster::soak::Soak;
 use drover_chaos_cluster::soak::plan::FaultPlan;
 
+use super::networks::cluster_for_pinger;
 use super::*;
 
 /// Of this seed the first twenty kills are of every kind, at points and after delays, and show each seeded bug that a
@@ -14,7 +15,9 @@ const KILLS: u64 = 20;
 
 #[test]
 fn kills_at_random_moments_lose_no_page_run_nothing_twice_and_leave_nothing_over() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = cluster_for_pinger(&[]) else {
+        return;
+    };
     let mut soak = Soak::new(cluster);
     for number in 1..=KILLS {
         let plan = FaultPlan::draw(SEED, number);
