@@ -4,7 +4,6 @@ use drover_chaos_cluster::soak::Soak;
 use drover_chaos_cluster::soak::plan::FaultPlan;
 
 use super::networks::cluster_for_pinger;
-use super::*;
 
 /// Of this seed the first twenty kills are of every kind, at points and after delays, and show each seeded bug that a
 /// migration can show.
