@@ -272,6 +272,10 @@ impl Shared {
         };
         let channel = channels.to(&dns_name, &leader.addr)?;
         let limit = wait + FORWARD_TIMEOUT + transfer_time(message.len());
+        let failed = |status: Status| match is_transport_error(&status) {
+            true => lost(&transport_cause(&status)),
+            false => refusal_by(leader, path, &status),
+        };
         let call = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             grpc.ready().await.map_err(|error| lost(&error.to_string()))?;
@@ -280,10 +284,6 @@ impl Shared {
                 let checked = self.consensus.formation().check_metadata(metadata);
                 checked.map_err(|fault| lost(&fault.message))
             };
-            let failed = |status: Status| match is_transport_error(&status) {
-                true => lost(&transport_cause(&status)),
-                false => refusal_by(leader, path, &status),
-            };
             let head = grpc.server_streaming(request, PathAndQuery::from_static(path), Encoded);
             let head = timeout(limit, head).await.map_err(|_| lost("timeout"))?;
             match &head {
@@ -291,17 +291,32 @@ impl Shared {
                 Err(status) if is_transport_error(status) => {}
                 Err(status) => ours(status.metadata())?,
             }
-            let mut body = head.map_err(failed)?.into_inner();
+            head.map(Response::into_inner).map_err(failed)
+        };
+        let replaced = || lost("another controller leads now");
+        let mut body = self.while_it_leads(leader, call).await.ok_or_else(replaced)??;
+        let rest = async {
             let answer = body.message().await.map_err(failed)?;
             body.trailers().await.map_err(failed)?;
             answer.ok_or_else(|| lost("its response is empty"))
         };
+        match service {
+            // A response that has begun is valid whoever leads by its end. A large one can fill a slow link and so cause
+            // an election, and would do that again at each attempt.
+            Service::Controller => rest.await,
+            // A lease cannot wait until the connection to a dead leader fails.
+            Service::Fleet => self.while_it_leads(leader, rest).await.ok_or_else(replaced)?,
+        }
+    }
+
+    /// The result of `work`; `None` if another controller takes over from `leader` first.
+    async fn while_it_leads<T>(&self, leader: &Peer, work: impl Future<Output = T>) -> Option<T> {
         let mut leader_id = self.consensus.leader_id();
         // Its value may still be the previous leader.
         let moved = leader_id.wait_for(|_| self.consensus.leader().is_some_and(|now| now.id != leader.id));
         tokio::select! {
-            answer = call => answer,
-            Ok(_) = moved => Err(lost("another controller leads now")),
+            result = work => Some(result),
+            Ok(_) = moved => None,
         }
     }
 }
