@@ -157,7 +157,7 @@ async fn a_leader_with_a_hung_disk_resigns_and_refuses_tokens() {
 async fn a_follower_with_a_hung_disk_refuses_tokens() {
     let (cluster, leader) = start().await;
     let outdated = assert_outdated_until_the_disk_returns(&cluster, (leader + 1) % 3);
-    while_leading(&cluster, leader, outdated).await;
+    while_leading(&cluster, leader, Box::pin(outdated)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

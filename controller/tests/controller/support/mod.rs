@@ -31,10 +31,13 @@ const LOOK_PAUSE: Duration = Duration::from_millis(5);
 pub const CLUSTER: &str = "test";
 
 /// Awaits `what`, which must come.
-pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future)
-        .await
-        .unwrap_or_else(|_| panic!("waited in vain: {what}"))
+pub fn soon<T>(what: &str, future: impl Future<Output = T>) -> impl Future<Output = T> {
+    // Unoptimised code keeps several copies of a nested future on the stack, and those with commands are large.
+    let future = Box::pin(future);
+    async move {
+        let result = timeout(PATIENCE, future).await;
+        result.unwrap_or_else(|_| panic!("waited in vain: {what}"))
+    }
 }
 
 /// Awaits what can only be looked at: looks again after a moment.
