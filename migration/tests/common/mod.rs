@@ -59,6 +59,9 @@ pub struct Inner {
     pub look: Look,
     /// It knows of every page that is zero, and not of every other one.
     pub sparse: bool,
+    /// The expected size of the saved state. A source sends as much padding when the round trip is long, as it can be
+    /// on a busy machine.
+    pub state_bytes: u64,
     /// Pages that were filled in place. `None`: the VM does not allow that.
     pub filled_pages: Option<u64>,
 }
@@ -125,6 +128,7 @@ impl FakeVm {
             flaw: None,
             look: Look::Nothing,
             sparse: false,
+            state_bytes: 4096,
             filled_pages: None,
         };
         Self {
@@ -263,6 +267,7 @@ impl SourceVm for FakeVm {
         };
         Costs {
             flush,
+            state_bytes: self.lock().state_bytes,
             ..Costs::default()
         }
     }

@@ -131,6 +131,7 @@ fn a_sparse_guest_is_sent_in_few_frames_and_writes_to_its_holes_are_not_lost() {
     // Nobody writes: four regions' worth of frames, where a frame for each 64 pages would be 64 of them.
     let (source_vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
     (source_vm.lock().sparse, source_vm.lock().paused) = (true, true);
+    source_vm.lock().state_bytes = 0;
     let (_, received) = cluster.migrate(
         (&source_vm, &target_vm),
         &source_params(2, false),
