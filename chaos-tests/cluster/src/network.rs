@@ -269,10 +269,12 @@ impl Network {
     /// Limits what an endpoint sends with a token bucket of `mbit_s` (tc-tbf(8)). A bucket of 256 KiB lets whole segments
     /// through that the sender's kernel has not cut yet.
     pub fn shape(&self, index: usize, mbit_s: u32) {
-        let rate = format!("{mbit_s}mbit");
-        let words = "qdisc replace dev eth0 root tbf burst 256kb latency 50ms rate";
-        let mut words: Vec<&str> = words.split(' ').collect();
-        words.push(&rate);
+        // The queue holds a burst in addition to the latency, so a burst is at most an eighth of a second. At 1 Mbit/s,
+        // 256 KiB would delay every packet by two seconds.
+        let burst_kib = mbit_s.saturating_mul(16).min(256);
+        let words =
+            format!("qdisc replace dev eth0 root tbf burst {burst_kib}kb latency 50ms rate {mbit_s}mbit");
+        let words: Vec<&str> = words.split(' ').collect();
         self.endpoints[index]
             .namespace
             .tool("tc", &words)

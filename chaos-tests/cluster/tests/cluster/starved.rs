@@ -74,8 +74,30 @@ fn a_long_list_and_a_backup_arrive_at_1_mbit_s() {
     if cluster.leader() == 0 {
         ctl(&cluster, "controller step-down");
     }
+    let leader = await_some("another leader", || match cluster.leader() {
+        0 => Err("the first controller leads".to_owned()),
+        other => Ok(other),
+    });
     limit_controllers_to_1_mbit_s(&cluster);
-    assert_eq!(ctl(&cluster, "vm list --quiet").lines().count(), VMS);
+    let sent = || cluster.network.bytes_sent(leader).expect("the link exists");
+    let before = sent();
+    let mut list = cluster.ctl();
+    let list = list
+        .args(["vm", "list", "--quiet"])
+        .stdout(Stdio::piped())
+        .spawn();
+    await_some("the response to be under way", || match sent() - before {
+        300_000.. => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    });
+    ctl(&cluster, "controller step-down");
+    let listed = list.and_then(Child::wait_with_output).expect("ctl ends");
+    assert_eq!(String::from_utf8_lossy(&listed.stdout).lines().count(), VMS);
+    let bytes = sent() - before;
+    assert!(
+        bytes > 2_000 * VMS as u64,
+        "the former leader stopped after {bytes} bytes"
+    );
     ctl(&cluster, "cluster backup state.backup");
     assert_no_host_was_down(&cluster);
 }
