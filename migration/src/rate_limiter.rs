@@ -1,5 +1,6 @@
 //! The bandwidth limit of a migration, which all its connections share.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -9,14 +10,18 @@ use crate::bandwidth::TokenBucket;
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
     bucket: Mutex<Option<TokenBucket>>,
+    /// The bucket's rate, or 0 without a bucket. The source reads it at every event, while the streams use the lock.
+    rate: AtomicU64,
     origin: Instant,
 }
 
 impl RateLimiter {
     /// `rate`: bytes a second, if there is a cap.
     pub fn new(rate: Option<u64>) -> Self {
+        let bucket = rate.map(TokenBucket::new);
         Self {
-            bucket: Mutex::new(rate.map(TokenBucket::new)),
+            rate: AtomicU64::new(bucket.as_ref().map_or(0, TokenBucket::rate)),
+            bucket: Mutex::new(bucket),
             origin: Instant::now(),
         }
     }
@@ -25,9 +30,9 @@ impl RateLimiter {
         self.bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes a second, if there is a cap.
+    /// Bytes a second, if there is a cap. Does not take the lock.
     pub fn rate(&self) -> Option<u64> {
-        self.bucket().as_ref().map(TokenBucket::rate)
+        Some(self.rate.load(Ordering::Relaxed)).filter(|rate| *rate > 0)
     }
 
     /// Replaces the cap.
@@ -37,6 +42,9 @@ impl RateLimiter {
             (Some(current), Some(rate)) => current.set_rate(rate),
             _ => *bucket = rate.map(TokenBucket::new),
         }
+        // Under the lock, so that two concurrent changes leave the same rate in both places.
+        let rate = bucket.as_ref().map_or(0, TokenBucket::rate);
+        self.rate.store(rate, Ordering::Relaxed);
     }
 
     /// Accounts for `bytes`, and says how long to wait before they are sent.
@@ -44,5 +52,21 @@ impl RateLimiter {
         self.bucket().as_mut().map_or(Duration::ZERO, |bucket| {
             bucket.wait(self.origin.elapsed(), bytes as u64)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_current_rate_is_readable_while_a_stream_holds_the_lock() {
+        let limiter = RateLimiter::new(Some(5));
+        assert_eq!(limiter.rate(), Some(5));
+        for (rate, expected) in [(Some(7), Some(7)), (None, None), (Some(0), Some(1))] {
+            limiter.set_rate(rate);
+            let _held = limiter.bucket();
+            assert_eq!(limiter.rate(), expected);
+        }
     }
 }
