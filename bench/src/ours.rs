@@ -429,6 +429,7 @@ pub fn details(receipt: &Receipt) -> serde_json::Value {
     serde_json::json!({
         "pages": receipt.pages, "zero_pages": receipt.zero_pages, "tracker": receipt.tracker, "streams": receipt.streams,
         "plaintext": receipt.plaintext, "throttle_percent": receipt.throttle_percent,
+        "round_trip_us": receipt.round_trip_us,
         "blackout_us": crate::blackout_parts::json(&receipt.blackout_us.unwrap_or_default()),
     })
 }

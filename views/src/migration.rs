@@ -82,6 +82,8 @@ pub struct ReceiptView {
     pub post_copy_unavailable: Option<String>,
     /// The copy of the disks; null if none moved.
     pub disks: Option<DiskReceiptView>,
+    /// Round-trip time between the two hosts, in microseconds; null if it was not recorded.
+    pub round_trip_us: Option<u64>,
 }
 
 /// Compression statistics of the pages that were sent with content.
@@ -326,6 +328,7 @@ impl From<v1::Receipt> for ReceiptView {
             }),
             post_copy: receipt.post_copy.map(PostCopyView::from),
             post_copy_unavailable: some(receipt.post_copy_unavailable),
+            round_trip_us: (receipt.round_trip_us > 0).then_some(receipt.round_trip_us),
         }
     }
 }

@@ -10,7 +10,7 @@
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
-use drover_proto::v1::{Forecast, Network, VmSpec};
+use drover_proto::v1::{Forecast, Network, Receipt, VmSpec};
 
 /// The level that this version supports.
 pub const FEATURE_LEVEL: u32 = 3;
@@ -166,8 +166,8 @@ pub const ROUTE_TIMES: u32 = 3;
 /// Migration policies of the cluster and of VMs. Drains and evacuations throttle.
 pub const MIGRATION_POLICIES: u32 = 3;
 
-/// Receipts contain the parts of the commit.
-pub const COMMIT_PARTS: u32 = 3;
+/// Receipts contain the parts of the commit and the link's round trip.
+pub const RECEIPT_DETAILS: u32 = 3;
 
 /// The forecast in a migration's record has ranges and inputs.
 pub const FORECAST_RANGES: u32 = 3;
@@ -199,6 +199,7 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::PlanMigration(plan) if plan.forecast.as_ref().is_some_and(has_ranges_or_inputs) => {
             FORECAST_RANGES
         }
+        Kind::FinishMigration(finish) if finish.receipt.as_ref().is_some_and(has_details) => RECEIPT_DETAILS,
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
@@ -254,6 +255,22 @@ pub fn level_of(kind: &Kind) -> u32 {
         }
         _ => kind.first_level(),
     }
+}
+
+/// The receipt without the fields that controllers of `feature_level` do not know. Call it before proposing a receipt: they
+/// stop at an entry with such a field. [`level_of`] guards every field that is removed here.
+pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
+    if feature_level < RECEIPT_DETAILS {
+        receipt.round_trip_us = 0;
+        if let Some(blackout) = &mut receipt.blackout_us {
+            blackout.commit_parts = None;
+        }
+    }
+    receipt
+}
+
+fn has_details(receipt: &Receipt) -> bool {
+    receipt_for_level(receipt.clone(), RECEIPT_DETAILS - 1) != *receipt
 }
 
 fn has_ranges_or_inputs(forecast: &Forecast) -> bool {

@@ -179,6 +179,7 @@ impl Detailed for MigrationView {
                 ),
                 ("dirty tracking", receipt.tracker.clone()),
                 ("streams", streams(receipt)),
+                ("round trip", dash(receipt.round_trip_us.map(micros).as_deref())),
                 ("throttle", throttle(receipt.throttle_percent)),
                 ("blackout", micros(blackout.total)),
                 ("  pause", micros(blackout.pause)),
@@ -229,6 +230,7 @@ mod tests {
                 total_ms: 812,
                 bytes: 70_000_000,
                 rounds: 4,
+                round_trip_us: 20_100,
                 blackout_us: Some(v1::Blackout {
                     pause: 100,
                     last_pages: 2_000,
@@ -265,6 +267,7 @@ mod tests {
         assert_eq!(value("    delivery"), Some("1.2 ms"));
         assert_eq!(value("total"), Some("812 ms"));
         assert_eq!(value("streams"), Some("encrypted"));
+        assert_eq!(value("round trip"), Some("20.1 ms"));
         assert_eq!(value("throttle"), Some("none"));
         assert_eq!(value("reason"), None);
     }

@@ -590,6 +590,7 @@ impl TargetProtocol {
                 throttle_percent: frame.throttle_percent.min(THROTTLE_MAX),
                 post_copy_unavailable: self.post_copy_unavailable.clone(),
                 encoding: Some(self.encoding),
+                round_trip_us: frame.round_trip_us,
                 blackout_us: Some(Blackout {
                     pause: frame.pause_us,
                     last_pages,

@@ -144,6 +144,7 @@ fn a_busy_guest_is_migrated_byte_for_byte_with_a_receipt() {
     );
     assert!(receipt.total_ms >= blackout.total / 1000);
     assert!(receipt.rounds >= 2 && receipt.tracker == "bitmap");
+    assert!(receipt.round_trip_us > 0);
     assert!(receipt.pages + receipt.zero_pages >= PAGES && receipt.zero_pages >= PAGES / 4 - 25);
     assert!(receipt.bytes > receipt.pages * 4096 && receipt.bytes < receipt.pages * 4096 + (1 << 20));
 

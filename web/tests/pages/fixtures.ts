@@ -414,6 +414,7 @@ export const finished: Migration = {
     },
     post_copy: null,
     post_copy_unavailable: null,
+    round_trip_us: 240,
     tracker: "dirty-log",
   },
   created_ms: now - 900_000,

@@ -18,7 +18,7 @@ use drover_proto::v1::{
     ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{COMMIT_PARTS, DEPARTURES, FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS};
+use drover_state::levels::{DEPARTURES, FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS, receipt_for_level};
 use drover_state::{HostView, State};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -386,16 +386,10 @@ async fn report_migration(
     if side == Side::Target && request.receipt.is_some() && drover_state::is_committed(&migration) {
         let known = migration.phase() == MigrationPhase::Done && migration.receipt.is_some();
         if !known {
-            let mut receipt = request.receipt;
-            // Older controllers stop at an entry with a field that they do not know.
-            if call.api.consensus.read(State::feature_level) < COMMIT_PARTS
-                && let Some(blackout) = receipt.as_mut().and_then(|receipt| receipt.blackout_us.as_mut())
-            {
-                blackout.commit_parts = None;
-            }
+            let level = call.api.consensus.read(State::feature_level);
             let finish = FinishMigration {
                 id: request.migration.clone(),
-                receipt,
+                receipt: request.receipt.map(|receipt| receipt_for_level(receipt, level)),
             };
             reach("controller.before_finish").await;
             phase = phase_after(&call, &request.migration, Kind::FinishMigration(finish)).await?;

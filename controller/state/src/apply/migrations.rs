@@ -24,9 +24,7 @@ use crate::cloud::without_secrets;
 use crate::cpu;
 use crate::fields::quoted;
 use crate::index::VmBy;
-use crate::levels::{
-    COMMIT_PARTS, CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES,
-};
+use crate::levels::{CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES};
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::moving_disks::Selection;
 use crate::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
@@ -531,14 +529,11 @@ fn bounded_receipt(feature_level: u32, receipt: &Receipt) -> Receipt {
     const TRACKER_CHARS_MAX: usize = 16;
     const WHY_CHARS_MAX: usize = 512;
     let mut blackout_us = receipt.blackout_us;
-    if let Some(blackout) = &mut blackout_us {
-        // Older controllers do not store these.
-        if feature_level < FLUSHES {
-            blackout.flush = 0;
-        }
-        if feature_level < COMMIT_PARTS {
-            blackout.commit_parts = None;
-        }
+    // Older controllers do not store it.
+    if let Some(blackout) = &mut blackout_us
+        && feature_level < FLUSHES
+    {
+        blackout.flush = 0;
     }
     Receipt {
         blackout_us,

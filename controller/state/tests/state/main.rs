@@ -41,6 +41,7 @@ mod power_cuts;
 mod preflight;
 mod properties;
 mod reboots;
+mod receipt_levels;
 mod recent_times;
 mod recovery;
 mod references;

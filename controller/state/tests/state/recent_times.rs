@@ -2,8 +2,8 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Blackout, CommitParts, FinishMigration, RaiseFeatureLevel, Receipt};
-use drover_state::levels::{COMMIT_PARTS, ROUTE_TIMES};
+use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
+use drover_state::levels::ROUTE_TIMES;
 use drover_state::{State, commit_us, pause_us, rows_visited, state_us};
 
 use crate::common::*;
@@ -102,29 +102,4 @@ fn older_levels_expect_the_second_largest_time_of_the_cluster() {
     let limited = [pause_us, state_us, commit_us].map(|time| time(&c.state));
     assert_eq!(limited, [20_000, 20_000, 40_000]);
     assert_eq!(expected(&c, "host3"), limited);
-}
-
-#[test]
-fn commit_parts_are_stored_only_from_their_feature_level() {
-    let commit_parts = Some(CommitParts {
-        log: 7,
-        ..CommitParts::default()
-    });
-    for (level, expected) in [(COMMIT_PARTS - 1, None), (COMMIT_PARTS, commit_parts)] {
-        let mut c = cluster(level);
-        let id = c.copying("vm1", "host2");
-        c.ok(commit(&id, "host2", "vm1", c.epoch("vm1") + 1));
-        c.ok(Kind::FinishMigration(FinishMigration {
-            id: id.clone(),
-            receipt: Some(Receipt {
-                blackout_us: Some(Blackout {
-                    commit_parts,
-                    ..Blackout::default()
-                }),
-                ..Receipt::default()
-            }),
-        }));
-        let receipt = c.state.migration(&id).unwrap().receipt.as_ref().unwrap();
-        assert_eq!(receipt.blackout_us.unwrap().commit_parts, expected);
-    }
 }

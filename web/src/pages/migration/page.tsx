@@ -9,7 +9,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { migration as migrationSource, vm as vmSource } from "../../api/sources";
 import type { Migration, MigrationPhase, Receipt } from "../../api/types";
-import { bytes, counted, millis } from "../../lib/format";
+import { bytes, counted, micros, millis } from "../../lib/format";
 import { diskInWords, isCopyingDisks, isVolumeMove } from "../../lib/migration";
 import { at } from "../../lib/path";
 import { hasEnded, migrationState } from "../../lib/states";
@@ -195,6 +195,7 @@ function ReceiptPanel({ migration: { forecast }, receipt }: { migration: Migrati
               `${millis(post_copy.duration_us / 1000)}, the guest waited ${post_copy.faults} times for a page`,
           ],
           ["Streams", `${receipt.streams}, ${receipt.plaintext ? "unencrypted" : "encrypted"}`],
+          ["Round trip", receipt.round_trip_us !== null && micros(receipt.round_trip_us)],
         ]}
       />
     </Panel>

@@ -1,0 +1,74 @@
+//! The fields of a receipt that may be proposed below feature level 3.
+//!
+//! The fields are found by decoding every field number, so a new one is tested without a change here.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{FinishMigration, Receipt};
+use drover_state::levels::{FEATURE_LEVEL, level_of, receipt_for_level};
+use prost::Message;
+
+/// The messages within a receipt at level 2: the number of each, and that of its last field.
+const LEVEL_2_PARTS: [(usize, usize); 4] = [(4, 7), (11, 5), (13, 2), (20, 5)];
+const FIELD_NUMBER_MAX: usize = 999;
+/// Protobuf's wire type of strings and messages.
+const DELIMITED: usize = 2;
+
+/// An encoded field. `value` is a number, or the length of `content`.
+fn field(number: usize, wire_type: usize, value: usize, content: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for varint in [(number << 3) | wire_type, value] {
+        prost::encode_length_delimiter(varint, &mut bytes).unwrap();
+    }
+    bytes.extend(content);
+    bytes
+}
+
+/// Receipts in which only this field is set, of the receipt itself or of its `part`. Empty if there is no such field.
+fn receipts_with(part: Option<usize>, number: usize) -> Vec<Receipt> {
+    let decode = |bytes: Vec<u8>| {
+        let bytes = match part {
+            Some(part) => field(part, DELIMITED, bytes.len(), &bytes),
+            None => bytes,
+        };
+        Receipt::decode(bytes.as_slice()).ok()
+    };
+    let unset = decode(Vec::new()).unwrap();
+    // An integer, 8 bytes, 4 bytes, a message and a string.
+    let values = [
+        field(number, 0, 1, &[]),
+        field(number, 1, 1, &[1; 7]),
+        field(number, 5, 1, &[1; 3]),
+        field(number, DELIMITED, 0, &[]),
+        field(number, DELIMITED, 1, b"x"),
+    ];
+    let receipts = values.into_iter().filter_map(decode);
+    receipts.filter(|receipt| *receipt != unset).collect()
+}
+
+fn level_needed(receipt: &Receipt) -> u32 {
+    level_of(&Kind::FinishMigration(FinishMigration {
+        id: "m1".to_owned(),
+        receipt: Some(receipt.clone()),
+    }))
+}
+
+#[test]
+fn receipt_fields_that_level_2_lacks_are_removed_and_guarded() {
+    let mut new_fields = Vec::new();
+    for number in 1..=FIELD_NUMBER_MAX {
+        let own = (None, matches!(number, 1..=13 | 20));
+        let parts = LEVEL_2_PARTS.map(|(part, last)| (Some(part), number <= last));
+        for (part, is_old) in parts.into_iter().chain([own]) {
+            for receipt in receipts_with(part, number) {
+                let proposed = receipt_for_level(receipt.clone(), 2);
+                assert_eq!(proposed == receipt, is_old, "receipt_for_level: {receipt:?}");
+                assert_eq!(level_needed(&proposed), 0, "{proposed:?}");
+                assert_eq!(level_needed(&receipt) < 3, is_old, "{receipt:?}");
+                assert_eq!(receipt_for_level(receipt.clone(), FEATURE_LEVEL), receipt);
+                new_fields.extend((!is_old).then_some((part, number)));
+            }
+        }
+    }
+    let (commit_parts, round_trip) = ((Some(4), 8), (None, 14));
+    assert!(new_fields.contains(&commit_parts) && new_fields.contains(&round_trip));
+}
