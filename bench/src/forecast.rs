@@ -86,6 +86,7 @@ fn inputs(forecast: &v1::Forecast, options: &MigrationOptions) -> Value {
         "processors": more.processors, "vcpus": more.vcpus, "streams": more.streams,
         "pause_us": more.pause_us, "flush_us": more.flush_us, "state_us": more.state_us, "state_bytes": more.state_bytes,
         "commit_us": more.commit_us, "log_start_ms": more.log_start_ms, "disk_ms": forecast.disk_ms,
+        "round_trip_us": more.round_trip_us,
         "max_downtime_ms": forecast.max_downtime_ms, "deadline_ms": options.deadline_ms,
         "bandwidth_mib_s": options.bandwidth_mib_s, "max_throttle_percent": options.max_throttle_percent,
         "allow_postcopy": options.allow_postcopy,

@@ -38,8 +38,8 @@ use crate::pages::PAGE_SIZE;
 pub const BANDWIDTH_DEFAULT: u64 = 110 << 20;
 /// A stream that sends this many bytes a second is assumed to keep a processor busy.
 const STREAM_BYTES_PER_S: u64 = 256 << 20;
-/// Assumed round trip, which is not measured before a connection exists.
-const ROUND_TRIP: Duration = Duration::from_micros(500);
+/// Assumed round trip, unless a migration has measured a longer one.
+const ROUND_TRIP_MIN: Duration = Duration::from_micros(500);
 /// The source defers no pages in a round that is shorter than this.
 const DEFERRAL_ROUND_MIN: Duration = Duration::from_millis(50);
 /// The pages that a guest writes within this time are taken for all that it rewrites.
@@ -204,26 +204,35 @@ pub struct Suggestions {
     pub throttle: Option<u32>,
 }
 
-/// What a simulation assumes about the guest beyond its input.
+/// What a simulation assumes beyond its input.
 #[derive(Clone, Copy, Debug)]
 struct Assumptions {
     /// The guest's speed, percent of that in the samples.
     guest_percent: u32,
     /// Whether rewritten pages are deferred.
     defers: bool,
+    /// The link's round trip, at least [`ROUND_TRIP_MIN`].
+    round_trip: Duration,
 }
 
 impl Assumptions {
     /// For the decision whether a migration converges.
-    const CAUTIOUS: Self = Self {
-        guest_percent: 100,
-        defers: false,
-    };
+    fn cautious(round_trip: Duration) -> Self {
+        Self {
+            guest_percent: 100,
+            defers: false,
+            round_trip,
+        }
+    }
+
     /// For the reported figures.
-    const USUAL: Self = Self {
-        defers: true,
-        ..Self::CAUTIOUS
-    };
+    fn usual(round_trip: Duration) -> Self {
+        Self {
+            guest_percent: 100,
+            defers: true,
+            round_trip,
+        }
+    }
 }
 
 /// A migration between two rounds.
@@ -231,6 +240,7 @@ struct Simulation<'a> {
     input: &'a ForecastInput,
     intent: &'a Intent,
     link: u64,
+    round_trip: Duration,
     meter: Meter,
     elapsed: Duration,
     allowed_at: Option<Duration>,
@@ -243,7 +253,7 @@ struct Simulation<'a> {
 
 /// Plays the migration through, without deferring pages. At most [`ROUNDS_MAX`] rounds, whatever the facts.
 pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
-    simulate_with(input, intent, Assumptions::CAUTIOUS)
+    simulate_with(input, intent, Assumptions::cautious(ROUND_TRIP_MIN))
 }
 
 fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
@@ -252,7 +262,8 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
         intent,
         link: input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)).max(1),
         meter: Meter::default(),
-        elapsed: ROUND_TRIP,
+        round_trip: assumptions.round_trip,
+        elapsed: assumptions.round_trip,
         allowed_at: None,
         bytes: 0,
         round: 0,
@@ -261,7 +272,7 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
         trend: Trend::default(),
     };
     if let Some(fault) = convergence::check_min_blackout(&input.costs, intent) {
-        let sample = simulation.sample(0, 0, ROUND_TRIP);
+        let sample = simulation.sample(0, 0, assumptions.round_trip);
         return simulation.estimate(Err(fault), &sample);
     }
     let speed_percent = input.threads.speed_percent(simulation.link) * assumptions.guest_percent / 100;
@@ -323,8 +334,8 @@ fn deferred_bytes(content: u64, written: u64, working_set: &WorkingSet) -> u64 {
 impl Simulation<'_> {
     /// Simulates a round with this much content; returns its duration.
     fn send(&mut self, content: u64) -> Duration {
-        let took = time(content, self.link).saturating_add(ROUND_TRIP);
-        self.meter.acknowledged_round(content, took, ROUND_TRIP);
+        let took = time(content, self.link).saturating_add(self.round_trip);
+        self.meter.acknowledged_round(content, took, self.round_trip);
         self.round += 1;
         self.elapsed = self.elapsed.saturating_add(took);
         self.bytes = self.bytes.saturating_add(content);
@@ -340,7 +351,8 @@ impl Simulation<'_> {
             remaining: dirty,
             dirty_rate: rate(dirty, took),
             bandwidth: self.meter.estimate(self.intent.bandwidth),
-            round_trip: ROUND_TRIP,
+            // The stop rule counts it twice, but the state follows the last pages without waiting for an acknowledgement.
+            round_trip: (self.round_trip / 2).max(ROUND_TRIP_MIN),
             costs: self.input.costs,
             extra_rounds: self.extra_rounds,
             // The rules must not plan further flushes.
@@ -391,8 +403,8 @@ impl Simulation<'_> {
             post_copy: None,
         };
         if estimate.ended.is_ok() {
-            // The rules add up to a quarter to be safe. A forecast is for the usual case.
-            estimate.blackout = blackout / 5 * 4;
+            // The rules add up to a quarter to be safe, except to the round trip. A forecast is for the usual case.
+            estimate.blackout = blackout - blackout.saturating_sub(self.round_trip) / 5;
             estimate.total = estimate.total.saturating_add(estimate.blackout);
             estimate.bytes = estimate
                 .bytes
@@ -423,7 +435,13 @@ fn smallest(mut low: u64, mut high: u64, is_enough: impl Fn(u64) -> bool) -> Opt
 
 /// What would do for a migration that would be given up; nothing for one that would not.
 pub fn suggest(input: &ForecastInput, intent: &Intent) -> Suggestions {
-    let converges = |input: &ForecastInput, intent: &Intent| simulate(input, intent).ended.is_ok();
+    suggest_with(input, intent, ROUND_TRIP_MIN)
+}
+
+fn suggest_with(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Suggestions {
+    let cautious = Assumptions::cautious(round_trip);
+    let converges =
+        |input: &ForecastInput, intent: &Intent| simulate_with(input, intent, cautious).ended.is_ok();
     if converges(input, intent) {
         return Suggestions::default();
     }
@@ -471,10 +489,10 @@ fn millis(length: Duration) -> u64 {
 }
 
 /// The estimate with deferral if pre-copy converges with and without it, and otherwise the one without.
-fn likely_estimate(input: &ForecastInput, intent: &Intent) -> Estimate {
+fn likely_estimate(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Estimate {
     let converges = |estimate: &Estimate| estimate.ended.is_ok() && estimate.post_copy.is_none();
-    let cautious = simulate(input, intent);
-    let usual = simulate_with(input, intent, Assumptions::USUAL);
+    let cautious = simulate_with(input, intent, Assumptions::cautious(round_trip));
+    let usual = simulate_with(input, intent, Assumptions::usual(round_trip));
     if converges(&cautious) && converges(&usual) {
         usual
     } else {
@@ -483,7 +501,7 @@ fn likely_estimate(input: &ForecastInput, intent: &Intent) -> Estimate {
 }
 
 /// The inputs that the other fields of a forecast do not show.
-fn inputs_of(input: &ForecastInput) -> v1::ForecastInputs {
+fn inputs_of(input: &ForecastInput, round_trip: Duration) -> v1::ForecastInputs {
     let ForecastInput { threads, costs, .. } = input;
     v1::ForecastInputs {
         processors: threads.processors,
@@ -498,6 +516,7 @@ fn inputs_of(input: &ForecastInput) -> v1::ForecastInputs {
         state_bytes: costs.state_bytes,
         commit_us: micros(costs.commit),
         log_start_ms: 0,
+        round_trip_us: micros(round_trip),
     }
 }
 
@@ -509,12 +528,22 @@ pub fn add_step(forecast: &mut v1::Forecast, length_ms: u64) {
         .map(|total| range::extended(total, length_ms));
 }
 
-/// The complete forecast: what was sampled, what is assumed, how the migration would go, and what would help if it
-/// would fail.
+/// [`forecast_with_round_trip`] for a link whose round trip is unknown.
 pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
-    let estimate = likely_estimate(input, intent);
-    let ranges = range::around(&estimate, input, intent);
-    let suggestions = suggest(input, intent);
+    forecast_with_round_trip(input, intent, Duration::ZERO)
+}
+
+/// The complete forecast: what was sampled, what is assumed, how the migration would go, and what would help if it
+/// would fail. A `round_trip` below 0.5 ms is taken as 0.5 ms.
+pub fn forecast_with_round_trip(
+    input: &ForecastInput,
+    intent: &Intent,
+    round_trip: Duration,
+) -> v1::Forecast {
+    let round_trip = round_trip.max(ROUND_TRIP_MIN);
+    let estimate = likely_estimate(input, intent, round_trip);
+    let ranges = range::around(&estimate, input, intent, round_trip);
+    let suggestions = suggest_with(input, intent, round_trip);
     let windows = input.working_set.windows();
     let millis32 = |length: Duration| u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
     v1::Forecast {
@@ -551,7 +580,7 @@ pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
         post_copy_ms: estimate.post_copy.map_or(0, millis),
         total_range_ms: ranges.map(|ranges| ranges.total_ms),
         blackout_range_us: ranges.map(|ranges| ranges.blackout_us),
-        inputs: Some(inputs_of(input)),
+        inputs: Some(inputs_of(input, round_trip)),
     }
 }
 

@@ -94,7 +94,7 @@ pub use identity::{check_host_ids, check_takeover};
 pub use images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
 pub use labels::{changed_labels, labels_of};
 pub use power::power;
-pub use recent_times::{commit_us, pause_us, state_us};
+pub use recent_times::{commit_us, pause_us, round_trip_us, state_us};
 pub use references::broken_references;
 pub use revision::{Revised, revision};
 pub use run_cpu::UnscaledRates;

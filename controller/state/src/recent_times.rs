@@ -3,6 +3,8 @@
 //! Each is the median of the newest receipts from the same source to the same target, because the times depend on both
 //! hosts and on their links. Receipts expire: a time that is too long aborts migrations, and an aborted one measures
 //! nothing that could replace it. Without a receipt the time is 0, and the VMM uses its own estimate.
+//!
+//! The round trip between two hosts is only for forecasts, because a migration measures its own.
 
 use drover_proto::v1::{Blackout, Migration, MigrationOptions};
 
@@ -47,6 +49,18 @@ fn median_of_route(state: &State, from: &str, to: &str, now_ms: u64, part: Part)
     let mut times: Vec<u32> = recent.filter_map(blackout_of).map(part).collect();
     times.sort_unstable();
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+}
+
+/// The round trip between two hosts in the newest receipt of either direction that has one, µs; 0 if there is none.
+/// It is the shortest of several measurements already, so a median would only follow a change of the link later.
+pub fn round_trip_us(state: &State, one: &str, other: &str) -> u64 {
+    [(one, other), (other, one)]
+        .into_iter()
+        .flat_map(|(from, to)| state.measured_migrations(from, to, RECEIPTS_MAX))
+        .filter_map(|migration| Some((migration.changed_ms, migration.receipt.as_ref()?.round_trip_us)))
+        .filter(|(_, time_us)| *time_us > 0)
+        .max()
+        .map_or(0, |(_, time_us)| time_us)
 }
 
 /// The rule below [`ROUTE_TIMES`].

@@ -20,6 +20,11 @@ const BANDWIDTH_FACTOR: u64 = 2;
 const SLOW_GUEST_PERCENT: u32 = 50;
 /// Handshakes and the start of the streams in the unfavourable variant. The simulation leaves them out.
 const SETUP_MAX: Duration = Duration::from_millis(100);
+/// Round trips in addition to that: the page streams' handshakes and TCP's slow start.
+const SETUP_ROUND_TRIPS: u32 = 4;
+/// Round trips by which a blackout may be longer: the last pages may need a second TCP window, and the commit may cross
+/// the same link.
+const EXTRA_ROUND_TRIPS: u32 = 2;
 /// Bounds of the blackout's fixed parts, percent of their estimate. The commit has a long tail on busy hosts.
 const FIXED_PARTS_PERCENT: [u64; 2] = [65, 300];
 /// The lower end of the total time is at least this percentage of the estimate.
@@ -33,7 +38,12 @@ pub(super) struct Ranges {
 }
 
 /// The ranges around `estimate`; `None` if it ends in an abort.
-pub(super) fn around(estimate: &Estimate, input: &ForecastInput, intent: &Intent) -> Option<Ranges> {
+pub(super) fn around(
+    estimate: &Estimate,
+    input: &ForecastInput,
+    intent: &Intent,
+    round_trip: Duration,
+) -> Option<Ranges> {
     if estimate.ended.is_err() {
         return None;
     }
@@ -46,20 +56,26 @@ pub(super) fn around(estimate: &Estimate, input: &ForecastInput, intent: &Intent
     };
     let slow_guest = Assumptions {
         guest_percent: SLOW_GUEST_PERCENT,
-        ..Assumptions::USUAL
+        ..Assumptions::usual(round_trip)
     };
     let good = variant(input.bandwidth.saturating_mul(BANDWIDTH_FACTOR), slow_guest);
-    let bad = variant(input.bandwidth / BANDWIDTH_FACTOR, Assumptions::CAUTIOUS);
+    let bad = variant(
+        input.bandwidth / BANDWIDTH_FACTOR,
+        Assumptions::cautious(round_trip),
+    );
 
     let total = millis(estimate.total);
     let shortest = millis(good.total).max(percent_of(total, TOTAL_PERCENT_MIN));
-    let longest = millis(bad.total.max(estimate.total).saturating_add(SETUP_MAX));
+    let setup = SETUP_MAX.saturating_add(round_trip.saturating_mul(SETUP_ROUND_TRIPS));
+    let longest = millis(bad.total.max(estimate.total).saturating_add(setup));
 
     let (blackout, fixed) = (micros(estimate.blackout), fixed_parts_us(&input.costs));
     let [least_fixed, most_fixed] = FIXED_PARTS_PERCENT.map(|percent| percent_of(fixed, percent));
     let rest = |blackout_us: u64| blackout_us.saturating_sub(fixed);
     let lowest = rest(micros(good.blackout).min(blackout)).saturating_add(least_fixed);
-    let highest = rest(micros(bad.blackout).max(blackout)).saturating_add(most_fixed);
+    let highest = rest(micros(bad.blackout).max(blackout))
+        .saturating_add(most_fixed)
+        .saturating_add(micros(round_trip.saturating_mul(EXTRA_ROUND_TRIPS)));
     Some(Ranges {
         total_ms: narrowed(shortest, total, longest),
         // The stop rule does not pause a guest for longer than the limit.

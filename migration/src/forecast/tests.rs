@@ -87,6 +87,24 @@ fn ranges_follow_the_bandwidth_unless_it_is_capped() {
 }
 
 #[test]
+fn a_round_trip_counts_once_in_the_blackout_the_handshake_and_each_round() {
+    let over = |time| forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(time));
+    let (near, far) = (over(1), over(21));
+    assert_eq!(far.blackout_us - near.blackout_us, 20_000);
+    assert_eq!(far.total_ms - near.total_ms, 60);
+    // The fixed parts are 13.6 ms: three times that, and three round trips, exceed the limit.
+    let range = far.blackout_range_us.unwrap();
+    assert_eq!((range.low / 1000, range.high), (30, 100_000));
+}
+
+#[test]
+fn a_round_trip_above_the_blackout_limit_predicts_an_abort_and_the_limit_that_is_needed() {
+    let reported = forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(150));
+    assert!(!reported.converges);
+    assert_eq!(reported.max_downtime_ms_needed, 170);
+}
+
+#[test]
 fn an_idle_guest_takes_one_round_and_a_blackout_that_is_all_overhead() {
     let input = hot(0, 0);
     let estimate = simulate(&input, &Intent::default());
@@ -251,8 +269,9 @@ proptest! {
         input in any_input(),
         intent in any_intent(),
         step_ms in 0u64..10_000,
+        round_trip_us in prop_oneof![0u64..100_000, any::<u64>()],
     ) {
-        let mut reported = forecast(&input, &intent);
+        let mut reported = forecast_with_round_trip(&input, &intent, Duration::from_micros(round_trip_us));
         add_step(&mut reported, step_ms);
         for (range, estimate) in [
             (reported.total_range_ms, reported.total_ms),

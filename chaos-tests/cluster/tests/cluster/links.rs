@@ -108,10 +108,14 @@ fn migrations_in_a_row_converge_over_a_round_trip_of_20_ms() {
         let planned = planned.expect("the migration is planned");
         let ended = cluster.client.await_end(&planned.id);
         assert_done(&ended);
-        let blackout = ended.receipt.and_then(|receipt| receipt.blackout_us);
-        let blackout = blackout.expect("a receipt splits the blackout");
+        let receipt = ended.receipt.expect("a receipt");
+        assert!(receipt.round_trip_us >= ROUND_TRIP_US, "{receipt:?}");
+        let blackout = receipt.blackout_us.expect("a receipt splits the blackout");
         assert!(target != far || blackout.commit >= ROUND_TRIP_US, "{blackout:?}");
         assert_eq!(cluster.await_runs_exactly_once(VM).0, target);
     }
+    let answer = cluster.client.forecast(VM, &host_name(near), options);
+    let forecast = answer.expect("a dry run").forecast.expect("the VM runs");
+    assert!(forecast.inputs.expect("inputs").round_trip_us >= ROUND_TRIP_US);
     assert_sound_at_the_end(&cluster, &mut console);
 }

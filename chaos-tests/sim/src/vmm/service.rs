@@ -230,7 +230,8 @@ impl Vmm for Service {
             self.0.work_for(SAMPLE_TIME).await;
             let input = self.0.change(|core| forecast_input(core, &request))?;
             let intent = Intent::from_options(&request.options.unwrap_or_default());
-            Ok(forecast::forecast(&input, &intent))
+            let round_trip = Duration::from_micros(request.round_trip_us);
+            Ok(forecast::forecast_with_round_trip(&input, &intent, round_trip))
         })
         .await
     }

@@ -1,8 +1,8 @@
 //! Migration dry run: runs all checks of the plan and estimates time and blackout.
 //!
 //! The checks are those of the plan (`drover_state::preflight`). The estimate comes from the VMM, which can measure
-//! what its guest writes and knows the migration's rules; the bandwidth between the hosts comes from receipts of
-//! earlier migrations. A dry run writes nothing to the log.
+//! what its guest writes and knows the migration's rules; the bandwidth and the round trip between the hosts come from
+//! receipts of earlier migrations. A dry run writes nothing to the log.
 //!
 //! The leader caches a forecast for a while. If the same migration is then requested, its record includes the forecast,
 //! so that it can be compared with the receipt.
@@ -19,7 +19,7 @@ use drover_state::host_bandwidth::share_if_planned;
 use drover_state::levels::{FORECAST_RANGES, MIGRATION_POLICIES, VOLUME_MOVES};
 use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
-use drover_state::{State, epoch_of, host_of};
+use drover_state::{State, epoch_of, host_of, round_trip_us};
 use tokio::time::timeout;
 
 use super::console::{AGENT_TIMEOUT, agent, agent_answer, locate_vm};
@@ -186,6 +186,10 @@ async fn ask_vmm(
         }),
         bandwidth_bytes_per_s: link.unwrap_or_default(),
         disk_slots: found.disks.iter().map(|disk| disk.slot).collect(),
+        round_trip_us: call
+            .api
+            .consensus
+            .read(|state| round_trip_us(state, &found.from, &found.to)),
     };
     let mut agent = agent(call, &location)?;
     let answer = timeout(FORECAST_TIMEOUT + AGENT_TIMEOUT, agent.forecast(request)).await;
@@ -266,6 +270,9 @@ fn rate_of(receipt: &Receipt) -> Option<u64> {
         .saturating_sub(copy_ms)
         .saturating_mul(1_000)
         .saturating_sub(idle_us);
+    // A forecast adds the round trips itself. Half of the time is kept in case they are overstated.
+    let waited_us = receipt.round_trip_us.saturating_mul(receipt.rounds.into());
+    let took_us = took_us - waited_us.min(took_us / 2);
     let rate = (u128::from(receipt.bytes) * 1_000_000).checked_div(took_us.into())?;
     (receipt.bytes >= RECEIPT_BYTES_MIN && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
 }
@@ -309,6 +316,19 @@ mod tests {
         };
         assert_eq!(rate_of(&with_zeros(1 << 20)), Some(256 << 20));
         assert_eq!(rate_of(&with_zeros(1 << 26)), None);
+    }
+
+    #[test]
+    fn round_trips_do_not_lower_the_bandwidth_and_at_most_double_it() {
+        let over = |round_trip_us| Receipt {
+            total_ms: 1_000,
+            bytes: 400 << 20,
+            rounds: 10,
+            round_trip_us,
+            ..Receipt::default()
+        };
+        assert_eq!(rate_of(&over(20_000)), Some(500 << 20));
+        assert_eq!(rate_of(&over(u64::MAX)), Some(800 << 20));
     }
 
     #[test]

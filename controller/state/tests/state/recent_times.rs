@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
 use drover_state::levels::ROUTE_TIMES;
-use drover_state::{State, commit_us, pause_us, rows_visited, state_us};
+use drover_state::{State, commit_us, pause_us, round_trip_us, rows_visited, state_us};
 
 use crate::common::*;
 
@@ -16,6 +16,10 @@ fn cluster(level: u32) -> Cluster {
 
 /// Migrates vm1 with a commit of `commit_us`, a pause of a tenth of that, and a state of a fifth.
 fn migrate(c: &mut Cluster, to: &str, commit_us: u64) {
+    migrate_over(c, to, commit_us, 0);
+}
+
+fn migrate_over(c: &mut Cluster, to: &str, commit_us: u64, round_trip_us: u64) {
     let id = c.copying("vm1", to);
     c.ok(commit(&id, to, "vm1", c.epoch("vm1") + 1));
     c.ok(Kind::FinishMigration(FinishMigration {
@@ -28,6 +32,7 @@ fn migrate(c: &mut Cluster, to: &str, commit_us: u64) {
                 resume: 500,
                 ..Blackout::default()
             }),
+            round_trip_us,
             ..Receipt::default()
         }),
     }));
@@ -56,6 +61,19 @@ fn a_plan_expects_the_median_of_its_own_source_and_target() {
     assert_eq!(expected(&c, "host2"), [700, 1_400, 7_500]);
     assert_eq!(expected(&c, "host3"), [0; 3]);
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+#[test]
+fn the_round_trip_is_the_newest_measured_one_of_either_direction() {
+    let mut c = cluster(ROUTE_TIMES);
+    let measured = [("host2", 300), ("host1", 20_000), ("host2", 0), ("host1", 200)];
+    let known = measured.map(|(to, time_us)| {
+        c.now_ms += 1;
+        migrate_over(&mut c, to, 1_000, time_us);
+        round_trip_us(&c.state, "host1", "host2")
+    });
+    assert_eq!(known, [300, 20_000, 20_000, 200]);
+    assert_eq!(round_trip_us(&c.state, "host1", "host3"), 0);
 }
 
 #[test]
