@@ -17,8 +17,9 @@
 //! The rules are not repeated here: this file only produces the samples. It assumes the bandwidth and the round trip,
 //! that the guest keeps writing as it was sampled, that pages are sent whole, and that no populated page is zero.
 //!
-//! Whether a migration converges is decided as if every round sent all its pages. The reported times also count on
-//! deferral: a round skips the pages that the guest rewrites before their turn. The module `range` adds their ranges.
+//! Whether a migration converges is decided as if every round sent all its pages. The reported times also count on a
+//! guest that the migration slows down, and on deferral: a round skips the pages that the guest rewrites before their
+//! turn. The module `range` adds their ranges.
 
 mod range;
 
@@ -40,6 +41,11 @@ pub const BANDWIDTH_DEFAULT: u64 = 110 << 20;
 const STREAM_BYTES_PER_S: u64 = 256 << 20;
 /// Assumed round trip, unless a migration has measured a longer one.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(500);
+/// The lowest speed of a guest during a migration, percent of that in the samples. Every round write-protects its pages
+/// again.
+const SLOW_GUEST_PERCENT: u32 = 50;
+/// A migration never speeds a guest up, so the sampled speed is the highest, and the reported figures take the middle.
+const USUAL_GUEST_PERCENT: u32 = SLOW_GUEST_PERCENT.midpoint(100);
 /// The source defers no pages in a round that is shorter than this.
 const DEFERRAL_ROUND_MIN: Duration = Duration::from_millis(50);
 /// The pages that a guest writes within this time are taken for all that it rewrites.
@@ -228,7 +234,7 @@ impl Assumptions {
     /// For the reported figures.
     fn usual(round_trip: Duration) -> Self {
         Self {
-            guest_percent: 100,
+            guest_percent: USUAL_GUEST_PERCENT,
             defers: true,
             round_trip,
         }

@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use drover_proto::v1::ForecastRange;
 
-use super::{Assumptions, Estimate, ForecastInput, micros, millis, simulate_with};
+use super::{Assumptions, Estimate, ForecastInput, SLOW_GUEST_PERCENT, micros, millis, simulate_with};
 use crate::convergence::{Costs, Flush, Intent};
 
 /// The upper end of a range is at most this multiple of its lower end.
 const WIDTH_MAX: u64 = 4;
 /// The bandwidth may be this many times higher or lower than assumed.
 const BANDWIDTH_FACTOR: u64 = 2;
-/// The guest's speed in the favourable variant, percent. Every round write-protects its pages again.
-const SLOW_GUEST_PERCENT: u32 = 50;
 /// Handshakes and the start of the streams in the unfavourable variant. The simulation leaves them out.
 const SETUP_MAX: Duration = Duration::from_millis(100);
 /// Round trips in addition to that: the page streams' handshakes and TCP's slow start.
@@ -27,6 +25,9 @@ const SETUP_ROUND_TRIPS: u32 = 4;
 const EXTRA_ROUND_TRIPS: u32 = 2;
 /// Bounds of the blackout's fixed parts, percent of their estimate. The commit has a long tail on busy hosts.
 const FIXED_PARTS_PERCENT: [u64; 2] = [65, 300];
+/// The same for flushing the disks. The blackout flushes only the writes since the last flush, which may be none. With
+/// a lower share than 1 / [`WIDTH_MAX`], the range would not reach the flush of storage that is always slow.
+const FLUSH_PERCENT: [u64; 2] = [100 / WIDTH_MAX, 300];
 /// The lower end of the total time is at least this percentage of the estimate.
 const TOTAL_PERCENT_MIN: u64 = 40;
 
@@ -69,9 +70,11 @@ pub(super) fn around(
     let setup = SETUP_MAX.saturating_add(round_trip.saturating_mul(SETUP_ROUND_TRIPS));
     let longest = millis(bad.total.max(estimate.total).saturating_add(setup));
 
-    let (blackout, fixed) = (micros(estimate.blackout), fixed_parts_us(&input.costs));
-    let [least_fixed, most_fixed] = FIXED_PARTS_PERCENT.map(|percent| percent_of(fixed, percent));
-    let rest = |blackout_us: u64| blackout_us.saturating_sub(fixed);
+    let (blackout, (fixed, flush)) = (micros(estimate.blackout), fixed_parts_us(&input.costs));
+    let [least_fixed, most_fixed] = [0, 1].map(|end| {
+        percent_of(fixed, FIXED_PARTS_PERCENT[end]).saturating_add(percent_of(flush, FLUSH_PERCENT[end]))
+    });
+    let rest = |blackout_us: u64| blackout_us.saturating_sub(fixed).saturating_sub(flush);
     let lowest = rest(micros(good.blackout).min(blackout)).saturating_add(least_fixed);
     let highest = rest(micros(bad.blackout).max(blackout))
         .saturating_add(most_fixed)
@@ -83,14 +86,17 @@ pub(super) fn around(
     })
 }
 
-/// The blackout without pages, less the margin that the rules add.
-fn fixed_parts_us(costs: &Costs) -> u64 {
+/// The blackout without pages, less the margin that the rules add: all except the flush, and the flush.
+fn fixed_parts_us(costs: &Costs) -> (u64, u64) {
     let flush = match costs.flush {
         Flush::Takes(time) => time,
         Flush::Never | Flush::Unknown => Duration::ZERO,
     };
-    let parts = [costs.pause, flush, costs.state, costs.commit];
-    micros(parts.into_iter().fold(Duration::ZERO, Duration::saturating_add)) / 5 * 4
+    let others = costs
+        .pause
+        .saturating_add(costs.state)
+        .saturating_add(costs.commit);
+    (micros(others) / 5 * 4, micros(flush) / 5 * 4)
 }
 
 fn percent_of(value: u64, percent: u64) -> u64 {

@@ -87,6 +87,27 @@ fn ranges_follow_the_bandwidth_unless_it_is_capped() {
 }
 
 #[test]
+fn the_blackout_range_reaches_from_a_quarter_of_the_flush_to_all_of_it() {
+    let mut input = hot(0, 0);
+    input.costs.flush = Flush::Takes(ms(50));
+    let reported = forecast(&input, &Intent::default());
+    let range = reported.blackout_range_us.unwrap();
+    // Without disks: 15 ms, and from 10 ms on. The flush counts as 40 ms.
+    assert_eq!(
+        [range.low, reported.blackout_us, range.high].map(|us| us / 1000),
+        [20, 55, 80]
+    );
+}
+
+#[test]
+fn a_guest_that_writes_a_little_slower_than_the_link_is_expected_to_get_further_rounds() {
+    // At its sampled speed a round would leave 4/5 of its pages, and the first allowed blackout would be taken.
+    let (input, intent) = (hot(256, 400), Intent::default());
+    assert!(simulate(&input, &intent).blackout > ms(60));
+    assert!(forecast(&input, &intent).blackout_us < 30_000);
+}
+
+#[test]
 fn a_round_trip_counts_once_in_the_blackout_the_handshake_and_each_round() {
     let over = |time| forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(time));
     let (near, far) = (over(1), over(21));
