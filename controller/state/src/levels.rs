@@ -175,6 +175,9 @@ pub const FORECAST_RANGES: u32 = 3;
 /// A post-copy records that its source has ended, so that its target does not wait for a new connection.
 pub const ENDED_SOURCES: u32 = 3;
 
+/// The event of a post-copy that was lost has the reason.
+pub const POST_COPY_REASONS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

@@ -24,7 +24,9 @@ use crate::cloud::without_secrets;
 use crate::cpu;
 use crate::fields::quoted;
 use crate::index::VmBy;
-use crate::levels::{CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES};
+use crate::levels::{
+    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES, POST_COPY_REASONS,
+};
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::moving_disks::Selection;
 use crate::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
@@ -420,9 +422,13 @@ impl Tx<'_> {
             .and_then(|receipt| receipt.blackout_us.as_ref())
             .map(|blackout| blackout.total);
         let way = route(&migration.from, &migration.to);
-        let message = match blackout_us {
-            Some(us) => format!("{}: {way}, blackout {us} us", migration.vm),
-            None => format!("{}: {way}, no receipt", migration.vm),
+        let message = match (blackout_us, &migration.reason) {
+            (Some(us), _) => format!("{}: {way}, blackout {us} us", migration.vm),
+            (None, Some(why)) if level >= POST_COPY_REASONS => format!(
+                "{}: {way}, ended before all pages had arrived: {} [{}]",
+                migration.vm, why.message, why.code
+            ),
+            (None, _) => format!("{}: {way}, no receipt", migration.vm),
         };
         self.migration_event("done", id, message);
         self.ended(id);

@@ -8,7 +8,7 @@ use drover_proto::v1::{
     VmRole, VmState,
 };
 use drover_state::desired;
-use drover_state::levels::ENDED_SOURCES;
+use drover_state::levels::{ENDED_SOURCES, POST_COPY_REASONS};
 use drover_state::preflight::preflight;
 
 fn commit_with_pages_missing(c: &mut Cluster, allowed: bool) -> String {
@@ -99,6 +99,32 @@ fn a_run_that_ends_before_its_pages_are_there_ends_the_migration_and_says_why() 
         desired(&c.state, "host1").vms.is_empty() && desired(&c.state, "host2").vms.is_empty(),
         "nobody is needed any more"
     );
+}
+
+#[test]
+fn the_event_of_a_lost_post_copy_has_its_reason_from_feature_level_3_on() {
+    for (level, words) in [
+        (POST_COPY_REASONS - 1, "no receipt"),
+        (
+            POST_COPY_REASONS,
+            "ended before all pages had arrived: the source is gone [postcopy_lost]",
+        ),
+    ] {
+        let mut c = Cluster::running();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let id = commit_with_pages_missing(&mut c, true);
+        c.ok(missing(&id));
+        let events = c.events_of(Kind::ReportVm(ReportVmRequest {
+            host: "host2".into(),
+            vm: "vm1".into(),
+            epoch: 2,
+            state: VmState::Failed.into(),
+            reason: Some(drover_proto::ApiError::new(Code::PostCopyLost, "the source is gone").into()),
+            ..ReportVmRequest::default()
+        }));
+        let expected = format!("migration.done: vm1: host1 -> host2, {words}");
+        assert!(events.contains(&expected), "{events:?}");
+    }
 }
 
 fn target_knows_that_the_source_ended(c: &Cluster) -> bool {
