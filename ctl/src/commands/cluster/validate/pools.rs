@@ -178,7 +178,7 @@ impl<'a> PoolTest<'a> {
     }
 }
 
-/// Describes the guest's writes, unless the finding has a warning to tell.
+/// Describes the guest's writes, unless the finding has a warning or a bandwidth limit to tell.
 fn with_writes(mut finding: Finding, seen: &Observation, circumstance: &str) -> Finding {
     if finding.message.is_empty() {
         finding.message = format!("{} blocks flushed{circumstance}", seen.blocks_flushed());

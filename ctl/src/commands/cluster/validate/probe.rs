@@ -84,6 +84,13 @@ impl<'a> Probe<'a> {
     pub async fn migrate(&mut self, to: &'a str, pool: Option<&str>) -> Result<Finding> {
         let run = self.run;
         check_room(run, to).await?;
+        let mut limits = Vec::new();
+        for host in [self.host, to] {
+            limits.push((
+                host,
+                run.session.client.host(host).await?.migration_bandwidth_mib_s,
+            ));
+        }
         let time_max = run.timeout.min(MIGRATION_TIME_MAX);
         let max_downtime_ms = run.cluster.settings.unwrap_or_default().max_downtime_ms;
         let new = MigrationRequest {
@@ -109,7 +116,11 @@ impl<'a> Probe<'a> {
             return Err(aborted(&seen, false));
         }
         (self.host, self.epoch) = (to, seen.epoch);
-        Ok(measure(&seen, run.blackout_us_max()))
+        limits.push((
+            "the migration policy",
+            seen.options.bandwidth_mib_s.unwrap_or_default(),
+        ));
+        Ok(measure(&seen, run.blackout_us_max()).within_limits(&limits))
     }
 
     /// Waits for a new report without a fault.

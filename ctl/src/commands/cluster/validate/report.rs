@@ -151,6 +151,9 @@ pub struct Finding {
     pub message: String,
     #[serde(flatten)]
     pub figures: Figures,
+    /// A bandwidth limit applied to the throughput.
+    #[serde(skip)]
+    is_limited: bool,
 }
 
 impl Finding {
@@ -159,6 +162,7 @@ impl Finding {
             result,
             message: message.into(),
             figures: Figures::default(),
+            is_limited: false,
         }
     }
 
@@ -172,6 +176,20 @@ impl Finding {
 
     pub fn with(self, figures: Figures) -> Self {
         Self { figures, ..self }
+    }
+
+    /// Names the lowest of the bandwidth limits that applied, if any did. Each has its owner, and MiB per second or 0 for none.
+    pub fn within_limits(mut self, limits: &[(&str, u64)]) -> Self {
+        let set = limits.iter().filter(|(_, mib_s)| *mib_s > 0);
+        if let Some((owner, mib_s)) = set.min_by_key(|(_, mib_s)| *mib_s) {
+            let separator = if self.message.is_empty() { "" } else { "; " };
+            self.message = format!(
+                "{}{separator}{owner} limits the bandwidth to {mib_s} MiB/s",
+                self.message
+            );
+            self.is_limited = true;
+        }
+        self
     }
 }
 
@@ -338,6 +356,14 @@ impl Report {
             "controller sync time:       ",
         ];
         let mut lines = summary.figures.texts(labels);
+        let is_lowest_limited = self.rows.iter().any(|row| {
+            let is_lowest =
+                row.finding.figures.throughput_bytes_per_s == summary.figures.throughput_bytes_per_s;
+            row.check == Check::Migration && is_lowest && row.finding.is_limited
+        });
+        if is_lowest_limited && let Some(throughput) = lines.first_mut() {
+            throughput.push_str(", under a bandwidth limit");
+        }
         lines.push(format!("validation {}: {}", summary.result, counts.join(", ")));
         format!("\n{}", lines.join("\n"))
     }
@@ -390,5 +416,25 @@ mod tests {
             (Check::Snapshot, copied(1_000, 50)),
         ]);
         assert_eq!(report.worst_figures(), Figures::of_copy(1_000, 100, 9));
+    }
+
+    #[test]
+    fn a_throughput_under_a_bandwidth_limit_names_the_lowest_limit() {
+        let texts = |limits: &[(&str, u64)]| {
+            let copied = Finding::passed("").with(Figures::of_copy(1 << 20, 1_000, 7));
+            let report = report_of(vec![(Check::Migration, Ok(copied.within_limits(limits)))]);
+            let summary = report.text(&Summary {
+                result: Verdict::Passed,
+                figures: report.worst_figures(),
+                checks: &report.rows,
+            });
+            let is_marked = summary.contains("MiB/s, under a bandwidth limit\n");
+            (report.rows[0].finding.message.clone(), is_marked)
+        };
+        assert_eq!(texts(&[("host1", 0)]), (String::new(), false));
+        assert_eq!(
+            texts(&[("the migration policy", 50), ("host1", 0), ("host2", 2)]),
+            ("host2 limits the bandwidth to 2 MiB/s".to_owned(), true)
+        );
     }
 }
