@@ -501,6 +501,14 @@ fn no_convergence(sample: &Sample, intent: &Intent) -> ApiError {
     ApiError::new(Code::NoConvergence, message).field("max_downtime_ms")
 }
 
+/// The fault without the advice that follows "… ms are allowed", for a caller that has better remedies.
+pub(crate) fn without_advice(mut fault: ApiError) -> ApiError {
+    if let Some(at) = fault.message.find(": allow ") {
+        fault.message.truncate(at);
+    }
+    fault
+}
+
 /// The blackout with a quarter to spare, in full 10 ms.
 fn suggestion_ms(blackout: Duration) -> u128 {
     (blackout.as_millis() * 5 / 4 + 10).next_multiple_of(10)

@@ -571,7 +571,11 @@ pub fn forecast_with_round_trip(
         bandwidth_bytes_per_s: input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)),
         max_downtime_ms: millis32(intent.max_downtime),
         converges: estimate.ended.is_ok(),
-        reason: estimate.ended.err().map(v1::Reason::from),
+        // The rules advise a downtime from one round. The suggestions were tried on the whole migration.
+        reason: estimate
+            .ended
+            .err()
+            .map(|fault| convergence::without_advice(fault).into()),
         total_ms: millis(estimate.total),
         bytes: estimate.bytes,
         rounds: estimate.rounds,

@@ -166,6 +166,23 @@ fn a_hot_set_that_is_too_large_fails_with_suggestions_that_help() {
 }
 
 #[test]
+fn a_forecast_suggests_a_downtime_only_once() {
+    for limit_ms in [1, 100] {
+        let intent = Intent {
+            max_downtime: ms(limit_ms),
+            ..Intent::default()
+        };
+        let reported = forecast(&hot(64, 3000), &intent);
+        let message = reported.reason.unwrap().message;
+        assert!(
+            message.ends_with(&format!(" {limit_ms} ms are allowed")),
+            "{message}"
+        );
+        assert!(reported.max_downtime_ms_needed > 128);
+    }
+}
+
+#[test]
 fn a_guest_that_shares_its_processors_with_the_streams_writes_less() {
     let threads = |processors, vcpus, streams| Threads {
         processors,
