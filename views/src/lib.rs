@@ -61,7 +61,7 @@ pub use openapi::require_all_keys;
 pub use options::{Compression, OptionsView};
 pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRuleKind, PlacementRuleView};
 pub use pool::ClusterPoolView;
-pub use reason::{ReasonView, impairs_guest};
+pub use reason::{ReasonView, convergence_advice, impairs_guest};
 pub use revocation::RevocationView;
 pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};

@@ -1,10 +1,11 @@
 //! The migration policies of VMs and the cluster, and the options of one migration that override them.
 
-use drover_proto::v1::VmState;
+use drover_proto::v1::{MigrationPhase, VmState};
+use drover_proto::{ApiError, Code};
 use serde_json::json;
 
 use crate::availability::assert_says;
-use crate::fake::{Fake, vm};
+use crate::fake::{Fake, migration, vm};
 use crate::vm::with_vm1;
 
 #[test]
@@ -105,4 +106,23 @@ fn bad_values_and_older_clusters_are_refused_with_the_remedy() {
         fake.calls("create_vm") + fake.calls("update_vm") + fake.calls("update_settings"),
         0
     );
+}
+
+#[test]
+fn a_migration_that_does_not_converge_names_the_commands_that_change_its_limits() {
+    for (code, is_advised) in [(Code::NoConvergence, true), (Code::LinkLost, false)] {
+        let fake = with_vm1(vm("vm1", VmState::Running));
+        let mut aborted = migration(MigrationPhase::Aborted);
+        aborted.reason = Some(ApiError::new(code, "so it is").into());
+        fake.state().migration = vec![aborted];
+        let ended = fake.run("migrate vm1 host2");
+        assert_eq!(ended.code, Some(6), "{ended:?}");
+        for command in [
+            "`ctl vm set vm1`",
+            "`ctl cluster set`",
+            "`ctl host set HOST --migration-bandwidth SIZE`",
+        ] {
+            assert_eq!(ended.stderr.contains(command), is_advised, "{ended:?}");
+        }
+    }
 }

@@ -6,6 +6,7 @@ use drover_proto::{Code, rpc};
 use drover_views::requests::MigrationRequest;
 use drover_views::{DryRunView, ReasonView};
 
+use super::policy::with_advice;
 use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result, exit_for};
@@ -48,11 +49,11 @@ pub fn verdict(view: &DryRunView) -> Result<()> {
         .as_ref()
         .and_then(|forecast| forecast.reason.as_ref())
     {
-        Some(reason) => Err(CliError::new(
-            Exit::Aborted,
-            &reason.code,
-            format!("the migration would be aborted: {}", reason.message),
-        )),
+        Some(reason) => {
+            let message = format!("the migration would be aborted: {}", reason.message);
+            let aborted = CliError::new(Exit::Aborted, &reason.code, message);
+            Err(with_advice(aborted, &view.vm, view.from == view.to))
+        }
         None => Ok(()),
     }
 }

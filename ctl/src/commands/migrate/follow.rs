@@ -6,6 +6,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::{MigrationPhase, MigrationView};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::policy::with_advice;
 use super::progress::Progress;
 use crate::commands::{Session, not_too_soon};
 use crate::failure::{CliError, Exit, Result};
@@ -127,7 +128,11 @@ pub async fn follow(session: &Session, id: &str, deadline: Deadline) -> Result<(
     if ended.phase == MigrationPhase::Done {
         return Ok(());
     }
-    Err(aborted(&ended, false))
+    Err(with_advice(
+        aborted(&ended, false),
+        &ended.vm,
+        ended.from == ended.to,
+    ))
 }
 
 /// The error of a watch that Ctrl-C has ended.

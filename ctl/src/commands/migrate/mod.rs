@@ -231,7 +231,7 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
     match &ended.reason {
         Some(reason) if ended.phase == MigrationPhase::Done => Err(lost(&ended, reason)),
         None if ended.phase == MigrationPhase::Done => Ok(()),
-        _ => Err(aborted(&ended, cancelled)),
+        _ => Err(policy::with_advice(aborted(&ended, cancelled), &ended.vm, false)),
     }
 }
 

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use drover_proto::Code;
+use drover_views::convergence_advice;
 use drover_views::requests::MigrationPolicyChange;
 
 use super::max_downtime_ms;
-use crate::failure::Result;
+use crate::failure::{CliError, Result};
 use crate::units::{parse_bandwidth_limit, parse_duration, parse_throttle};
 
 const HEADING: &str = "Migration policy";
@@ -86,6 +88,20 @@ impl PolicyChangeArgs {
     pub fn change(&self) -> Result<Option<MigrationPolicyChange>> {
         self.set.after_reset(&self.reset_migration_policy)
     }
+}
+
+/// Adds the commands that help to the failure of a migration that does not converge.
+pub fn with_advice(failure: CliError, vm: &str, is_upgrade: bool) -> CliError {
+    if failure.code != Code::NoConvergence.as_str() {
+        return failure;
+    }
+    failure.followed_by(&match is_upgrade {
+        true => format!("use --max-downtime, or change the migration policy with `ctl vm set {vm} --max-downtime DURATION`"),
+        false => format!(
+            "`ctl migrate` takes --max-downtime, --throttle and --bandwidth for one migration; or {}",
+            convergence_advice(vm)
+        ),
+    })
 }
 
 /// A field of [`MigrationPolicyChange`].

@@ -13,6 +13,7 @@ use drover_views::{MigrationPhase, ReasonView, UpgradeOutcome, UpgradeView, VmmV
 use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::commands::migrate::follow::aborted;
+use crate::commands::migrate::policy::with_advice;
 use crate::commands::migrate::{self, dry_run, max_downtime_ms};
 use crate::failure::{CliError, Result};
 use crate::units::{parse_duration, to_ms};
@@ -169,7 +170,7 @@ async fn upgrade(
     row.reason.clone_from(&ended.reason);
     if ended.phase != MigrationPhase::Done {
         row.outcome = UpgradeOutcome::Aborted;
-        return Err(aborted(&ended, cancelled));
+        return Err(with_advice(aborted(&ended, cancelled), &ended.vm, true));
     }
     row.outcome = UpgradeOutcome::Upgraded;
     // What it runs in now is a matter of record; that it runs is known already.
