@@ -113,6 +113,12 @@ impl HostDrain<'_> {
             }
             let names: Vec<&str> = vms.iter().map(|vm| name_of(vm)).collect();
             let what = match under_way {
+                Some(migration) if names.is_empty() && migration.phase() == MigrationPhase::PostCopy => {
+                    let Migration { id, vm, to, .. } = migration;
+                    format!(
+                        "{vm} runs on {to}, but post-copy {id} still sends its memory, so the host must stay on"
+                    )
+                }
                 Some(migration) if names.is_empty() => {
                     format!(
                         "it is still needed by migration {} of {}",

@@ -9,7 +9,7 @@ use nix::pty::openpty;
 use serde_json::json;
 
 use crate::cluster::host;
-use crate::fake::{Ended, Fake, vm};
+use crate::fake::{Ended, Fake, migration, vm};
 
 fn lost() -> Fake {
     let fake = Fake::start();
@@ -131,6 +131,22 @@ fn a_drain_is_followed_to_its_end_which_the_exit_code_tells() {
     let shown = fake.run("host show host1 -o json").json();
     assert_eq!(shown["drain"]["phase"], "failed");
     assert_eq!(fake.run("host drain host1 --dry-run --abort").code, Some(2));
+}
+
+#[test]
+fn a_drain_that_waits_for_a_post_copy_says_so() {
+    let fake = drained(v1::DrainPhase::Moving, None);
+    let why = "vm1 runs on host2, but post-copy m1 still sends its memory";
+    for (phase, waits) in [
+        (v1::MigrationPhase::PostCopy, true),
+        (v1::MigrationPhase::Done, false),
+    ] {
+        fake.state().migrations = vec![migration(phase)];
+        for line in ["host drain host1 --timeout 1ms", "host show host1"] {
+            let ended = fake.run(line);
+            assert_eq!(ended.stderr.contains(why), waits, "{ended:?}");
+        }
+    }
 }
 
 #[test]

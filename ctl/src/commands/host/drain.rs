@@ -1,7 +1,8 @@
 //! `ctl host drain` and `restore`: a host before and after its maintenance.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use drover_proto::v1::{self, DrainPhase};
@@ -10,6 +11,7 @@ use drover_views::requests::Drain;
 use drover_views::units::millis;
 use drover_views::{DrainPlanView, DrainView, HostView, OnStuck};
 
+use super::drain_delays;
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
@@ -17,6 +19,8 @@ use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
 /// Between two reads of a host whose VMs migrate, which takes minutes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Between two reads of the migrations, whose list is long.
+const DELAYS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// `ctl host drain …`
 #[derive(Debug, Args)]
@@ -193,10 +197,22 @@ async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: De
         ..Wait::new(session.out, what, deadline)
     };
     let mut reported = BTreeSet::new();
-    let status = |host: &v1::Host| {
+    let known_delays = Mutex::new(None::<(Instant, Vec<String>)>);
+    let known = || known_delays.lock().unwrap_or_else(PoisonError::into_inner);
+    let ask = async || -> Result<(v1::Host, Vec<String>)> {
+        let host = session.client.host(name).await?;
+        let recent = known().clone().filter(|(at, _)| at.elapsed() < DELAYS_INTERVAL);
+        if let Some((_, delays)) = recent {
+            return Ok((host, delays));
+        }
+        let delays = drain_delays::read(session, &host).await;
+        *known() = Some((Instant::now(), delays.clone()));
+        Ok((host, delays))
+    };
+    let status = |(host, delays): &(v1::Host, Vec<String>)| {
         let drain = host.drain.clone().unwrap_or_default();
         let has_ended = drain.phase() != phase;
-        let mut obstacles = Vec::new();
+        let mut obstacles = delays.clone();
         for vm in DrainView::from(drain).vms {
             if let Some(why) = vm.reason.as_ref().filter(|_| !has_ended && !vm.stopped) {
                 obstacles.push(format!("{} cannot be migrated: {}", vm.vm, why.line()));
@@ -209,7 +225,7 @@ async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: De
             false => WaitStatus::Pending(obstacles.join("; ")),
         }
     };
-    wait.until(async || session.client.host(name).await, status).await
+    Ok(wait.until(ask, status).await?.0)
 }
 
 async fn show_plan(session: &Session, name: &str) -> Result<()> {

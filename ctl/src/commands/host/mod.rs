@@ -2,6 +2,7 @@
 
 pub mod check;
 pub mod drain;
+mod drain_delays;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -120,13 +121,24 @@ pub struct SetHostArgs {
     pub migration_bandwidth: Option<u64>,
 }
 
+async fn show(session: &Session, name: &str) -> Result<()> {
+    let host = session.client.host(name).await?;
+    session.out.show(&HostView::from(host.clone()))?;
+    if session.out.is_verbose() {
+        for delay in drain_delays::read(session, &host).await {
+            session.out.note(&format!("the drain waits: {delay}"));
+        }
+    }
+    Ok(())
+}
+
 /// `ctl host …`
 pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
     let open = || Session::open(global);
     let (out, request_id) = (global.out(), String::new());
     match command {
         HostCommand::List => out.list(&views(&open().await?).await?),
-        HostCommand::Show { host } => out.show(&HostView::from(open().await?.client.host(&host).await?)),
+        HostCommand::Show { host } => show(&open().await?, &host).await,
         HostCommand::Check { host, all } => check::run(&open().await?, host.as_deref(), all).await,
         HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
         HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,

@@ -22,6 +22,7 @@ export function DrainingStep({ host }: { host: Host }) {
   const aborting = useAction();
   const all = useLive(migrations).value?.items ?? [];
   const current = all.filter(({ from, to, phase }) => (from === name || to === name) && !hasEnded(phase));
+  const postCopies = current.filter(({ from, phase }) => from === name && phase === "post-copy");
   const isLeaving = drain?.phase === "moving";
   const { gone, stuck, left, total } = drainProgress(host);
   return (
@@ -62,6 +63,9 @@ export function DrainingStep({ host }: { host: Host }) {
               Started <Ago ms={drain.started_ms} />, deadline <Ago ms={drain.deadline_ms} />.
             </p>
           )}
+          {postCopies.map(({ id, vm, to }) => (
+            <p key={id}>{`${vm} runs on ${to}, but still needs memory from ${name}. Keep ${name} on.`}</p>
+          ))}
         </div>
       </Panel>
       {current.length > 0 && (
