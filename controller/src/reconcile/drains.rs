@@ -19,7 +19,7 @@ use drover_state::placement::{Purpose, select_host_among};
 use drover_state::preflight::preflight;
 use drover_state::{State, Topic, drain_phase, epoch_of, host_of, id_changed};
 
-use super::{Clock, Reconciler};
+use super::{Clock, Reconciler, drain_advice};
 
 /// After a guest's time to shut down, for the force-off and the agent's report of it.
 const FORCE_OFF_MS: u64 = 30_000;
@@ -125,7 +125,14 @@ impl HostDrain<'_> {
                         migration.id, migration.vm
                     )
                 }
-                _ => format!("VMs that did not leave in time: {}", names.join(", ")),
+                _ => {
+                    let mut parts = vec![format!("VMs that did not leave in time: {}", names.join(", "))];
+                    parts.extend(
+                        vms.iter()
+                            .filter_map(|vm| drain_advice::for_own_policy(self.state, vm)),
+                    );
+                    parts.join("; ")
+                }
             };
             return self.end(Some((Code::DeadlineExceeded, what)));
         }
@@ -282,7 +289,11 @@ impl HostDrain<'_> {
         let plan = automatic_plan(self.state, name, to, need);
         if let Some((count, last)) = failed.get(name) {
             if *count >= ATTEMPTS_MAX && !self.has_other_policy(&plan, last) {
-                return Next::Stuck(last.reason.clone().unwrap_or_default());
+                let why = last.reason.clone().unwrap_or_default();
+                return Next::Stuck(match need {
+                    MigrationNeed::Required => drain_advice::after_aborts(self.state, vm, why),
+                    _ => why,
+                });
             }
             let backoff_ms = RETRY_BACKOFF_MS.saturating_mul(*count as u64);
             if self.now_ms.saturating_sub(last.changed_ms) < backoff_ms {
@@ -523,6 +534,73 @@ mod tests {
         };
         apply(&mut state, Kind::UpdateVm(update));
         assert_eq!(attempts(&mut state), [50]);
+    }
+
+    /// host1 is being drained of the VM web, which has this policy.
+    fn draining_with(policy: MigrationPolicy) -> State {
+        let mut state = draining(&[("web", 100)], OnStuck::Wait);
+        let level = MIGRATION_POLICIES;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let update = UpdateVmRequest {
+            vm: "web".into(),
+            migration_policy: Some(MigrationPolicyChange {
+                set: Some(policy),
+                ..MigrationPolicyChange::default()
+            }),
+            ..UpdateVmRequest::default()
+        };
+        apply(&mut state, Kind::UpdateVm(update));
+        state
+    }
+
+    #[test]
+    fn a_vm_that_does_not_converge_is_stuck_with_the_command_that_helps() {
+        let reason_with = |max_downtime_ms, max_throttle_percent| {
+            let mut state = draining_with(MigrationPolicy {
+                max_downtime_ms,
+                max_throttle_percent,
+                ..MigrationPolicy::default()
+            });
+            for _ in 0..ATTEMPTS_MAX {
+                let plan = Drains.plan(&state, at(60_000)).remove(0);
+                apply(&mut state, plan);
+                let abort = AbortMigrationRequest {
+                    migration: state.vm("web").unwrap().migration.clone(),
+                    reason: Some(ApiError::new(Code::NoConvergence, "too busy").into()),
+                    ..AbortMigrationRequest::default()
+                };
+                apply(&mut state, Kind::AbortMigration(abort));
+            }
+            let Kind::NoteDrain(note) = Drains.plan(&state, at(60_000)).remove(0) else {
+                panic!("the VM is not stuck")
+            };
+            note.reason.unwrap().message
+        };
+        assert_eq!(
+            reason_with(Some(1), Some(0)),
+            "too busy; the migration policy of web is stricter than the cluster's: run `ctl vm set web --reset-migration-policy downtime,throttle`"
+        );
+        assert_eq!(
+            reason_with(Some(500), None),
+            format!("too busy; {}", drover_views::convergence_advice("web"))
+        );
+    }
+
+    #[test]
+    fn a_drain_that_a_slow_policy_has_made_late_names_the_commands_that_help() {
+        let mut state = draining_with(MigrationPolicy {
+            bandwidth_mib_s: Some(1),
+            ..MigrationPolicy::default()
+        });
+        let plan = Drains.plan(&state, at(0)).remove(0);
+        apply(&mut state, plan);
+        let deadline_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
+        let Kind::EndDrain(end) = Drains.plan(&state, at(deadline_ms)).remove(0) else {
+            panic!("the drain goes on")
+        };
+        let message = end.reason.unwrap().message;
+        let commands = "`ctl vm set web --reset-migration-policy bandwidth`, then `ctl migration cancel m1`";
+        assert!(message.ends_with(commands), "{message}");
     }
 
     #[test]

@@ -6,9 +6,14 @@
 //!
 //! Shares are not stored. They are derived for the desired state of the source, which enforces them. A migration counts from
 //! its plan on, two log entries before it sends, so the others slow down before it begins.
+//!
+//! A post-copy cannot be cancelled, so nothing else would keep a low limit of its own from holding up the drain of its source.
+//! During a drain it gets the limit of the cluster's policy, if that is higher.
 
-use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase};
+use drover_proto::v1::{DrainPhase, Migration, MigrationOptions, MigrationPhase};
 
+use crate::hosts::drain_phase;
+use crate::levels::MIGRATION_POLICIES;
 use crate::preflight::Preflight;
 use crate::state::{State, is_committed, is_ended};
 
@@ -32,6 +37,19 @@ pub(crate) fn limit_alone(state: &State, found: &Preflight) -> Option<u64> {
 
 fn own_limit(options: Option<MigrationOptions>) -> Option<u64> {
     Some(options?.bandwidth_mib_s).filter(|mib_s| *mib_s > 0)
+}
+
+/// The own limit of a migration that has begun.
+fn current_own_limit(state: &State, migration: &Migration) -> Option<u64> {
+    let own = own_limit(migration.options)?;
+    let delays_drain = migration.phase() == MigrationPhase::PostCopy
+        && state.feature_level() >= MIGRATION_POLICIES
+        && state.host(&migration.from).map(drain_phase) == Some(DrainPhase::Moving);
+    if !delays_drain {
+        return Some(own);
+    }
+    let of_cluster = state.settings().migration_policy?.bandwidth_mib_s?;
+    (of_cluster > 0).then_some(own.max(of_cluster))
 }
 
 /// Whether the migration uses the network, or is about to.
@@ -73,7 +91,7 @@ fn lowered_limit(state: &State, vm: &str, (from, to): (&str, &str), own: Option<
         let others = state
             .active_migrations()
             .filter(|other| other.vm != vm && side(other) == host && sends(other))
-            .map(|other| own_limit(other.options).unwrap_or(u64::MAX));
+            .map(|other| current_own_limit(state, other).unwrap_or(u64::MAX));
         Some(share(total, others.chain([own]).collect()))
     };
     let shares = [
@@ -87,10 +105,10 @@ fn lowered_limit(state: &State, vm: &str, (from, to): (&str, &str), own: Option<
 pub(crate) fn with_current_limit(state: &State, migration: &Migration) -> Migration {
     let mut limited = migration.clone();
     let hosts = (migration.from.as_str(), migration.to.as_str());
-    if sends(migration)
-        && let Some(mib_s) = lowered_limit(state, &migration.vm, hosts, own_limit(migration.options))
-    {
-        limited.options.get_or_insert_default().bandwidth_mib_s = mib_s;
+    if sends(migration) {
+        let own = current_own_limit(state, migration);
+        let mib_s = lowered_limit(state, &migration.vm, hosts, own).or(own);
+        limited.options.get_or_insert_default().bandwidth_mib_s = mib_s.unwrap_or_default();
     }
     limited
 }

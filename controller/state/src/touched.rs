@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Snapshot, Vm, VmState, Volume};
+use drover_proto::v1::{MigrationPhase, Snapshot, Vm, VmState, Volume};
 
 use crate::host_bandwidth::sources_sharing;
 use crate::index::{By, VmBy, footprint};
@@ -206,6 +206,12 @@ impl Dependents<'_> {
         let state = self.state;
         self.hosts([name]);
         self.hosts(sources_sharing(state, name));
+        // A drain changes the limits of the host's post-copies, and with them the shares on their targets.
+        let active = state.migrations.find(By::Host, name);
+        for migration in active.filter(|migration| migration.phase() == MigrationPhase::PostCopy) {
+            self.hosts([&*migration.to]);
+            self.hosts(sources_sharing(state, &migration.to));
+        }
         let [own, other] = [state, other].map(|state| {
             let host = state.host(name)?;
             host.spec

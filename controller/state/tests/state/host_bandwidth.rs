@@ -11,7 +11,7 @@ use drover_state::preflight::preflight;
 use drover_state::{State, desired, drain};
 
 use crate::common::*;
-use crate::migration_policy::set_for_vm;
+use crate::migration_policy::{set_for_cluster, set_for_vm};
 
 /// Three hosts, with the VMs a and b on host1 and c on host2, of 1000 MiB each.
 fn cluster() -> Cluster {
@@ -98,6 +98,36 @@ fn a_lower_limit_of_the_policy_wins_and_the_dry_run_gets_the_rest() {
     assert_eq!(share_if_planned(&c.state, "b", &found), Some(90));
     c.copying("b", "host2");
     assert_eq!(limits_on(&c, "host1"), [10, 90]);
+}
+
+#[test]
+fn a_post_copy_gets_the_bandwidth_of_the_cluster_while_its_source_is_drained() {
+    let mut c = cluster();
+    let policy = |mib_s| MigrationPolicy {
+        bandwidth_mib_s: Some(mib_s),
+        allow_postcopy: Some(true),
+        ..MigrationPolicy::default()
+    };
+    c.ok(set_for_vm("a", policy(1)));
+    let id = c.copying("a", "host3");
+    let Kind::CommitHandover(mut handover) = commit(&id, "host3", "a", c.epoch("a") + 1) else {
+        unreachable!()
+    };
+    handover.post_copy = true;
+    c.ok(Kind::CommitHandover(handover));
+    c.ok(limit("host3", 100));
+    c.copying("c", "host3");
+    let limits = |c: &Cluster| [limits_on(c, "host1"), limits_on(c, "host2")];
+    assert_eq!(limits(&c), [[1], [99]]);
+    c.ok(Kind::DrainHost(DrainHostRequest {
+        name: "host1".into(),
+        ..DrainHostRequest::default()
+    }));
+    assert_eq!(limits(&c), [[50], [50]]);
+    c.ok(limit("host3", 0));
+    assert_eq!(limits(&c), [[0], [0]]);
+    c.ok(set_for_cluster(policy(20)));
+    assert_eq!(limits_on(&c, "host1"), [20]);
 }
 
 #[test]

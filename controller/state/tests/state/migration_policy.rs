@@ -60,7 +60,7 @@ pub fn set_for_vm(vm: &str, policy: MigrationPolicy) -> Kind {
     update(vm, |asked| asked.migration_policy = replacement(policy))
 }
 
-fn set_for_cluster(policy: MigrationPolicy) -> Kind {
+pub fn set_for_cluster(policy: MigrationPolicy) -> Kind {
     Kind::UpdateSettings(UpdateSettingsRequest {
         migration_policy: replacement(policy),
         ..UpdateSettingsRequest::default()

@@ -118,12 +118,11 @@ pub async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Resul
     match drain.phase() {
         DrainPhase::Empty => Ok(host),
         DrainPhase::Failed => {
-            let on_stuck = drain.on_stuck();
-            let why = drain.reason.unwrap_or_default();
+            let why = drain.reason.clone().unwrap_or_default();
             let message = format!(
                 "cannot drain {name}: {}. It stays cordoned until `ctl host restore {name}`; {}",
                 why.message,
-                advice(name, &why.code, on_stuck)
+                advice(name, &why.code, &drain)
             );
             Err(CliError::new(Exit::Refused, &why.code, message))
         }
@@ -136,18 +135,22 @@ pub async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Resul
 }
 
 /// What helps after a drain has failed with this code.
-fn advice(name: &str, code: &str, on_stuck: v1::OnStuck) -> String {
+fn advice(name: &str, code: &str, drain: &v1::Drain) -> String {
     if code == Code::HostDown.as_str() {
         return format!("if it does not come back, switch it off and run `ctl host confirm-off {name}`");
     }
     if code == Code::ClusterShutdown.as_str() {
         return "drain it again after `ctl cluster start`".to_owned();
     }
-    if on_stuck == v1::OnStuck::Stop {
+    if drain.on_stuck() == v1::OnStuck::Stop {
         return format!("`ctl host show {name}` and `ctl events` show what has not ended");
     }
+    let obstacles: Vec<&v1::Reason> = drain.vms.iter().flat_map(|vm| &vm.reason).collect();
+    let diverges = |why: &&v1::Reason| why.code == Code::NoConvergence.as_str();
     let first = if code == Code::DeadlineExceeded.as_str() {
         format!("allow more time with `ctl host drain {name} --deadline DURATION`")
+    } else if !obstacles.is_empty() && obstacles.iter().all(diverges) {
+        format!("repeat `ctl host drain {name}` with other limits")
     } else {
         "add a host or free capacity (`ctl placement explain VM` shows what is missing)".to_owned()
     };

@@ -10,20 +10,62 @@ pub async fn read(session: &Session, host: &v1::Host) -> Vec<String> {
         .drain
         .as_ref()
         .filter(|drain| drain.phase() == DrainPhase::Moving);
-    let (Some(spec), Some(_)) = (&host.spec, drain) else {
+    let (Some(spec), Some(drain)) = (&host.spec, drain) else {
         return Vec::new();
     };
     let migrations = session.client.migrations("").await.unwrap_or_default();
     let leaving = migrations.iter().filter(|migration| migration.from == spec.name);
-    leaving.filter_map(delay).collect()
+    leaving
+        .filter_map(|migration| delay(migration, drain.deadline_ms))
+        .collect()
 }
 
-fn delay(migration: &v1::Migration) -> Option<String> {
+fn delay(migration: &v1::Migration, deadline_ms: u64) -> Option<String> {
     let v1::Migration { id, vm, from, to, .. } = migration;
     if migration.phase() == MigrationPhase::PostCopy {
         return Some(format!(
             "{vm} runs on {to}, but post-copy {id} still sends its memory; the VM would be lost without {from}"
         ));
     }
-    None
+    let progress = migration.progress.as_ref()?;
+    let mib_s = migration.options?.bandwidth_mib_s;
+    let mib = progress.bytes_sent.saturating_add(progress.bytes_remaining) >> 20;
+    let end_ms = migration
+        .created_ms
+        .saturating_add((mib * 1_000).checked_div(mib_s)?);
+    (migration.phase() == MigrationPhase::PreCopy && end_ms > deadline_ms).then(|| {
+        format!(
+            "migration {id} of {vm} is limited to {mib_s} MiB/s and may miss the deadline; to start it again without that \
+             limit, run `ctl vm set {vm} --migration-bandwidth unlimited`, then `ctl migration cancel {id}`"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_limit_that_is_too_low_for_the_deadline_is_a_delay() {
+        let limited = |bandwidth_mib_s| v1::Migration {
+            id: "m1".to_owned(),
+            phase: MigrationPhase::PreCopy.into(),
+            options: Some(v1::MigrationOptions {
+                bandwidth_mib_s,
+                ..Default::default()
+            }),
+            progress: Some(v1::Progress {
+                bytes_remaining: 120 << 20,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        assert!(
+            delay(&limited(1), 60_000)
+                .unwrap()
+                .ends_with("`ctl migration cancel m1`")
+        );
+        assert_eq!(delay(&limited(2), 60_000), None);
+        assert_eq!(delay(&limited(0), 60_000), None);
+    }
 }
