@@ -7,7 +7,8 @@
 //! | any, uncommitted, the VM waits to fail over | a lease without progress | abort `source_failed` |
 //! | any, source not paused | requested deadline | abort `deadline_exceeded`, unless the next line applies |
 //! | PreCopy, source not paused, post-copy allowed and supported | requested deadline | request post-copy, once |
-//! | the same, post-copy requested | `switchover_timeout_ms` after the deadline | abort `deadline_exceeded` |
+//! | the same, post-copy requested | `switchover_timeout_ms` after the deadline | abort `deadline_exceeded`, unless the next line applies |
+//! | the same, the target discards pages | `stall_timeout_ms` without progress | abort `stalled` |
 //! | Planned, Preparing | `prepare_timeout_ms` | abort `target_not_ready` |
 //! | PreCopy | `stall_timeout_ms` without progress on either side | abort `stalled` |
 //! | PreCopy, source paused | `switchover_timeout_ms` | abort `switchover_timeout` |
@@ -72,6 +73,7 @@ impl Reconciler for Migrations {
             let target = Target {
                 up: state.host_is_up(&migration.to),
                 obstacle: state.host(&migration.to).and_then(post_copy_obstacle),
+                discards: progress.target_discards(migration),
             };
             let next = next(migration, times, target, state.settings(), now.unix_ms);
             next.or_else(|| on_lost_source(state, migration, times))
@@ -114,6 +116,8 @@ struct Target<'a> {
     up: bool,
     /// Why it does not support post-copy.
     obstacle: Option<&'a str>,
+    /// The switch to post-copy has begun. The number of its discards is bounded, but not their time.
+    discards: bool,
 }
 
 fn next(
@@ -199,7 +203,7 @@ fn on_deadline(migration: &Migration, target: Target<'_>, settings: &Settings, u
             ),
         ),
         None if can_switch && !migration.post_copy_wanted => return Some(Next::RequestPostCopy),
-        None if can_switch && over_by <= settings.switchover_timeout_ms => return None,
+        None if can_switch && (target.discards || over_by <= settings.switchover_timeout_ms) => return None,
         None if can_switch => ApiError::new(
             Code::DeadlineExceeded,
             format!(
@@ -241,6 +245,7 @@ mod tests {
     const UP: Target<'_> = Target {
         up: true,
         obstacle: None,
+        discards: false,
     };
 
     fn code(migration: &Migration, times: PhaseTimes, up: bool) -> Option<Code> {
@@ -353,5 +358,41 @@ mod tests {
             ..copying
         };
         assert_eq!(code(at(&preparing, None, UP, 2_001)), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn discards_may_outlast_the_deadline_while_they_advance() {
+        use crate::api::memory::progress::{ProgressTable, Side};
+
+        let mut asked = migration(MigrationPhase::PreCopy);
+        asked.post_copy_wanted = true;
+        asked.options = Some(MigrationOptions {
+            deadline_ms: 1_000,
+            allow_postcopy: true,
+            ..MigrationOptions::default()
+        });
+        let abort = |side, without_progress_ms| {
+            let (table, now) = (ProgressTable::default(), std::time::Instant::now());
+            let reported = drover_proto::v1::Progress {
+                bytes_remaining: 4096,
+                ..Default::default()
+            };
+            table.report(&asked, side, &reported, now);
+            let discards = table.target_discards(&asked);
+            let times = times(0, without_progress_ms, None);
+            match next(
+                &asked,
+                times,
+                Target { discards, ..UP },
+                &default_settings(),
+                600_000,
+            )? {
+                Next::Abort(fault) => Some(fault.code),
+                other => panic!("not an abort: {other:?}"),
+            }
+        };
+        assert_eq!(abort(Side::Target, 15_000), None);
+        assert_eq!(abort(Side::Target, 15_001), Some(Code::Stalled));
+        assert_eq!(abort(Side::Source, 0), Some(Code::DeadlineExceeded));
     }
 }

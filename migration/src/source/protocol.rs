@@ -682,7 +682,7 @@ impl SourceProtocol {
         if post_copy && !self.disks_are_fast() {
             return self.flush_disks(now);
         }
-        if let Some(actions) = self.discard_before_pause() {
+        if let Some(actions) = self.discard_before_pause(now) {
             return actions;
         }
         let report = self.report(now, MigrationPhase::Switchover);

@@ -669,7 +669,9 @@ impl TargetProtocol {
 
     fn report<'a>(&mut self, now: Duration, phase: MigrationPhase) -> Action<'a> {
         self.reported_at = now;
-        let left = self.missing_pages.as_ref().map_or(0, MissingPages::left);
+        // Before the pause this tells the controllers that the switch to post-copy has begun.
+        let missing = self.missing_pages.as_ref().or(self.discarded.as_ref());
+        let left = missing.map_or(0, MissingPages::left);
         Action::Report(Progress {
             phase: phase.into(),
             round: self.round,

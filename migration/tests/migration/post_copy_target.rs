@@ -119,6 +119,19 @@ fn after_a_discard_pre_copy_can_neither_continue_nor_complete() {
 }
 
 #[test]
+fn discarded_pages_are_reported_as_remaining() {
+    let mut target = greeted(feature::ALL);
+    let actions = target.handle(
+        Duration::from_secs(1),
+        Event::Received(Frame::Message(discard(0b1011)), 0),
+    );
+    let Some(Action::Report(progress)) = actions.last() else {
+        panic!("there is no report")
+    };
+    assert_eq!(progress.bytes_remaining, 3 * 4096);
+}
+
+#[test]
 fn a_page_that_was_neither_sent_nor_discarded_is_noticed() {
     let mut target = greeted(feature::ALL);
     assert_eq!(tell(&mut target, discard(u64::MAX - 1)), None);

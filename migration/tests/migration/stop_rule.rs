@@ -185,3 +185,39 @@ fn the_stop_rule_follows_a_changed_bandwidth_limit() {
     assert_eq!(with_limit(0, Some(1 << 20)), Err(Code::NoConvergence));
     assert_eq!(with_limit(1, None), Ok(1));
 }
+
+#[test]
+fn a_long_pass_of_discards_is_acknowledged_in_parts_before_the_pause() {
+    // 40 GiB, which are 160 frames.
+    const MANY: u64 = 10 << 20;
+    let mut params = source_params(1, false);
+    (params.options.streams, params.options.allow_postcopy) = (2, true);
+    let mut protocol = SourceProtocol::new(params.config(&layout(MANY), MANY, Costs::default()));
+    protocol.request_post_copy();
+    let (now, mut event, mut frames) = (Duration::ZERO, Event::Connected, Vec::new());
+    loop {
+        let mut actions = protocol.handle(now, event);
+        let is_discard = |action: &&Action| matches!(action, Action::Send(Message::Discard(_)));
+        frames.extend(Some(actions.iter().filter(is_discard).count()).filter(|count| *count > 0));
+        event = match actions.pop().unwrap() {
+            Action::Receive => Event::Received(match protocol.sample(now).round {
+                0 => Message::HelloAck(HelloAck {
+                    version: *VERSIONS.end(),
+                    streams: 2,
+                    token: vec![7; TOKEN_BYTES],
+                    features: feature::ALL_POST_COPY | feature::LATE_PAGES,
+                    ..HelloAck::default()
+                }),
+                round => Message::RoundAck(RoundAck { round }),
+            }),
+            Action::OpenStreams { .. } => Event::StreamsOpen,
+            Action::StartLog => Event::LogStarted,
+            Action::SendBatch { .. } => Event::BatchSent(Sent::default()),
+            Action::EndStreams { .. } => Event::StreamsEnded(Sent::default()),
+            Action::FetchDirty => Event::DirtyFetched(PageSet::full(MANY)),
+            Action::Pause => break,
+            action => panic!("unexpected {action:?}"),
+        };
+    }
+    assert_eq!(frames, [64, 64, 32]);
+}

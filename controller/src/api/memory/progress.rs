@@ -108,6 +108,13 @@ impl ProgressTable {
         }
     }
 
+    /// Whether the target has begun to discard outdated pages for a post-copy. Only then does it know of remaining ones.
+    pub fn target_discards(&self, migration: &Migration) -> bool {
+        let table = self.lock();
+        let reported = table.get(&migration.id).and_then(|entry| entry.target.as_ref());
+        reported.is_some_and(|progress| progress.bytes_remaining > 0)
+    }
+
     /// Removes all migrations for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {
         self.lock().retain(|id, _| keep(id));

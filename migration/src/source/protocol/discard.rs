@@ -9,13 +9,18 @@
 //! Each pass is a round without pages that names only the pages that no earlier pass has named. The one after the
 //! pause therefore has few: a guest mostly rewrites the pages that it wrote before.
 //!
+//! A long pass before the pause takes several rounds. The target's kernel buffers its frames, so only the acknowledgements
+//! tell the source that the target is still working.
+//!
 //! The open round is ended first, since a page in flight could otherwise arrive after its discard. From the first
 //! pass on there is no way back to pre-copy: the attempt ends by post-copy or fails, and the next one has a new target.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{SourceProtocol, State};
-use crate::codec::Message;
+use crate::codec::{Message, Missing};
+use crate::convergence::ROUNDS_MAX;
 use crate::handshake::feature;
 use crate::pages::PageSet;
 use crate::post_copy;
@@ -25,6 +30,10 @@ use crate::source::events::Action;
 const PASSES_MAX: u32 = 5;
 /// A pass with at most this many pages takes a few milliseconds, in which the guest writes little.
 const FEW_PAGES: u64 = 256;
+/// Runs after which a round ends. The target needs about 10 µs for each, which is far from the timeout of a slow peer.
+const ROUND_RUNS: u64 = 1 << 19;
+/// Most rounds that this adds, so that the target accepts their number. The rounds of a huge guest are longer.
+const ADDED_ROUNDS_MAX: u32 = 8 * ROUNDS_MAX;
 
 /// The passes so far.
 #[derive(Debug, Default)]
@@ -35,6 +44,8 @@ pub(super) struct Discards {
     last_pages: u64,
     /// Another pass would not shorten the blackout.
     are_enough: bool,
+    /// The frames of the last pass that wait for their round.
+    unsent: VecDeque<Missing>,
 }
 
 impl Discards {
@@ -58,6 +69,20 @@ impl Discards {
         (self.passes, self.last_pages) = (self.passes + 1, pages);
         self.are_enough = pages <= FEW_PAGES || !shrinks || self.passes >= PASSES_MAX;
     }
+
+    /// Takes unsent frames until they have `runs_max` runs.
+    fn take_round(&mut self, runs_max: u64) -> Vec<Missing> {
+        let (mut frames, mut runs) = (Vec::new(), 0);
+        while runs < runs_max
+            && let Some(frame) = self.unsent.pop_front()
+        {
+            // Runs end with their byte here, because a long one also takes longer.
+            let in_byte = |byte: &u8| u64::from((byte & !(byte << 1)).count_ones());
+            runs += frame.bitmap.iter().map(in_byte).sum::<u64>();
+            frames.push(frame);
+        }
+        frames
+    }
 }
 
 impl SourceProtocol {
@@ -67,7 +92,10 @@ impl SourceProtocol {
     }
 
     /// The next step before the pause; `None`: the VM can be paused.
-    pub(super) fn discard_before_pause(&mut self) -> Option<Vec<Action>> {
+    pub(super) fn discard_before_pause(&mut self, now: Duration) -> Option<Vec<Action>> {
+        if !self.discards.unsent.is_empty() {
+            return Some(self.send_discard_round(now));
+        }
         if !self.discards_early() || self.discards.are_enough {
             return None;
         }
@@ -93,6 +121,17 @@ impl SourceProtocol {
         let (messages, added) = post_copy::add_missing(&mut self.missing, outdated);
         self.missing_count += added;
         self.discards.count_pass(added);
+        self.discards.unsent.extend(messages);
+        self.send_discard_round(now)
+    }
+
+    fn send_discard_round(&mut self, now: Duration) -> Vec<Action> {
+        // No page is named twice, so all passes together have at most one run for each page.
+        let runs_max = match self.has_paused() {
+            true => u64::MAX,
+            false => ROUND_RUNS.max(self.config.total_pages / u64::from(ADDED_ROUNDS_MAX)),
+        };
+        let messages = self.discards.take_round(runs_max);
         self.open_round(now);
         self.state = State::SendingMissingSet;
         let mut actions: Vec<Action> = messages
