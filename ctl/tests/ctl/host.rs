@@ -150,6 +150,14 @@ fn a_drain_that_waits_for_a_post_copy_says_so() {
 }
 
 #[test]
+fn a_removed_host_returns_by_a_join() {
+    let fake = Fake::start();
+    fake.state().hosts = vec![host("host1")];
+    let ended = fake.run("host remove host1");
+    assert!(ended.stdout.contains("`ctl cluster join-token`"), "{ended:?}");
+}
+
+#[test]
 fn a_cordoned_host_says_so_in_the_list_with_who_wants_it_and_what_ends_it() {
     let fake = Fake::start();
     fake.state().hosts = vec![host("host1")];

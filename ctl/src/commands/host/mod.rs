@@ -145,7 +145,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
         HostCommand::Set(args) => set(&open().await?, &args).await,
         HostCommand::Remove { host: name } => {
             let sentence = format!(
-                "removed {name}, its identity is no longer accepted; to add a host with this name again, run `ctl ca issue`"
+                "removed {name}, its identity is no longer accepted; to add a host with this name again, begin with `ctl cluster join-token`"
             );
             let request = v1::RemoveHostRequest { request_id, name };
             let host = open().await?.client.ask::<rpc::RemoveHost>(request).await?;
