@@ -20,7 +20,8 @@ mod error;
 mod memory;
 mod record;
 mod rocks;
-mod rocksdb;
+#[cfg(rocksdb_needs_stub)]
+mod stub;
 mod sync_delay;
 mod writer;
 

@@ -10,7 +10,8 @@ use crate::StorageError;
 
 /// Version of the record format.
 const VERSION: u8 = 1;
-const HEADER_BYTES: usize = 5;
+/// Bytes before the content.
+pub(crate) const HEADER_BYTES: usize = 5;
 
 fn crc(key: &[u8], content: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();

@@ -14,8 +14,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions, WriteBatch};
+
 use crate::memory::check_append;
-use crate::rocksdb::{Batch, Database, Options};
 use crate::writer::{Writer, read_mark};
 use crate::{Entry, LogStore, OnDurable, RaftSnapshot, SNAPSHOT_BYTES_MAX, StorageError, record};
 
@@ -33,24 +34,14 @@ const CHUNK_PREFIX: u8 = 4;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Memtable size: the log between two snapshots fits.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-
-/// RocksDB recovers up to the first error in its write-ahead log. The sync mark then shows whether synced records are
-/// missing.
-const OPTIONS: Options = Options {
-    create_if_missing: true,
-    // Unsynced data stays in this process: see the crate's documentation.
-    manual_wal_flush: true,
-    paranoid_checks: true,
-    write_buffer_bytes: WRITE_BUFFER_BYTES,
-    info_logs_max: 2,
-    info_log_bytes_max: 1 << 20,
-};
+/// Longest content of a record, bytes. RocksDB stores lengths in 32 bits, and silently leaves a longer value out of its batch.
+const CONTENT_BYTES_MAX: usize = u32::MAX as usize - record::HEADER_BYTES;
 
 /// A [`LogStore`] in a folder.
 pub struct RocksStore {
     // Order matters: the writer must finish before the database is closed.
     writer: Writer,
-    db: Arc<Database>,
+    db: Arc<DB>,
     last: Mutex<Option<u64>>,
 }
 
@@ -60,7 +51,7 @@ impl RocksStore {
     pub fn open(folder: &Path) -> Result<Self, StorageError> {
         std::fs::create_dir_all(folder)
             .map_err(|error| StorageError::io("creating the data folder", error))?;
-        let db = Database::open(folder, &OPTIONS).map_err(|error| open_error(folder, error))?;
+        let db = DB::open(&options(), folder).map_err(|error| open_error(folder, error.into_string()))?;
         let (synced, found) = (read_mark(folder), db.latest_sequence_number());
         if found < synced {
             return Err(StorageError::LostRecords {
@@ -99,8 +90,8 @@ impl RocksStore {
                 })
             }
             None => {
-                let mut batch = Batch::new();
-                put(&mut batch, FORMAT_KEY, &FORMAT.to_le_bytes());
+                let mut batch = WriteBatch::default();
+                put(&mut batch, FORMAT_KEY, &FORMAT.to_le_bytes())?;
                 self.write(batch)?;
                 let (done, wait) = std::sync::mpsc::sync_channel(1);
                 self.writer.sync(Box::new(move |result| drop(done.send(result))));
@@ -132,7 +123,7 @@ impl RocksStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let found = self
             .db
-            .get(key)
+            .get_pinned(key)
             .map_err(|error| StorageError::io("reading the store", error))?;
         found
             .map(|found| record::decode_record(key, &found).map(<[u8]>::to_vec))
@@ -140,20 +131,13 @@ impl RocksStore {
     }
 
     /// Writes to the memtable and the WAL buffer; durable with the next sync.
-    fn write(&self, batch: Batch) -> Result<(), StorageError> {
+    fn write(&self, batch: WriteBatch) -> Result<(), StorageError> {
         self.writer.failure()?;
         self.db.write(batch).map_err(|error| {
             let error = StorageError::io("writing the store", error);
             self.writer.fail(error.clone());
             error
         })
-    }
-
-    fn write_and_sync(&self, batch: Batch, done: OnDurable) {
-        match self.write(batch) {
-            Ok(()) => self.writer.sync(done),
-            Err(error) => done(Err(error)),
-        }
     }
 
     fn purged_record(&self) -> Result<Option<(u64, Vec<u8>)>, StorageError> {
@@ -174,10 +158,23 @@ impl RocksStore {
     }
 
     fn entries(&self, range: Range<u64>) -> impl Iterator<Item = Result<Entry, StorageError>> {
-        let mut scan = self.db.scan(&log_key(range.start), &log_key(range.end));
-        std::iter::from_fn(move || match scan.next_entry() {
-            Ok(found) => found.map(|(key, value)| open_entry(key, value)),
-            Err(error) => Some(Err(StorageError::io("reading the log", error))),
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(log_key(range.end));
+        // The crate's `Iterator` would copy each entry once more, and read one ahead.
+        let mut scan = self.db.raw_iterator_opt(options);
+        scan.seek(log_key(range.start));
+        let mut started = false;
+        std::iter::from_fn(move || {
+            if std::mem::replace(&mut started, true) {
+                scan.next();
+            }
+            match scan.item() {
+                Some((key, value)) => Some(open_entry(key, value)),
+                None => scan
+                    .status()
+                    .err()
+                    .map(|error| Err(StorageError::io("reading the log", error))),
+            }
         })
     }
 }
@@ -195,8 +192,8 @@ impl LogStore for RocksStore {
     }
 
     fn save_vote_lazily(&self, vote: &[u8]) -> Result<(), StorageError> {
-        let mut batch = Batch::new();
-        put(&mut batch, VOTE_KEY, vote);
+        let mut batch = WriteBatch::default();
+        put(&mut batch, VOTE_KEY, vote)?;
         self.write(batch)
     }
 
@@ -205,9 +202,9 @@ impl LogStore for RocksStore {
     }
 
     fn save_committed(&self, committed: Option<&[u8]>) -> Result<(), StorageError> {
-        let mut batch = Batch::new();
+        let mut batch = WriteBatch::default();
         match committed {
-            Some(committed) => put(&mut batch, COMMITTED_KEY, committed),
+            Some(committed) => put(&mut batch, COMMITTED_KEY, committed)?,
             None => batch.delete(COMMITTED_KEY),
         }
         self.write(batch)
@@ -216,9 +213,9 @@ impl LogStore for RocksStore {
     fn append(&self, entries: &[Entry], done: OnDurable) {
         let mut last = self.lock_last();
         let written = check_append(*last, entries).and_then(|()| {
-            let mut batch = Batch::new();
+            let mut batch = WriteBatch::default();
             for entry in entries {
-                put(&mut batch, &log_key(entry.index), &entry.bytes);
+                put(&mut batch, &log_key(entry.index), &entry.bytes)?;
             }
             self.write(batch)
         });
@@ -247,10 +244,10 @@ impl LogStore for RocksStore {
             let entry = self.entries(first..range.end.max(first)).next().transpose()?;
             first = entry.map_or(range.end, |entry| entry.index);
         }
-        let (view, mut found, mut bytes) = (self.db.view(), Vec::new(), 0);
+        let (view, mut found, mut bytes) = (self.db.snapshot(), Vec::new(), 0);
         for key in (first..range.end).map(log_key) {
             let Some(value) = view
-                .get(&key)
+                .get_pinned(key)
                 .map_err(|error| StorageError::io("reading the log", error))?
             else {
                 break;
@@ -274,8 +271,8 @@ impl LogStore for RocksStore {
     }
 
     fn truncate(&self, from: u64, done: OnDurable) {
-        let mut batch = Batch::new();
-        batch.delete_range(&log_key(from), &log_key(u64::MAX));
+        let mut batch = WriteBatch::default();
+        batch.delete_range(log_key(from), log_key(u64::MAX));
         let mut last = self.lock_last();
         if let Err(error) = self.write(batch) {
             drop(last);
@@ -291,9 +288,11 @@ impl LogStore for RocksStore {
     }
 
     fn purge(&self, through: u64, mark: &[u8], done: OnDurable) {
-        let mut batch = Batch::new();
-        batch.delete_range(&log_key(0), &log_key(through.saturating_add(1)));
-        put(&mut batch, PURGED_KEY, &[&through.to_be_bytes(), mark].concat());
+        let mut batch = WriteBatch::default();
+        batch.delete_range(log_key(0), log_key(through.saturating_add(1)));
+        if let Err(error) = put(&mut batch, PURGED_KEY, &[&through.to_be_bytes(), mark].concat()) {
+            return done(Err(error));
+        }
         let mut last = self.lock_last();
         if let Err(error) = self.write(batch) {
             drop(last);
@@ -309,31 +308,18 @@ impl LogStore for RocksStore {
     }
 
     fn save_snapshot(&self, snapshot: &RaftSnapshot, done: OnDurable) {
-        if snapshot.data.len() > SNAPSHOT_BYTES_MAX {
-            let len = snapshot.data.len();
-            let why = format!("the snapshot has {len} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed");
-            return done(Err(StorageError::Refused(why)));
+        match snapshot_batch(snapshot).and_then(|batch| self.write(batch)) {
+            Ok(()) => self.writer.sync(done),
+            Err(error) => done(Err(error)),
         }
-        let mut batch = Batch::new();
-        batch.delete_range(&chunk_key(0), &chunk_key(u32::MAX));
-        for (number, chunk) in (0..).zip(snapshot.data.chunks(CHUNK_BYTES)) {
-            put(&mut batch, &chunk_key(number), chunk);
-        }
-        let len = u64::try_from(snapshot.data.len()).expect("a length fits 64 bits");
-        put(
-            &mut batch,
-            SNAPSHOT_KEY,
-            &[&len.to_be_bytes(), snapshot.meta.as_slice()].concat(),
-        );
-        self.write_and_sync(batch, done);
     }
 
     fn snapshot(&self) -> Result<Option<RaftSnapshot>, StorageError> {
         // Read header and chunks from one view: a newer snapshot may be saved in the meantime.
-        let view = self.db.view();
+        let view = self.db.snapshot();
         let get = |key: &[u8]| -> Result<Option<Vec<u8>>, StorageError> {
             let found = view
-                .get(key)
+                .get_pinned(key)
                 .map_err(|error| StorageError::io("reading the snapshot", error))?;
             found
                 .map(|found| record::decode_record(key, &found).map(<[u8]>::to_vec))
@@ -370,6 +356,22 @@ impl LogStore for RocksStore {
     }
 }
 
+fn options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    // Unsynced data stays in this process: see the crate's documentation.
+    options.set_manual_wal_flush(true);
+    // After a crash any page of the unsynced tail may be missing, so recover up to the first error in the write-ahead log.
+    // The sync mark then shows whether synced records are missing.
+    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    options.set_paranoid_checks(true);
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    // RocksDB's information logs.
+    options.set_keep_log_file_num(2);
+    options.set_max_log_file_size(1 << 20);
+    options
+}
+
 fn open_error(folder: &Path, text: String) -> StorageError {
     // RocksDB has no error code for this; these are its messages for a lock that this or another process holds.
     if text.contains("lock hold by current process") || text.contains("While lock file") {
@@ -378,8 +380,35 @@ fn open_error(folder: &Path, text: String) -> StorageError {
     StorageError::io("opening the store", text)
 }
 
-fn put(batch: &mut Batch, key: &[u8], content: &[u8]) {
-    batch.put(key, &record::encode_record(key, content));
+fn put(batch: &mut WriteBatch, key: &[u8], content: &[u8]) -> Result<(), StorageError> {
+    if content.len() > CONTENT_BYTES_MAX {
+        let (key, len) = (key.escape_ascii(), content.len());
+        let why = format!("the record {key} has {len} bytes, at most {CONTENT_BYTES_MAX} are allowed");
+        return Err(StorageError::Refused(why));
+    }
+    batch.put(key, record::encode_record(key, content));
+    Ok(())
+}
+
+/// The writes that replace the stored snapshot.
+fn snapshot_batch(snapshot: &RaftSnapshot) -> Result<WriteBatch, StorageError> {
+    let len = snapshot.data.len();
+    if len > SNAPSHOT_BYTES_MAX {
+        let why = format!("the snapshot has {len} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed");
+        return Err(StorageError::Refused(why));
+    }
+    let mut batch = WriteBatch::default();
+    batch.delete_range(chunk_key(0), chunk_key(u32::MAX));
+    for (number, chunk) in (0..).zip(snapshot.data.chunks(CHUNK_BYTES)) {
+        put(&mut batch, &chunk_key(number), chunk)?;
+    }
+    let len = u64::try_from(len).expect("a length fits 64 bits");
+    put(
+        &mut batch,
+        SNAPSHOT_KEY,
+        &[&len.to_be_bytes(), snapshot.meta.as_slice()].concat(),
+    )?;
+    Ok(batch)
 }
 
 fn log_key(index: u64) -> [u8; 9] {
@@ -407,4 +436,48 @@ fn open_entry(key: &[u8], value: &[u8]) -> Result<Entry, StorageError> {
         index,
         bytes: record::decode_record(key, value)?.to_vec(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// The crate's bindings come from a newer header than the library, so ask the library what it understood.
+    #[test]
+    fn the_library_runs_with_the_stores_options() {
+        let folder = TempDir::new().unwrap();
+        let _store = RocksStore::open(folder.path()).unwrap();
+        let mut files = fs::read_dir(folder.path()).unwrap().map(Result::unwrap);
+        let file = files.find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-"));
+        let recorded = fs::read_to_string(file.unwrap().path()).unwrap();
+        for option in [
+            "manual_wal_flush=true",
+            "wal_recovery_mode=kPointInTimeRecovery",
+            "paranoid_checks=true",
+            "write_buffer_size=16777216",
+            "keep_log_file_num=2",
+            "max_log_file_size=1048576",
+        ] {
+            assert!(
+                recorded.lines().any(|line| line.trim() == option),
+                "{option} is not in {recorded}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_record_too_long_for_rocksdb_is_refused() {
+        let folder = TempDir::new().unwrap();
+        let store = RocksStore::open(folder.path()).unwrap();
+        // The pages are never touched, so they use no memory.
+        let error = store
+            .save_vote_lazily(&vec![0; CONTENT_BYTES_MAX + 1])
+            .unwrap_err();
+        assert!(error.to_string().contains("4294967291 bytes"), "{error}");
+        assert_eq!(store.vote(), Ok(None));
+    }
 }

@@ -9,7 +9,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use crate::rocksdb::Database;
+use rocksdb::DB;
+
 use crate::{OnDurable, StorageError, sync_delay};
 
 /// Writes that can wait for a sync; further callers block until the disk catches up.
@@ -28,7 +29,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Starts the thread for the database in `folder`.
-    pub(crate) fn start(db: Arc<Database>, folder: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn start(db: Arc<DB>, folder: &Path) -> Result<Self, StorageError> {
         let mark = File::options()
             .create(true)
             .truncate(false)
@@ -89,7 +90,7 @@ impl Drop for Writer {
 }
 
 struct Worker {
-    db: Arc<Database>,
+    db: Arc<DB>,
     mark: File,
     folder: PathBuf,
     failed: Arc<OnceLock<StorageError>>,

@@ -3,6 +3,5 @@
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
 
 mod compatibility;
-mod declarations;
 mod durability;
 mod model;
