@@ -43,7 +43,7 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install -y libclang-dev mmdebstrap systemd
+          apt-get install -y mmdebstrap systemd
       - run: cargo xtask ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}

@@ -29,7 +29,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
             words.join(" ")
         )
     })?;
-    prepare(Need::Fuzzing)?;
+    prepare(Need::Building)?;
     let folder = target_dir()?.join("fuzz");
     let program = install(&folder)?;
     let projects = projects(Path::new(ROOT));

@@ -17,24 +17,23 @@ use crate::tool::{ask, command, show, succeeds};
 type Package = [&'static str; 3];
 
 /// Without these nothing can be built.
-const TO_BUILD: [Package; 3] = [
+const TO_BUILD: [Package; 5] = [
     ["gcc", "gcc", "gcc"],
     ["libc6-dev", "glibc-devel", "glibc"],
+    // The controller links its libstdc++. It also compiles libFuzzer and the bundled RocksDB.
+    ["g++", "gcc-c++", ""],
+    LIBCLANG,
     ROCKSDB,
 ];
+
+/// Generates the bindings of the `rocksdb` crate. With apt, only its [`libclang_parts`] are installed.
+const LIBCLANG: Package = ["libclang-dev", "clang-devel", "clang"];
 
 /// The library that controllers keep their log with.
 const ROCKSDB: Package = ["librocksdb-dev", "rocksdb-devel", "rocksdb"];
 
-/// The oldest release of it that fits (`controller/storage/build.rs` has the same).
+/// The oldest release of it that fits (`controller/storage/build/system.rs` has the same).
 const ROCKSDB_OLDEST: (u32, u32) = (7, 8);
-
-/// What RocksDB's sources are compiled with, where the distribution has none that fits.
-const TO_BUILD_ROCKSDB: [Package; 3] = [
-    ["g++", "gcc-c++", "gcc"],
-    ["clang", "clang", "clang"],
-    ["libclang-dev", "clang-devel", "clang"],
-];
 
 /// Without these, and those to demonstrate, no host with KVM can be emulated.
 const TO_EMULATE: [Package; 2] = [
@@ -81,9 +80,6 @@ const TO_TEST_ALL: [Package; 11] = [
     ["xorriso", "", ""],
 ];
 
-/// Compiles libFuzzer.
-const TO_FUZZ: [Package; 1] = [["g++", "gcc-c++", "gcc"]];
-
 /// An emulated host boots the first of these that apt knows: Debian's and Ubuntu's. On a fresh machine it knows none before its
 /// lists are there.
 const KERNELS: [&str; 2] = ["linux-image-cloud-amd64", "linux-image-virtual"];
@@ -93,8 +89,6 @@ const KERNELS: [&str; 2] = ["linux-image-cloud-amd64", "linux-image-virtual"];
 pub enum Need {
     /// Only to build.
     Building,
-    /// To build and run the fuzz targets.
-    Fuzzing,
     /// To make Debian packages.
     Packages,
     /// To run a development cluster with the web console.
@@ -112,12 +106,11 @@ impl Need {
     fn optional(self) -> Vec<Package> {
         let mut packages = match self {
             Need::Building => return Vec::new(),
-            Need::Fuzzing => return TO_FUZZ.to_vec(),
             Need::Packages => vec![DPKG_DEV],
             Need::Demo => TO_DEMONSTRATE.to_vec(),
             Need::Emulation => [&TO_DEMONSTRATE[..], &TO_EMULATE].concat(),
             Need::Tests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST].concat(),
-            Need::AllTests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST, &TO_TEST_ALL, &TO_FUZZ].concat(),
+            Need::AllTests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST, &TO_TEST_ALL].concat(),
         };
         if Capability::Node.missing().is_some() {
             packages.extend(NODE);
@@ -260,6 +253,17 @@ fn rocksdb_fits(version: &str) -> bool {
     (major, minor) >= ROCKSDB_OLDEST
 }
 
+/// The library and the C headers that this version of `libclang-dev`, as `1:14.0-55`, depends on. The build needs nothing else
+/// of it, and the rest is over 200 MB.
+fn libclang_parts(version: &str) -> Option<[String; 2]> {
+    let without_epoch = version.rsplit(':').next()?;
+    let major: u32 = without_epoch.split('.').next()?.parse().ok()?;
+    Some([
+        format!("libclang1-{major}"),
+        format!("libclang-common-{major}-dev"),
+    ])
+}
+
 /// Where we install nothing, for want of knowing how the machine is kept: what to type.
 fn name_what_is_missing(here: Distribution, need: Need) {
     let install = match here {
@@ -271,10 +275,7 @@ fn name_what_is_missing(here: Distribution, need: Need) {
             return;
         }
     };
-    let mut to_build = here.missing(TO_BUILD);
-    if rocksdb_feature().is_some() {
-        to_build.extend(here.missing(TO_BUILD_ROCKSDB));
-    }
+    let to_build = here.missing(TO_BUILD);
     let optional = here.missing(need.optional());
     for (missing, what) in [(to_build, "the build"), (optional, "this command")] {
         if !missing.is_empty() {
@@ -295,9 +296,15 @@ fn install_to_build() -> Outcome<()> {
     if missing.iter().any(|package| candidate(package).is_none()) {
         refresh();
     }
+    if missing.contains(&LIBCLANG[0])
+        && let Some(parts) = candidate(LIBCLANG[0]).as_deref().and_then(libclang_parts)
+    {
+        missing.retain(|package| *package != LIBCLANG[0]);
+        let parts = parts.into_iter().filter(|part| here.version(part).is_none());
+        missing.extend(parts.map(|part| &*part.leak()));
+    }
     if rocksdb_feature().is_some() {
         missing.retain(|package| *package != ROCKSDB[0]);
-        missing.extend(here.missing(TO_BUILD_ROCKSDB));
     }
     let (names, mut why): (Vec<_>, Vec<_>) = install(&missing).into_iter().unzip();
     if names.is_empty() {
@@ -448,6 +455,18 @@ mod tests {
         for version in ["6.11.4-3+deb11u1", "7.7.3", "", "new"] {
             assert!(!rocksdb_fits(version), "{version}");
         }
+    }
+
+    #[test]
+    fn libclang_parts_have_the_distributions_version() {
+        for (version, library, headers) in [
+            ("1:14.0-55.7~deb12u1", "libclang1-14", "libclang-common-14-dev"),
+            ("1:18.0-59~exp2", "libclang1-18", "libclang-common-18-dev"),
+            ("1:19.0-63", "libclang1-19", "libclang-common-19-dev"),
+        ] {
+            assert_eq!(libclang_parts(version).unwrap(), [library, headers]);
+        }
+        assert_eq!(libclang_parts("new"), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::source;
 use super::tree::{failed, read};
 use crate::tool::{ROOT, ask};
-use crate::{Outcome, artifacts, web};
+use crate::{Outcome, artifacts, setup, web};
 
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 /// How the names of files with notices begin, in lower case.
@@ -108,6 +108,10 @@ impl Dependencies {
 
     /// Some crates are published without their repository's licence file. Another crate from that repository may have it.
     fn notices_of(&self, package: &Value) -> Outcome<Vec<String>> {
+        // Only RocksDB's sources in this crate have notices, and a program that links the system's library has none of that code.
+        if package["name"] == "librocksdb-sys" && setup::rocksdb_feature().is_none() {
+            return Ok(Vec::new());
+        }
         let repository = &package["repository"];
         let is_sibling = |other: &&Value| {
             repository.is_string()

@@ -99,7 +99,7 @@ fn build(commit: &str, folder: &Path) -> Outcome<()> {
                 .args(["build", "--locked", "--target-dir", "target"])
                 .args(what.split(' ')),
         )
-        .map_err(|why| format!("{why}\nThat version builds on Debian 12, with libclang-dev."))?;
+        .map_err(|why| format!("{why}\nThat version builds on Debian 12."))?;
     }
     let built = PROGRAMS.map(|program| source.join("target").join(program));
     show(command("cp", &["-t"]).arg(folder.join("bin")).args(built))
