@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 
 use vm_memory::bitmap::Bitmap;
 
-use super::request_error::RequestError;
+use super::status::Failure;
 use crate::devices::virtio::buffers::{Cursor, Piece};
 
 /// Most ranges of memory in one system call.
@@ -33,7 +33,7 @@ pub fn copy(
     cursor: &mut Cursor<'_>,
     bytes: u64,
     direction: Direction,
-) -> Result<(), RequestError> {
+) -> Result<(), Failure> {
     let mut left = bytes;
     while left > 0 {
         let mut pieces: [Option<Piece<'_>>; PIECES] = [const { None }; PIECES];

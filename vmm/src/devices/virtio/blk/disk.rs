@@ -140,17 +140,17 @@ impl Disk {
     }
 
     /// Executes a request by `attempt`, which is repeated while the storage is full, if that loses nothing.
-    pub(super) fn execute<T>(
+    pub(super) fn execute<T, E>(
         &self,
         permit: &IoPermit<'_>,
-        attempt: impl FnMut() -> Result<T, RequestError>,
-    ) -> Result<T, RequestError> {
+        attempt: impl FnMut() -> Result<T, RequestError<E>>,
+    ) -> Result<T, RequestError<E>> {
         let can_repeat = |error: &io::Error| self.backend.can_repeat_after(error);
         self.held_requests.execute(permit, can_repeat, attempt)
     }
 
     /// Waits while the disk is frozen; [`Self::execute`] does so itself.
-    pub(super) fn await_thaw(&self, permit: &IoPermit<'_>) -> Result<(), RequestError> {
+    pub(super) fn await_thaw<E>(&self, permit: &IoPermit<'_>) -> Result<(), RequestError<E>> {
         self.held_requests.await_thaw(permit)
     }
 
@@ -301,7 +301,7 @@ impl Disk {
     /// [`Self::write_at`] that waits while the storage is full, like a guest's request. `Interrupted`: the VM was paused.
     pub fn write_when_possible(&self, data: &[u8], at: u64, permit: &IoPermit<'_>) -> io::Result<()> {
         let written = self.execute(permit, || Ok(self.write_at(data, at)?));
-        written.map_err(|error| match error {
+        written.map_err(|error: RequestError| match error {
             RequestError::Io(error) => error,
             _ => io::ErrorKind::Interrupted.into(),
         })

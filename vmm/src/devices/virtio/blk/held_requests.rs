@@ -74,12 +74,12 @@ impl HeldRequests {
 
     /// Executes a request by `attempt`, which is repeated until the storage has space for it. `can_repeat`: whether that
     /// loses nothing after this error.
-    pub fn execute<T>(
+    pub fn execute<T, E>(
         &self,
         permit: &IoPermit<'_>,
         can_repeat: impl Fn(&io::Error) -> bool,
-        mut attempt: impl FnMut() -> Result<T, RequestError>,
-    ) -> Result<T, RequestError> {
+        mut attempt: impl FnMut() -> Result<T, RequestError<E>>,
+    ) -> Result<T, RequestError<E>> {
         self.await_thaw(permit)?;
         let mut held = None;
         loop {
@@ -104,7 +104,7 @@ impl HeldRequests {
     }
 
     /// Waits while the disk is frozen.
-    pub fn await_thaw(&self, permit: &IoPermit<'_>) -> Result<(), RequestError> {
+    pub fn await_thaw<E>(&self, permit: &IoPermit<'_>) -> Result<(), RequestError<E>> {
         while self.frozen.load(Ordering::SeqCst) {
             if permit.leads() {
                 return Err(RequestError::Postponed);
@@ -130,7 +130,7 @@ impl HeldRequests {
     }
 
     /// Waits until the next attempt is due. False: the disk was closed.
-    fn wait(&self, permit: &IoPermit<'_>) -> Result<bool, RequestError> {
+    fn wait<E>(&self, permit: &IoPermit<'_>) -> Result<bool, RequestError<E>> {
         let until = Instant::now() + RETRY_INTERVAL;
         let mut state = self.state();
         let ended = state.ended;
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn a_frozen_disk_executes_no_change_and_delays_no_pause() {
         let (held, gate, attempts) = (HeldRequests::default(), IoGate::default(), AtomicU32::new(0));
-        let attempt = || Ok(attempts.fetch_add(1, Ordering::SeqCst));
+        let attempt = || Ok::<_, RequestError>(attempts.fetch_add(1, Ordering::SeqCst));
         gate.open(u64::MAX).unwrap();
         held.set_frozen(true);
         let permit = gate.begin().unwrap();
@@ -256,7 +256,7 @@ mod tests {
         let failed = held.execute(
             &gate.begin().unwrap(),
             |_| true,
-            || Err::<(), _>(io::Error::from_raw_os_error(libc::EIO).into()),
+            || Err::<(), RequestError>(io::Error::from_raw_os_error(libc::EIO).into()),
         );
         assert!(matches!(failed, Err(RequestError::Io(error)) if error.raw_os_error() == Some(libc::EIO)));
     }

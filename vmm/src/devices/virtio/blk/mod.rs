@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `mod.rs` | the device: its features and configuration |
 //! | `request.rs` | one request: parsed, checked against the disk's size, executed, answered |
+//! | `status.rs` | the answer to a request, and why the device rejects one |
 //! | `request_error.rs` | why a request fails |
 //! | `held_requests.rs` | requests that wait until their storage has space |
 //! | `direct.rs` | copies data directly between file and guest memory |
@@ -33,6 +34,7 @@ mod held_requests;
 pub mod nbd;
 mod request;
 mod request_error;
+mod status;
 mod unflushed_limit;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use drover_vmm_config::SERIAL_BYTES_MAX;
 
 use super::direct::{self, Direction};
 use super::disk::Disk;
-use super::request_error::{RequestError, Status};
+use super::status::{Failure, Rejection, Status};
 use super::{
     DATA_BYTES_MAX, DISCARD_ALIGNMENT, F_FLUSH, F_SIZE_MAX, LONG_READ_BYTES_MAX, RANGE_SECTORS_MAX,
     RANGES_MAX, SECTOR,
@@ -34,8 +34,8 @@ const MAY_UNMAP: u32 = 1;
 /// Bytes copied in one step if there is no file.
 const CHUNK: usize = 256 << 10;
 
-const IO_ERROR: RequestError = RequestError::Status(Status::IoError);
-const UNSUPPORTED: RequestError = RequestError::Status(Status::Unsupported);
+const IO_ERROR: Failure = Failure::Device(Rejection::Status(Status::IoError));
+const UNSUPPORTED: Failure = Failure::Device(Rejection::Status(Status::Unsupported));
 
 /// Executes the request in `chain`; the driver has accepted `features`. Returns how many bytes were
 /// written to the guest.
@@ -69,7 +69,7 @@ pub fn serve(
         OUT => disk.execute(permit, || {
             write(disk, sector, &mut readable.clone(), driver_flushes)
         }),
-        FLUSH => disk.flush().map(|()| 0).map_err(RequestError::from),
+        FLUSH => disk.flush().map(|()| 0).map_err(Failure::from),
         GET_ID => get_id(disk, &mut writable, room),
         // Not held for space: it is only a hint, and may be what makes space.
         DISCARD => disk
@@ -87,14 +87,14 @@ pub fn serve(
     }
     let (status, written) = match done {
         Ok(written) => (Status::Ok, written),
-        Err(RequestError::Status(status)) => (status, 0),
-        Err(RequestError::Io(error)) => {
+        Err(Failure::Device(Rejection::Status(status))) => (status, 0),
+        Err(Failure::Io(error)) => {
             log_guest_error(|| format!("a disk request failed: {error}"));
             disk.on_request_failed(&error);
             (Status::IoError, 0)
         }
-        Err(RequestError::DriverError(broken)) => return Err(broken),
-        Err(RequestError::Postponed) => {
+        Err(Failure::Device(Rejection::DriverError(broken))) => return Err(broken),
+        Err(Failure::Postponed) => {
             permit.postpone_request();
             return Ok(0);
         }
@@ -115,7 +115,7 @@ fn sector_at(bytes: &[u8; 16], at: usize) -> u64 {
 }
 
 /// The offset of the data on the disk, bytes; checks that it is whole sectors within the disk, and not too long.
-fn disk_offset(disk: &Disk, sector: u64, bytes: u64) -> Result<u64, RequestError> {
+fn disk_offset(disk: &Disk, sector: u64, bytes: u64) -> Result<u64, Failure> {
     if !bytes.is_multiple_of(SECTOR) || bytes > DATA_BYTES_MAX {
         return Err(IO_ERROR);
     }
@@ -129,8 +129,8 @@ fn disk_offset(disk: &Disk, sector: u64, bytes: u64) -> Result<u64, RequestError
 fn copy_in_chunks(
     at: u64,
     bytes: u64,
-    mut copy: impl FnMut(&mut [u8], u64) -> Result<(), RequestError>,
-) -> Result<(), RequestError> {
+    mut copy: impl FnMut(&mut [u8], u64) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let most = usize::try_from(bytes).map_or(CHUNK, |bytes| bytes.min(CHUNK));
     let (mut chunk, mut done) = (vec![0; most], 0);
     while done < bytes {
@@ -141,7 +141,7 @@ fn copy_in_chunks(
     Ok(())
 }
 
-fn read(disk: &Disk, sector: u64, to: &mut Cursor<'_>, bytes: u64) -> Result<u64, RequestError> {
+fn read(disk: &Disk, sector: u64, to: &mut Cursor<'_>, bytes: u64) -> Result<u64, Failure> {
     let at = disk_offset(disk, sector, bytes)?;
     if let Some(file) = disk.file_to_read()? {
         direct::copy(file, at, to, bytes, Direction::Read)?;
@@ -161,13 +161,13 @@ fn read_long(
     to: &mut Cursor<'_>,
     bytes: u64,
     permit: &IoPermit<'_>,
-) -> Result<u64, RequestError> {
+) -> Result<u64, Failure> {
     if bytes > LONG_READ_BYTES_MAX {
         return Err(IO_ERROR);
     }
     for done in (0..bytes).step_by(DATA_BYTES_MAX as usize) {
         if !permit.may_continue() {
-            return Err(RequestError::Postponed);
+            return Err(Failure::Postponed);
         }
         // The part before has ended within the disk, so the sum does not overflow.
         read(disk, sector + done / SECTOR, to, DATA_BYTES_MAX.min(bytes - done))?;
@@ -175,7 +175,7 @@ fn read_long(
     Ok(bytes)
 }
 
-fn write(disk: &Disk, sector: u64, from: &mut Cursor<'_>, driver_flushes: bool) -> Result<u64, RequestError> {
+fn write(disk: &Disk, sector: u64, from: &mut Cursor<'_>, driver_flushes: bool) -> Result<u64, Failure> {
     let bytes = from.left();
     let at = disk_offset(disk, sector, bytes)?;
     let copy = |file: &_| direct::copy(file, at, from, bytes, Direction::Write);
@@ -193,7 +193,7 @@ fn write(disk: &Disk, sector: u64, from: &mut Cursor<'_>, driver_flushes: bool) 
     Ok(0)
 }
 
-fn get_id(disk: &Disk, to: &mut Cursor<'_>, room: u64) -> Result<u64, RequestError> {
+fn get_id(disk: &Disk, to: &mut Cursor<'_>, room: u64) -> Result<u64, Failure> {
     let mut id = [0; SERIAL_BYTES_MAX];
     let serial = disk.serial().as_bytes();
     id[..serial.len()].copy_from_slice(serial);
@@ -202,12 +202,7 @@ fn get_id(disk: &Disk, to: &mut Cursor<'_>, room: u64) -> Result<u64, RequestErr
     Ok(len as u64)
 }
 
-fn zero(
-    disk: &Disk,
-    from: &mut Cursor<'_>,
-    discard: bool,
-    driver_flushes: bool,
-) -> Result<u64, RequestError> {
+fn zero(disk: &Disk, from: &mut Cursor<'_>, discard: bool, driver_flushes: bool) -> Result<u64, Failure> {
     let bytes = from.left();
     if bytes == 0 || !bytes.is_multiple_of(RANGE_BYTES) || bytes / RANGE_BYTES > u64::from(RANGES_MAX) {
         return Err(IO_ERROR);

@@ -1,36 +1,19 @@
-//! Why a request of a disk fails (5.2.6).
+//! Why a request of a disk fails.
 
+use std::convert::Infallible;
 use std::io;
 
-use crate::devices::virtio::queue::DriverError;
-
-/// The status returned to the driver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Status {
-    Ok = 0,
-    IoError = 1,
-    Unsupported = 2,
-}
-
-/// Why a request failed.
-pub(super) enum RequestError {
-    /// The request is invalid.
-    Status(Status),
+/// Why a request failed. `E`: the errors of the device that made it, if there are any.
+pub(super) enum RequestError<E = Infallible> {
+    /// The device rejected the request.
+    Device(E),
     /// The disk reported an error.
     Io(io::Error),
-    /// The chain is malformed.
-    DriverError(DriverError),
     /// The VM is being paused while the request is held.
     Postponed,
 }
 
-impl From<DriverError> for RequestError {
-    fn from(broken: DriverError) -> Self {
-        Self::DriverError(broken)
-    }
-}
-
-impl From<io::Error> for RequestError {
+impl<E> From<io::Error> for RequestError<E> {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
