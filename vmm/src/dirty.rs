@@ -24,9 +24,9 @@ use kvm_ioctls::VmFd;
 use tracing::warn;
 
 use crate::backing::PAGE;
-use crate::caps::Caps;
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
+use crate::sys::caps::Caps;
 
 mod kvm_log;
 pub(crate) mod shared_tracker;

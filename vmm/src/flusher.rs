@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tracing::warn;
 
-use crate::devices::gate::{IoGate, LimitHolder};
+use crate::run::gate::{IoGate, LimitHolder};
 
 /// Interval of flushes in the background.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
@@ -151,7 +151,7 @@ mod tests {
     use drover_proto::ApiError;
 
     use super::*;
-    use crate::devices::gate::LeasedResource;
+    use crate::run::gate::LeasedResource;
 
     /// Has a backlog, of which each flush leaves half while writes are limited.
     #[derive(Default)]

@@ -12,10 +12,10 @@ use drover_migration::source;
 use drover_proto::ApiError;
 use drover_proto::v1::{Forecast, ForecastRequest};
 
-use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
 use crate::machine::{Machine, disks_in};
 use crate::memory::Memory;
+use crate::run::gate::LimitHolder;
 
 /// Times after the start at which the log is read: short enough to measure the rate of a fast writer, long enough to
 /// capture the whole set of pages that it rewrites.

@@ -7,8 +7,8 @@ use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_irqchip, kvm_pit_config};
 use kvm_ioctls::VmFd;
 use tracing::debug;
 
-use crate::abi;
 use crate::save::{CHIP_IDS, SavedIrqchip};
+use crate::sys::abi;
 
 /// Creates them; must be called before creating vCPUs.
 pub fn create(vm: &VmFd) -> Result<(), ApiError> {

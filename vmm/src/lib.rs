@@ -17,10 +17,9 @@
 //! by a small async runtime on its own thread. Everything a guest does is untrusted input: it leads to a state with a
 //! reason, never to the end of the process.
 
-pub mod abi;
 pub mod backing;
 pub mod boot;
-pub mod caps;
+mod compat;
 pub mod config;
 pub mod connect;
 pub mod control;
@@ -28,27 +27,27 @@ pub mod cpu;
 pub mod devices;
 pub mod dirty;
 mod dirty_log_owner;
-mod fd;
 mod flusher;
 pub mod forecast;
-pub mod guest_end;
 pub mod holes;
 pub mod irqchip;
 pub mod machine;
 pub mod memory;
 pub mod opened;
 pub mod reclaim;
+pub mod run;
 pub mod sandbox;
 pub mod save;
 pub mod sigbus;
 pub mod snapshot;
+pub mod sys;
 pub mod throttle;
-pub mod time;
 pub mod uffd;
 pub mod vcpu;
 pub mod version;
 pub mod vm;
-pub mod wiping;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use drover_migration::run_permission;
 pub use drover_vmm_config::DEVICE_MODEL;

@@ -36,16 +36,17 @@ use self::migration::{Migration, migration_number};
 pub(crate) use self::moving_disks::disks_in;
 use crate::config::Config;
 use crate::devices::console::Console;
-use crate::devices::gate::LimitHolder;
 use crate::devices::virtio::vsock::streams::CloseReason;
 use crate::dirty_log_owner::DirtyLogOwner;
-use crate::guest_end::GuestEnd;
 use crate::opened::{OpenedResources, VmResources};
+use crate::run::gate::LimitHolder;
+use crate::run::guest_end::GuestEnd;
 use crate::run_permission::RunPermission;
 use crate::sandbox::{self, Thread};
-use crate::time::{NS_PER_S, boottime_ns};
+use crate::sys::fd;
+use crate::sys::time::{NS_PER_S, boottime_ns};
 use crate::vm::{Shape, Vm};
-use crate::{boot, fd, snapshot, version};
+use crate::{boot, snapshot, version};
 
 /// Longest sleep of the watch thread, ms, after which it notices viewers that have gone, or that its machine has.
 const WATCH_PERIOD_MS: u16 = 1000;

@@ -13,11 +13,11 @@ use kvm_ioctls::Kvm;
 
 use crate::backing;
 use crate::boot::{Images, firmware};
-use crate::caps;
 use crate::config::{self, Config, Incoming};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
 use crate::devices::virtio::blk::disk::Disk;
 use crate::snapshot;
+use crate::sys::caps;
 use crate::uffd::Uffd;
 use crate::vm::Shape;
 

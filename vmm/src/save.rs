@@ -13,10 +13,10 @@ use kvm_bindings::{
 use prost::Message;
 
 use crate::DEVICE_MODEL;
-use crate::abi::{self, Abi};
 use crate::devices::acpi::Registers;
 use crate::devices::saved::{self, SavedPci};
 use crate::devices::serial::{REGISTERS, SavedSerial};
+use crate::sys::abi::{self, Abi};
 use drover_vmm_config::VCPUS_MAX;
 
 /// Largest encoded state: 32 vCPUs of some 20 KiB each and the console's 256 KiB, with room to grow.

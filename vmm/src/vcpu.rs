@@ -39,11 +39,11 @@ use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::devices::Devices;
-use crate::guest_end::GuestEnd;
 use crate::memory::Memory;
+use crate::run::guest_end::GuestEnd;
 use crate::sandbox::{self, Thread};
+use crate::sys::time::boottime_ns;
 use crate::throttle::{PERCENT_MAX, VcpuSchedule, VcpuSlice};
-use crate::time::boottime_ns;
 
 /// Interval at which [`Gate::stop`] repeats its kick. One kick is enough; this is only a safety net.
 const KICK_AGAIN: Duration = Duration::from_millis(20);
@@ -511,7 +511,7 @@ mod raw {
     use kvm_ioctls::VcpuFd;
     use vmm_sys_util::signal::{SIGRTMIN, register_signal_handler};
 
-    use crate::time::NS_PER_S;
+    use crate::sys::time::NS_PER_S;
 
     thread_local! {
         /// The flag of the vCPU whose timer belongs to this thread, or null. Initialized statically, so a signal

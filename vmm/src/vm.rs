@@ -28,7 +28,6 @@ use vmm_sys_util::eventfd::EventFd;
 
 use crate::backing;
 use crate::boot::start::{self, Entry};
-use crate::caps::{self, Caps};
 use crate::config::{Config, CpuProfile};
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
@@ -38,16 +37,17 @@ use crate::devices::acpi::{Acpi, Line, SCI_IRQ};
 use crate::devices::chipset::{Chipset, keyboard, rtc};
 use crate::devices::console::Console;
 use crate::devices::device_manager::{DeviceManager, DeviceSpecs};
-use crate::devices::gate::IoGate;
 use crate::devices::serial::{IRQ, SerialPort};
 use crate::devices::virtio::blk::disk::Disk;
 use crate::dirty::shared_tracker::SharedTracker;
 use crate::dirty::{Bitmap, DirtyTracker};
-use crate::guest_end::GuestEnd;
 use crate::irqchip;
 use crate::memory::slots::set_slots;
 use crate::memory::{self, KVM_PAGES, Memory};
+use crate::run::gate::IoGate;
+use crate::run::guest_end::GuestEnd;
 use crate::save::{self, Saved, SavedClock, SavedVcpu, bad};
+use crate::sys::caps::{self, Caps};
 use crate::vcpu::{self, Context, Gate, VcpuCell};
 
 /// The fixed cost of transferring a state: two hosts wake each other up.

@@ -13,7 +13,7 @@
 //! between which the guest was saved: the times since then are the upper and the lower limit for the guest's advance.
 //! They differ by the duration of the state's transfer.
 
-use crate::time::NS_PER_S;
+use crate::sys::time::NS_PER_S;
 
 /// A snapshot may be old, but an age of more than ten years is taken for a wrong clock.
 const SNAPSHOT_AGE_NS_MAX: u64 = 10 * 365 * 24 * 3600 * NS_PER_S;

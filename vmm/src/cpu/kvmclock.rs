@@ -68,7 +68,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::time::NS_PER_S;
+    use crate::sys::time::NS_PER_S;
 
     #[test]
     fn the_lead_of_a_day_with_a_scaled_tsc_is_kept() {

@@ -31,9 +31,9 @@ use super::clock::{self, Away, Elapsed, Instant, TscReading};
 use super::host::HostCpu;
 use super::msrs::{self, MSR_KVM_SYSTEM_TIME, MSR_TSC, MsrAccess};
 use super::{features, kvm_fault, lapic, profile, tsc_rate};
-use crate::caps::Caps;
 use crate::save::{SavedClock, SavedVcpu, bad, msr_entry};
-use crate::time::realtime_ns;
+use crate::sys::caps::Caps;
+use crate::sys::time::realtime_ns;
 
 /// Control-flow enforcement of user mode, and its bit for shadow stacks (Intel SDM volume 1, 17.2).
 const MSR_U_CET: u32 = 0x6a0;

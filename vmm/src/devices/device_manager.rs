@@ -22,7 +22,6 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::console::Console;
 use super::event_fds::IrqRouter;
-use super::gate::{IoGate, LeasedResource};
 use super::pci::bus::Bus;
 use super::pci::{MMIO, SLOTS};
 use super::saved::SavedPci;
@@ -42,6 +41,7 @@ use super::virtio::vsock::connection::Connection;
 use super::virtio::vsock::streams::CloseReason;
 use super::virtio::{Device, worker};
 use crate::memory::Memory;
+use crate::run::gate::{IoGate, LeasedResource};
 use crate::sandbox::{self, Thread};
 
 /// The specification of a device.

@@ -20,8 +20,8 @@ use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
 use tracing::{debug, error};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::guest_log::log_guest_error;
 use super::pci::msix::Message;
+use crate::run::guest_log::log_guest_error;
 
 /// Inputs of the I/O APIC; messages are numbered after them.
 const IO_APIC_PINS: u32 = 24;

@@ -18,9 +18,6 @@ pub mod chipset;
 pub mod console;
 pub mod device_manager;
 pub mod event_fds;
-pub mod gate;
-mod guest_log;
-pub(crate) mod parallel;
 pub mod pci;
 pub mod saved;
 pub mod screen;
@@ -36,8 +33,12 @@ use self::acpi::Acpi;
 use self::chipset::Chipset;
 use self::device_manager::DeviceManager;
 use self::serial::SerialPort;
-use crate::guest_end::GuestEnd;
 use crate::memory::FIRMWARE;
+use crate::run::guest_end::GuestEnd;
+
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use crate::run::gate;
 
 const PM1_LAST: u16 = acpi::PM1A_EVENT + acpi::PM1A_EVENT_BYTES as u16 - 1;
 const GPE0_LAST: u16 = acpi::GPE0 + acpi::GPE0_BYTES as u16 - 1;

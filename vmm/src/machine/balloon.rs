@@ -13,7 +13,7 @@ use tracing::info;
 use super::{Core, Machine};
 use crate::config::{PAGES_A_MIB, balloon_pages};
 use crate::devices::virtio::balloon::{Level, Target};
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 use crate::vm::Vm;
 
 /// Shortest interval between two reports of a changed size.

@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code};
 use super::{Core, Machine};
 use crate::devices::virtio::vsock::connection::Connection;
 use crate::devices::virtio::vsock::streams::CloseReason;
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 
 impl Machine {
     /// Connects to this port of the guest. Fails if the VM is not running.

@@ -26,7 +26,7 @@ use crate::devices::acpi::Registers;
 use crate::devices::device_manager::{DeviceSpec, Nic, PreparedDevice};
 use crate::devices::pci::SLOTS;
 use crate::devices::virtio::net::tap::{EarlyOpen, Tap};
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 use crate::vm::Vm;
 
 /// The latest requests.

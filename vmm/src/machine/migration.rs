@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use super::{Core, Machine, incoming, outgoing, spawn, watch_loop};
 use crate::devices::device_manager::DeviceSpec;
 use crate::opened::IncomingResources;
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 use crate::vm::{Shape, Vm};
 
 /// A migration of this VMM, as source or target.

@@ -16,10 +16,10 @@ use drover_proto::v1::DiskReceipt;
 use drover_proto::{ApiError, Code};
 
 use super::Machine;
-use crate::devices::gate::{IoGate, LeasedResource, LimitHolder};
-use crate::devices::parallel;
 use crate::devices::virtio::blk::disk::Disk;
 use crate::flusher::Flusher;
+use crate::run::gate::{IoGate, LeasedResource, LimitHolder};
+use crate::run::parallel;
 use crate::vm::Vm;
 
 /// The VM's disks in these slots.

@@ -24,8 +24,8 @@ use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::info;
 
 use super::{Machine, moving_disks};
-use crate::devices::gate::LimitHolder;
 use crate::flusher::Flusher;
+use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};
 
 /// How far the dirty log is armed ahead of the pages that are read, 1 GiB. The engine then learns which of the next

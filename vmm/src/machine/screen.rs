@@ -10,7 +10,7 @@ use super::{Core, Machine};
 use crate::devices::chipset::Chipset;
 use crate::devices::screen::picture::Reading;
 use crate::devices::virtio::cd::Cd;
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 use crate::vm::Vm;
 
 impl Machine {

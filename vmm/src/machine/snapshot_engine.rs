@@ -8,9 +8,9 @@ use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::Machine;
-use crate::devices::gate::LimitHolder;
 use crate::devices::virtio::blk::disk::ChangeObserver;
 use crate::flusher::Flusher;
+use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};
 use crate::save::{self, Saved};
 use crate::snapshot::copy_before_write::CopyBeforeWrite;

@@ -18,7 +18,7 @@ use crate::sandbox;
 use crate::snapshot::stage::{Began, Completed, CopyProgress, Snapshots};
 use crate::snapshot::task::Task;
 use crate::snapshot::write_queue::WriteQueue;
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 
 /// The machine's state for snapshots.
 #[derive(Default)]

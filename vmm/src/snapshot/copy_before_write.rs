@@ -15,9 +15,9 @@ use drover_proto::{ApiError, Code};
 
 use super::format::{BLOCK_BYTES, is_zero};
 use super::write_queue::{WriteQueue, blocks};
-use crate::devices::gate::IoGate;
 use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::disk::{ChangeObserver, Disk};
+use crate::run::gate::IoGate;
 
 /// Most blocks of a hole that are skipped in one step.
 const HOLE_BLOCKS: u64 = 4096;
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
     use crate::snapshot::snapshot_file::SnapshotFile;
     use crate::snapshot::write_queue::BUFFERS;
-    use crate::time::boottime_ns;
+    use crate::sys::time::boottime_ns;
 
     #[derive(Clone, Debug)]
     enum Change {

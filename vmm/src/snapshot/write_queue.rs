@@ -24,7 +24,7 @@ use vmm_sys_util::eventfd::EventFd;
 use super::format::{BLOCK, BLOCK_BYTES};
 use super::snapshot_file::SnapshotFile;
 use super::stage::CopyProgress;
-use crate::fd;
+use crate::sys::fd;
 
 /// Number of buffers, each for one block: 16 MiB.
 pub(super) const BUFFERS: usize = 256;

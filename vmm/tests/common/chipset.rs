@@ -8,9 +8,9 @@ use drover_vmm::backing;
 use drover_vmm::devices::acpi::Line;
 use drover_vmm::devices::chipset::Chipset;
 use drover_vmm::devices::chipset::fw_cfg::FwCfg;
-use drover_vmm::devices::gate::IoGate;
 use drover_vmm::devices::screen::{FRAMEBUFFER_FILE, SETTINGS_BYTES};
 use drover_vmm::memory::{self, FIRMWARE, Memory};
+use drover_vmm::run::gate::IoGate;
 
 /// The variables are the two blocks from this address on.
 pub const VARIABLES: u64 = FIRMWARE.start + 0x1000;

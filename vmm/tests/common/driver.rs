@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use drover_vmm::devices::event_fds::DeviceEventFds;
-use drover_vmm::devices::gate::IoGate;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::pci::msix::Message;
 use drover_vmm::devices::virtio::blk::Blk;
@@ -15,6 +14,7 @@ use drover_vmm::devices::virtio::pci::{VirtioPci, queue_groups};
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, F_EVENT_INDEX, F_VERSION_1};
 use drover_vmm::memory::Memory;
+use drover_vmm::run::gate::IoGate;
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 

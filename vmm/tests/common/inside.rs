@@ -13,7 +13,7 @@ use drover_proto::v1::{
     WatchInfoRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_vmm::time::boottime_ns;
+use drover_vmm::sys::time::boottime_ns;
 use tonic::transport::Channel;
 
 use super::cage::{caged, hand_way};

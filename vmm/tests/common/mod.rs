@@ -18,7 +18,7 @@ use drover_vmm::config;
 use drover_vmm::config::CpuProfile;
 use drover_vmm::devices::console::Console;
 use drover_vmm::machine::Machine;
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use drover_vmm::vm::{Shape, Vm};
 use tempfile::TempDir;
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
 use drover_migration::vm::PageSet;
-use drover_vmm::devices::gate::IoPermit;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::blk::Blk;
@@ -20,6 +19,7 @@ use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, NO_VECTOR};
 use drover_vmm::memory::Mapped;
+use drover_vmm::run::gate::IoPermit;
 use proptest::prelude::*;
 use tempfile::TempDir;
 

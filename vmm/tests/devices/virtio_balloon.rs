@@ -7,7 +7,7 @@ use drover_vmm::devices::pci::bus::Bus;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::balloon::Target;
 use drover_vmm::devices::virtio::transport::status;
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use drover_vmm::uffd::Uffd;
 use proptest::prelude::*;
 

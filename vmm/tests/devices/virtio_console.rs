@@ -8,7 +8,7 @@ use drover_vmm::devices::saved::{self, SavedConsole, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::console::input::INPUT_BYTES_MAX;
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, RxSource};
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use proptest::prelude::*;
 use vmm_sys_util::epoll::EpollEvent;
 

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use drover_vmm::devices::gate::{IoGate, IoPermit};
 use drover_vmm::devices::pci::bus::Bus;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::notify::{NO_INTERRUPT, NO_NOTIFY, passes_event};
@@ -15,6 +14,7 @@ use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::worker;
 use drover_vmm::devices::virtio::{Device, F_EVENT_INDEX};
 use drover_vmm::memory::Mapped;
+use drover_vmm::run::gate::{IoGate, IoPermit};
 
 use crate::driver;
 use crate::driver::{AVAILABLE, DATA, MEMORY_BYTES, Rig, SIZE, USED};

@@ -10,7 +10,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use drover_vmm::devices::device_manager::DeviceSpec;
 use drover_vmm::machine::Machine;
-use drover_vmm::time::NS_PER_S;
+use drover_vmm::sys::time::NS_PER_S;
 use drover_vmm::vm::Vm;
 use vm_memory::{Bytes, GuestAddress};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use drover_proto::v1::{GrantRequest, ReadConsoleRequest, StartOutgoingRequest, VmmState};
 use drover_proto::{Code, LOCAL_PREFIX};
 use drover_vmm::machine::Machine;
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use serde_json::json;
 
 use crate::common;

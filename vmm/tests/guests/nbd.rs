@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use drover_proto::v1::{AttachDiskRequest, DetachDiskRequest, VmmInfo, VmmState};
 use drover_proto::{ApiError, Code};
-use drover_vmm::devices::gate::LeasedResource;
 use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::devices::virtio::blk::fence::FencingToken;
 use drover_vmm::devices::virtio::blk::nbd::{DiskOnExport, NbdDisk};
 use drover_vmm::machine::Machine;
+use drover_vmm::run::gate::LeasedResource;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use serde_json::json;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use drover_proto::v1::{OutcomeRequest, StartOutgoingRequest, VmmState};
 use drover_proto::{Code, LOCAL_PREFIX};
-use drover_vmm::devices::gate::LeasedResource;
 use drover_vmm::devices::virtio::net::tap::{EarlyOpen, Tap};
 use drover_vmm::devices::virtio::net::{FRAME_BYTES_MAX, NetBackend};
 use drover_vmm::machine::Machine;
-use drover_vmm::time::NS_PER_S;
+use drover_vmm::run::gate::LeasedResource;
+use drover_vmm::sys::time::NS_PER_S;
 use serde_json::json;
 use vmm_sys_util::epoll::EpollEvent;
 

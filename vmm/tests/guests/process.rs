@@ -6,7 +6,7 @@ use drover_proto::v1::{
     DestroyRequest, GrantRequest, ReadConsoleRequest, VmmState, WatchInfoRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 
 use crate::common::World;
 use crate::running::Process;

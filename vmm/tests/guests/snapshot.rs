@@ -14,7 +14,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_vmm::machine::Machine;
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };

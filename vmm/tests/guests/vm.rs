@@ -10,13 +10,13 @@ use drover_proto::cpu::{TSC_KHZ, VARIABLE_TSC};
 use drover_proto::v1::KvmCpu;
 use drover_vmm::boot;
 use drover_vmm::boot::start::Entry;
-use drover_vmm::caps;
 use drover_vmm::cpu::arch_capabilities::ARCH_CAPABILITIES;
 use drover_vmm::cpu::clock::Away;
 use drover_vmm::cpu::host::HostCpu;
 use drover_vmm::cpu::{features, kvmclock};
 use drover_vmm::save;
-use drover_vmm::time::{NS_PER_S, boottime_ns};
+use drover_vmm::sys::caps;
+use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
 use drover_vmm::vm::Vm;
 
 use crate::common;

@@ -34,7 +34,6 @@ use self::fw_cfg::FwCfg;
 use self::keyboard::Keyboard;
 use self::rtc_timer::RtcTimer;
 use super::acpi::Line;
-use super::gate::IoGate;
 use super::screen::picture::{Picture, Reading};
 use super::screen::text::{self, TextRegisters};
 use super::screen::viewers::{InputDevices, Viewers};
@@ -42,10 +41,11 @@ use super::screen::{FRAMEBUFFER_FILE, Source};
 use super::virtio::blk::disk::Disk;
 use super::virtio::tablet::Tablet;
 use super::{guest_reset, powers_off};
-use crate::guest_end::GuestEnd;
 use crate::memory::Memory;
+use crate::run::gate::IoGate;
+use crate::run::guest_end::GuestEnd;
 use crate::sandbox::{self, Thread};
-use crate::time::{NS_PER_S, boottime_ns};
+use crate::sys::time::{NS_PER_S, boottime_ns};
 
 /// ACPI's timer: 24 bits, read as 4 bytes.
 pub const PM_TIMER: u16 = 0x608;

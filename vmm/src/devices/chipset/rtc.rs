@@ -6,7 +6,7 @@ use drover_proto::v1::RtcSave;
 use time::{Date, Month, UtcDateTime};
 
 use crate::devices::saved::narrow;
-use crate::time::NS_PER_S;
+use crate::sys::time::NS_PER_S;
 
 /// Selects a register.
 pub const INDEX: u16 = 0x70;

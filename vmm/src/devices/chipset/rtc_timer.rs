@@ -11,9 +11,9 @@ use vmm_sys_util::eventfd::EventFd;
 use super::lock;
 use super::rtc::Rtc;
 use crate::devices::acpi::Line;
-use crate::devices::gate::IoGate;
-use crate::fd;
-use crate::time::realtime_ns;
+use crate::run::gate::IoGate;
+use crate::sys::fd;
+use crate::sys::time::realtime_ns;
 
 pub(super) struct RtcTimer {
     rtc: Mutex<Rtc>,

@@ -21,10 +21,10 @@ use tracing::error;
 
 use super::flash::Flash;
 use crate::boot::disk::storage::{damaged, le32, le64};
-use crate::devices::gate::{IoGate, IoPermit};
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::disk::Disk;
+use crate::run::gate::{IoGate, IoPermit};
+use crate::run::guest_log::log_guest_error;
 
 const COPY_BYTES: u32 = 1 << 20;
 const HEADER_BYTES: usize = 4096;

@@ -9,7 +9,7 @@ use drover_proto::v1::{ReadScreenRequest, ReadScreenResponse};
 
 use super::{PIXEL_BYTES, Source};
 use crate::memory::Mapped;
-use crate::time::realtime_ns;
+use crate::sys::time::realtime_ns;
 
 /// Width and height of a tile, pixels.
 const TILE: usize = 64;

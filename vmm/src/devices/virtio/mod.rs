@@ -34,9 +34,9 @@ pub mod worker;
 use vmm_sys_util::epoll::Epoll;
 
 use self::queue::{Chain, DriverError};
-use super::gate::IoPermit;
 use super::saved::SavedDevice;
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
 
 /// The device follows this standard, not the drafts before it (6).
 pub const F_VERSION_1: u64 = 1 << 32;

@@ -25,13 +25,13 @@ use super::queue::{Chain, DriverError};
 use super::transport::{self, Transport};
 use super::{Device, F_EVENT_INDEX, F_INDIRECT, NO_VECTOR, WAKE_EVENT};
 use crate::devices::event_fds::{DOORBELL_STRIDE, DeviceEventFds};
-use crate::devices::gate::{IoGate, IoPermit};
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::pci::PciDevice;
 use crate::devices::pci::config::{ConfigSpace, Ident};
 use crate::devices::pci::msix::{self, Msix};
 use crate::devices::saved::{SavedRegisters, SavedVirtio};
 use crate::memory::Memory;
+use crate::run::gate::{IoGate, IoPermit};
+use crate::run::guest_log::log_guest_error;
 
 /// Bytes of a device's one region.
 pub const REGION_BYTES: u32 = 0x8000;

@@ -27,7 +27,7 @@ use tracing::error;
 use super::active_queue::PopResult;
 use super::pci::{VirtioPci, Work, queue_groups};
 use super::queue::{Chain, DriverError};
-use crate::devices::gate::IoPermit;
+use crate::run::gate::IoPermit;
 use crate::sandbox::{self, Thread};
 
 /// Requests that take longer on average are served in parallel: several times the duration of one from the page

@@ -22,11 +22,11 @@ use super::buffers::Cursor;
 use super::queue::{Chain, DriverError, total};
 use super::{Device, copy_config};
 use crate::backing::PAGE;
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::saved::{SavedBalloon, SavedDevice};
 use crate::memory::Mapped;
 use crate::reclaim::{release_pages, runs};
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 
 const ID: u16 = 5;
 /// Linux reports free pages only if the queue has at least 32 entries (`PAGE_REPORTING_CAPACITY`).

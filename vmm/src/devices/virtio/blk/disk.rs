@@ -2,7 +2,7 @@
 //! ([`super::nbd`]).
 //!
 //! Several threads may use it at the same time. It is acquired exactly while the VM may run (see
-//! [`crate::devices::gate`]); the backend decides what that takes.
+//! [`crate::run::gate`]); the backend decides what that takes.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +22,7 @@ use super::held_requests::HeldRequests;
 use super::nbd::NbdDisk;
 use super::request_error::RequestError;
 use super::unflushed_limit::UnflushedLimit;
-use crate::devices::gate::{IoPermit, LeasedResource};
+use crate::run::gate::{IoPermit, LeasedResource};
 
 /// Notified before a disk changes.
 pub trait ChangeObserver: Send + Sync {

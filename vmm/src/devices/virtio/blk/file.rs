@@ -1,7 +1,7 @@
 //! A raw file or a block device as a disk: reads, writes, flushes, holes, and the lock.
 //!
 //! The lock is that of `flock(2)`, exclusive for a writable disk and shared for a read-only one. It is held exactly
-//! while the VM may run (see [`crate::devices::gate`]): a source releases it at the hand-over, a target acquires it
+//! while the VM may run (see [`crate::run::gate`]): a source releases it at the hand-over, a target acquires it
 //! with its first lease, and checks that it is available before it reports that it is ready. It separates two VMMs of
 //! one host, and of several hosts if the file system passes locks on. The fencing token, which also keeps out a host
 //! that was cut off, is stored each time that the lock is acquired ([`super::fence`]).

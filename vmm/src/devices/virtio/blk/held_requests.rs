@@ -19,8 +19,8 @@ use tracing::warn;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::request_error::RequestError;
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 
 /// Time between two attempts; when another request has succeeded, the next one follows at once.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,7 +185,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
     use super::*;
-    use crate::devices::gate::IoGate;
+    use crate::run::gate::IoGate;
 
     fn full() -> RequestError {
         io::Error::from_raw_os_error(libc::ENOSPC).into()

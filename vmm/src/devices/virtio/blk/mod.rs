@@ -43,9 +43,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use self::disk::Disk;
 use super::queue::{Chain, DriverError, QUEUE_SIZE_MAX};
 use super::{Device, copy_config};
-use crate::devices::gate::IoPermit;
 use crate::devices::saved::{SavedBlk, SavedDevice};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
 
 /// Size of a sector, the unit of all offsets and lengths.
 pub const SECTOR: u64 = 512;

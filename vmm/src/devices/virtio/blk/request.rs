@@ -13,12 +13,12 @@ use super::{
     DATA_BYTES_MAX, DISCARD_ALIGNMENT, F_FLUSH, F_SIZE_MAX, LONG_READ_BYTES_MAX, RANGE_SECTORS_MAX,
     RANGES_MAX, SECTOR,
 };
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::traffic;
 use crate::devices::virtio::buffers::Cursor;
 use crate::devices::virtio::queue::{Chain, DriverError};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 
 const IN: u32 = 0;
 const OUT: u32 = 1;

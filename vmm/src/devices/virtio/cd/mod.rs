@@ -23,10 +23,10 @@ use super::buffers::Cursor;
 use super::queue::{Chain, DriverError};
 use super::{Device, copy_config};
 use crate::boot::disk::storage::{Storage, le32};
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::saved::SavedDevice;
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 use crate::sandbox;
 
 const ID: u16 = 8;

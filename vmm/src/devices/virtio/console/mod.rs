@@ -31,9 +31,9 @@ use super::queue::{Chain, DriverError, total};
 use super::rx_event::RxEvent;
 use super::{Device, RxItem, RxSource};
 use crate::devices::console::{Console, SCROLLBACK_BYTES};
-use crate::devices::gate::IoPermit;
 use crate::devices::saved::{SavedConsole, SavedDevice};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
 
 const ID: u16 = 3;
 const RECEIVE: usize = 0;

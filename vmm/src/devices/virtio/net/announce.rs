@@ -13,9 +13,9 @@ use std::time::Duration;
 use drover_proto::{ApiError, Code};
 
 use super::{F_GUEST_ANNOUNCE, Mac, Net};
-use crate::devices::gate::IoGate;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::virtio::pci::VirtioPci;
+use crate::run::gate::IoGate;
+use crate::run::guest_log::log_guest_error;
 use crate::sandbox::{self, Thread};
 
 /// The delays before each announcement, ms.

@@ -42,10 +42,10 @@ use self::pair::QueuePair;
 use super::buffers::Cursor;
 use super::queue::{Chain, DriverError, QUEUE_SIZE_MAX};
 use super::{Device, RxSource, copy_config};
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::saved::{SavedDevice, SavedNet};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 
 const ID: u16 = 1;
 /// Queue sizes for the largest number of pairs; the command queue comes last. A NIC has the last entries of them.

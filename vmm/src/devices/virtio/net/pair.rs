@@ -10,13 +10,13 @@ use vmm_sys_util::epoll::Epoll;
 use super::backend::{FRAME_BYTES_MAX, NetBackend};
 use super::header::{self, HEADER_BYTES};
 use super::{F_GUEST_CSUM, F_GUEST_TSO4, F_GUEST_TSO6, F_MQ, F_MRG_RXBUF};
-use crate::devices::gate::IoPermit;
-use crate::devices::guest_log::log_guest_error;
 use crate::devices::traffic;
 use crate::devices::virtio::buffers::Cursor;
 use crate::devices::virtio::queue::{Chain, DriverError, total};
 use crate::devices::virtio::{RxItem, RxSource};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
+use crate::run::guest_log::log_guest_error;
 
 /// Most frames in a row that are dropped because the driver cannot accept them, before others are served.
 const FILTERED_MAX: usize = 64;

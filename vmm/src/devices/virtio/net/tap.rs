@@ -2,7 +2,7 @@
 //!
 //! The agent or the administrator has created it, persistent and with headers (`ip tuntap add NAME mode tap
 //! vnet_hdr`); it is opened by its name and never created. It is open exactly while the VM may run (see
-//! [`crate::devices::gate`]), but the target of a migration opens it earlier, so that an unusable tap is found before
+//! [`crate::run::gate`]), but the target of a migration opens it earlier, so that an unusable tap is found before
 //! the commit, and its carrier is up in time; frames that arrived in the meantime are dropped when the state is
 //! restored. While no process has it open, the host drops what is sent to it.
 //!
@@ -25,8 +25,8 @@ use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 
 use super::backend::{FRAME_BYTES_MAX, NetBackend};
 use super::header::HEADER_BYTES;
-use crate::devices::gate::LeasedResource;
-use crate::devices::guest_log::log_guest_error;
+use crate::run::gate::LeasedResource;
+use crate::run::guest_log::log_guest_error;
 use crate::sandbox;
 
 const DEVICE: &str = "/dev/net/tun";

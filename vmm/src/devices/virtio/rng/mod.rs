@@ -6,9 +6,9 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use super::Device;
 use super::buffers::Cursor;
 use super::queue::{Chain, DriverError};
-use crate::devices::gate::IoPermit;
 use crate::devices::saved::SavedDevice;
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
 
 const ID: u16 = 4;
 const QUEUES: [u16; 1] = [64];

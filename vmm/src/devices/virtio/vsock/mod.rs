@@ -36,9 +36,9 @@ use super::buffers::Cursor;
 use super::queue::{Chain, DriverError};
 use super::rx_event::RxEvent;
 use super::{Device, RxItem, RxSource, copy_config};
-use crate::devices::gate::IoPermit;
 use crate::devices::saved::{SavedDevice, SavedVsock};
 use crate::memory::Mapped;
+use crate::run::gate::IoPermit;
 
 const ID: u16 = 19;
 const RECEIVE: usize = 0;

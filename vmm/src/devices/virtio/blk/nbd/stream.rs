@@ -22,7 +22,7 @@ use vmm_sys_util::eventfd::EventFd;
 use super::handshake::{ExportInfo, Handshake, Step};
 use super::pending::{PendingRequests, ProtocolError, Replies, failed};
 use super::wire::Command;
-use crate::fd;
+use crate::sys::fd;
 
 /// Interval at which a waiting thread checks whether it should continue.
 const POLL_INTERVAL_MS: u16 = 100;

@@ -22,7 +22,7 @@ use tracing::error;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::parallel;
-use crate::time::boottime_ns;
+use crate::sys::time::boottime_ns;
 
 /// A resource that the VM holds only while it may run.
 pub trait LeasedResource: Send + Sync {

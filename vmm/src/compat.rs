@@ -1,0 +1,6 @@
+//! Released paths of modules that have moved. They are for other crates; this one uses the new paths.
+//!
+//! A path below the crate's root can only be declared in its old parent. Those re-exports refer to this file.
+
+pub use crate::run::guest_end;
+pub use crate::sys::{abi, caps, time, wiping};
