@@ -130,7 +130,7 @@ fn receive(mut stream: TcpStream, chunks: usize, whole: bool) -> Result<()> {
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     let mut chunk = vec![0; CHUNK];
     let kept = whole
-        .then(|| drover_vmm::backing::create((chunks * CHUNK) as u64, true))
+        .then(|| drover_vmm::memory::backing::create((chunks * CHUNK) as u64, true))
         .transpose()
         .map_err(|fault| anyhow!("{fault}"))?;
     for number in 0..chunks {

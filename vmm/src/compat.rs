@@ -2,5 +2,6 @@
 //!
 //! A path below the crate's root can only be declared in its old parent. Those re-exports refer to this file.
 
+pub use crate::memory::{backing, dirty, holes, reclaim, sigbus, uffd};
 pub use crate::run::guest_end;
 pub use crate::sys::{abi, caps, time, wiping};

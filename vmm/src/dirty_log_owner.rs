@@ -21,7 +21,7 @@ use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
 use tracing::info;
 
-use crate::backing::PAGE;
+use crate::memory::backing::PAGE;
 use crate::vm::Vm;
 
 /// The dirty log of a VM.

@@ -17,7 +17,6 @@
 //! by a small async runtime on its own thread. Everything a guest does is untrusted input: it leads to a state with a
 //! reason, never to the end of the process.
 
-pub mod backing;
 pub mod boot;
 mod compat;
 pub mod config;
@@ -25,24 +24,19 @@ pub mod connect;
 pub mod control;
 pub mod cpu;
 pub mod devices;
-pub mod dirty;
 mod dirty_log_owner;
 mod flusher;
 pub mod forecast;
-pub mod holes;
 pub mod irqchip;
 pub mod machine;
 pub mod memory;
 pub mod opened;
-pub mod reclaim;
 pub mod run;
 pub mod sandbox;
 pub mod save;
-pub mod sigbus;
 pub mod snapshot;
 pub mod sys;
 pub mod throttle;
-pub mod uffd;
 pub mod vcpu;
 pub mod version;
 pub mod vm;

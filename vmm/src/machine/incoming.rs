@@ -20,14 +20,14 @@ use tracing::{error, info, warn};
 use super::Machine;
 use super::moving_disks::{self, DisksReceived};
 use crate::DEVICE_MODEL;
-use crate::backing::PAGE;
 use crate::config::Incoming;
 use crate::cpu::clock::Away;
 use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
+use crate::memory::backing::PAGE;
+use crate::memory::uffd::Uffd;
 use crate::opened::{IncomingListener, IncomingResources};
 use crate::sandbox::{self, Thread};
-use crate::uffd::Uffd;
 use crate::vm::Shape;
 
 /// Time limit for stopping the vCPUs for good. One that waits for a lost page, as a device may too, may need that

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use super::Memory;
-use crate::backing::{self, HUGE_PAGE, PAGE};
-use crate::holes;
+use super::backing::{self, HUGE_PAGE, PAGE};
+use super::holes;
 
 /// Small pages in a huge one.
 const PAGES: u64 = HUGE_PAGE / PAGE;

@@ -10,9 +10,9 @@ use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap};
 
 use super::Memory;
-use crate::backing::{self, PAGE};
-use crate::holes;
-use crate::uffd::Uffd;
+use super::backing::{self, PAGE};
+use super::holes;
+use super::uffd::Uffd;
 
 /// Number of attempts to discard pages, and the interval between them: a huge page cannot be split while the kernel
 /// holds a reference to it, as for one that was just written.

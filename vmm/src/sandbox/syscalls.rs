@@ -31,7 +31,7 @@ use seccompiler::{
 };
 
 use super::filesystem;
-use crate::holes;
+use crate::memory::holes;
 
 /// The kinds of threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,12 +21,12 @@ use super::format::{
     damaged, digest, fold,
 };
 use crate::DEVICE_MODEL;
-use crate::backing::PAGE;
 use crate::config::Config;
 use crate::cpu::clock::Away;
 use crate::devices::virtio::blk::SECTOR;
 use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
+use crate::memory::backing::PAGE;
 use crate::save;
 use crate::vm::{Shape, Vm};
 

@@ -29,9 +29,9 @@ use tracing::error;
 
 use super::format::{BLOCK, BLOCK_BYTES, is_zero};
 use super::write_queue::{WriteQueue, blocks};
-use crate::backing::PAGE;
 use crate::memory::Memory;
-use crate::uffd::Uffd;
+use crate::memory::backing::PAGE;
+use crate::memory::uffd::Uffd;
 
 /// Pages of a block.
 const BLOCK_PAGES: u64 = BLOCK_BYTES / PAGE;

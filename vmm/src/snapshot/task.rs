@@ -13,8 +13,8 @@ use super::storage_snapshots::StorageSnapshot;
 use super::write_queue::WriteQueue;
 use crate::devices::pci::SLOTS;
 use crate::devices::virtio::blk::disk::Disk;
+use crate::memory::uffd::Uffd;
 use crate::sandbox::PassedForSnapshot;
-use crate::uffd::Uffd;
 use crate::vm::Vm;
 
 /// Longest id, bytes.

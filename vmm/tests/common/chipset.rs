@@ -4,11 +4,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use drover_vmm::backing;
 use drover_vmm::devices::acpi::Line;
 use drover_vmm::devices::chipset::Chipset;
 use drover_vmm::devices::chipset::fw_cfg::FwCfg;
 use drover_vmm::devices::screen::{FRAMEBUFFER_FILE, SETTINGS_BYTES};
+use drover_vmm::memory::backing;
 use drover_vmm::memory::{self, FIRMWARE, Memory};
 use drover_vmm::run::gate::IoGate;
 

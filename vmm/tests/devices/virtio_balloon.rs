@@ -7,8 +7,8 @@ use drover_vmm::devices::pci::bus::Bus;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::balloon::Target;
 use drover_vmm::devices::virtio::transport::status;
+use drover_vmm::memory::uffd::Uffd;
 use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
-use drover_vmm::uffd::Uffd;
 use proptest::prelude::*;
 
 use crate::balloon::{Ballooned, DEFLATE, F_REPORTING, INFLATE, PAGE, REPORT};

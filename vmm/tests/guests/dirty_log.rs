@@ -7,10 +7,10 @@ use std::time::Duration;
 use drover_migration::vm::PageSet;
 use drover_proto::ApiError;
 use drover_proto::v1::{ForecastRequest, OutcomeRequest, VmmState};
-use drover_vmm::dirty::{Bitmap, DirtyTracker};
 use drover_vmm::forecast;
 use drover_vmm::machine::Machine;
 use drover_vmm::memory::Memory;
+use drover_vmm::memory::dirty::{Bitmap, DirtyTracker};
 use drover_vmm::sys::caps::{self, Caps};
 use kvm_ioctls::VmFd;
 

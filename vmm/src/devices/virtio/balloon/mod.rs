@@ -21,10 +21,10 @@ use vm_memory::{GuestAddress, GuestMemoryBackend};
 use super::buffers::Cursor;
 use super::queue::{Chain, DriverError, total};
 use super::{Device, copy_config};
-use crate::backing::PAGE;
 use crate::devices::saved::{SavedBalloon, SavedDevice};
 use crate::memory::Mapped;
-use crate::reclaim::{release_pages, runs};
+use crate::memory::backing::PAGE;
+use crate::memory::reclaim::{release_pages, runs};
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
 

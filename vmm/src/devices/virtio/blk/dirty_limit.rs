@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use crate::backing::PAGE;
+use crate::memory::backing::PAGE;
 
 /// The limit of all disks together, bytes: a quarter of the smallest overhead that an agent allows a VMM.
 pub const DIRTY_BYTES_MAX: u64 = 64 << 20;

@@ -31,12 +31,17 @@ use vm_memory::{
     MemoryRegionAddress,
 };
 
-use crate::backing::{self, PAGE};
+use self::backing::PAGE;
 use crate::devices::pci;
-use crate::holes;
 
+pub mod backing;
 mod collapse;
+pub mod dirty;
+pub mod holes;
+pub mod reclaim;
+pub mod sigbus;
 pub mod slots;
+pub mod uffd;
 mod userfault;
 
 /// End of the memory below 4 GiB, and start of the hole.

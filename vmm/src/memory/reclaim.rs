@@ -15,7 +15,7 @@ use drover_migration::vm::Region;
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
-use crate::backing::PAGE;
+use super::backing::PAGE;
 use crate::memory::{Mapped, punch_hole};
 
 /// Turns the whole pages within `len` bytes of guest memory from `gpa` on into holes, and marks them as dirty.

@@ -12,7 +12,7 @@ use drover_migration::zero::is_zero;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-use crate::backing::PAGE;
+use super::backing::PAGE;
 
 /// Bytes read at a time: they fit into a processor's first-level cache.
 const READ_BYTES: usize = 32 << 10;
@@ -137,7 +137,7 @@ mod tests {
     use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, apply_filter};
 
     use super::*;
-    use crate::backing::HUGE_PAGE;
+    use crate::memory::backing::HUGE_PAGE;
     use crate::memory::{Memory, punch_hole};
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
                     for at in [0, HUGE_PAGE] {
                         // Without its first page it is no longer a huge page.
                         punch_hole(region, at, PAGE).unwrap();
-                        collapsed += u32::from(crate::backing::collapse(region));
+                        collapsed += u32::from(crate::memory::backing::collapse(region));
                     }
                 }
                 done.store(true, Ordering::SeqCst);

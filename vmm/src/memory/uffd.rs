@@ -18,7 +18,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::read;
 
-use crate::backing::PAGE;
+use super::backing::PAGE;
 
 const DEVICE: &str = "/dev/userfaultfd";
 const API: u64 = 0xaa;
@@ -506,7 +506,9 @@ mod tests {
         std::thread::scope(|scope| {
             let collapsing = scope.spawn(|| {
                 let region = memory.regions().next().unwrap();
-                (0..20_000).filter(|_| crate::backing::collapse(region)).count()
+                (0..20_000)
+                    .filter(|_| crate::memory::backing::collapse(region))
+                    .count()
             });
             let mut rounds = 0;
             while !collapsing.is_finished() {

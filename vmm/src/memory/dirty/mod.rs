@@ -23,7 +23,7 @@ use drover_proto::{ApiError, Code};
 use kvm_ioctls::VmFd;
 use tracing::warn;
 
-use crate::backing::PAGE;
+use super::backing::PAGE;
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
 use crate::sys::caps::Caps;
