@@ -1,10 +1,10 @@
 //! What a fuzz target does with its bytes; the corpus test of the main workspace does the same.
 
+use drover_vmm::block::nbd::handshake::{Handshake, Step};
+use drover_vmm::block::nbd::pending::{PendingRequests, Replies};
 use drover_vmm::boot::disk::words::Variables;
 use drover_vmm::boot::disk::{self, entries};
 use drover_vmm::boot::{HIGH_START, image};
-use drover_vmm::devices::virtio::blk::nbd::handshake::{Handshake, Step};
-use drover_vmm::devices::virtio::blk::nbd::pending::{PendingRequests, Replies};
 use drover_vmm::save;
 
 /// The guest that kernels are placed in, bytes.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use drover_proto::{ApiError, Code, slots};
 pub use drover_vmm_config::*;
 
+use crate::block::disk::Disk;
+use crate::block::fence::{Fence, FencingToken};
+use crate::block::file::FileDisk;
+use crate::block::nbd::{DiskOnExport, NbdDisk};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs, Nic};
 use crate::devices::virtio::balloon::Target;
 use crate::devices::virtio::blk;
-use crate::devices::virtio::blk::disk::Disk;
-use crate::devices::virtio::blk::fence::{Fence, FencingToken};
-use crate::devices::virtio::blk::file::FileDisk;
-use crate::devices::virtio::blk::nbd::{DiskOnExport, NbdDisk};
 use crate::devices::virtio::cd::Cd;
 use crate::devices::virtio::net;
 use crate::devices::virtio::net::tap::{EarlyOpen, Tap};

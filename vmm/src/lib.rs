@@ -17,6 +17,7 @@
 //! by a small async runtime on its own thread. Everything a guest does is untrusted input: it leads to a state with a
 //! reason, never to the end of the process.
 
+pub mod block;
 pub mod boot;
 mod compat;
 pub mod config;

@@ -11,10 +11,10 @@ use drover_pki::Credentials;
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::Kvm;
 
+use crate::block::disk::Disk;
 use crate::boot::{Images, firmware};
 use crate::config::{self, Config, Incoming};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
-use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::backing;
 use crate::memory::uffd::Uffd;
 use crate::snapshot;

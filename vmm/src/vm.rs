@@ -26,6 +26,7 @@ use kvm_ioctls::{Kvm, VmFd};
 use tracing::{debug, error};
 use vmm_sys_util::eventfd::EventFd;
 
+use crate::block::disk::Disk;
 use crate::boot::start::{self, Entry};
 use crate::config::{Config, CpuProfile};
 use crate::cpu::clock::Away;
@@ -37,7 +38,6 @@ use crate::devices::chipset::{Chipset, keyboard, rtc};
 use crate::devices::console::Console;
 use crate::devices::device_manager::{DeviceManager, DeviceSpecs};
 use crate::devices::serial::{IRQ, SerialPort};
-use crate::devices::virtio::blk::disk::Disk;
 use crate::irqchip;
 use crate::memory::backing;
 use crate::memory::dirty::shared_tracker::SharedTracker;

@@ -46,9 +46,9 @@ use self::disk::storage::Storage;
 use self::image::Kernel;
 use self::params::{BootInfo, Initrd};
 use self::start::Entry;
+use crate::block::disk::Disk;
 use crate::config::{CMDLINE_BYTES_MAX, Config};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
-use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
 use crate::memory::backing::PAGE;
 

@@ -16,7 +16,7 @@ use drover_proto::v1::DiskReceipt;
 use drover_proto::{ApiError, Code};
 
 use super::Machine;
-use crate::devices::virtio::blk::disk::Disk;
+use crate::block::disk::Disk;
 use crate::flusher::Flusher;
 use crate::run::gate::{IoGate, LeasedResource, LimitHolder};
 use crate::run::parallel;

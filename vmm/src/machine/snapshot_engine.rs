@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::Machine;
-use crate::devices::virtio::blk::disk::ChangeObserver;
+use crate::block::disk::ChangeObserver;
 use crate::flusher::Flusher;
 use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};

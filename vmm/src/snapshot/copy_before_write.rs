@@ -15,8 +15,8 @@ use drover_proto::{ApiError, Code};
 
 use super::format::{BLOCK_BYTES, is_zero};
 use super::write_queue::{WriteQueue, blocks};
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::disk::{ChangeObserver, Disk};
+use crate::block::SECTOR;
+use crate::block::disk::{ChangeObserver, Disk};
 use crate::run::gate::IoGate;
 
 /// Most blocks of a hole that are skipped in one step.

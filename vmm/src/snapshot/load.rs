@@ -21,10 +21,10 @@ use super::format::{
     damaged, digest, fold,
 };
 use crate::DEVICE_MODEL;
+use crate::block::SECTOR;
+use crate::block::disk::Disk;
 use crate::config::Config;
 use crate::cpu::clock::Away;
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::Memory;
 use crate::memory::backing::PAGE;
 use crate::save;

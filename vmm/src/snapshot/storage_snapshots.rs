@@ -9,8 +9,8 @@ use std::sync::Arc;
 use drover_proto::{ApiError, Code};
 
 use super::write_queue::WriteQueue;
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::disk::Disk;
+use crate::block::SECTOR;
+use crate::block::disk::Disk;
 
 /// A requested snapshot of one disk.
 pub(crate) struct StorageSnapshot {

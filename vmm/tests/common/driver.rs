@@ -5,11 +5,11 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::event_fds::DeviceEventFds;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::pci::msix::Message;
 use drover_vmm::devices::virtio::blk::Blk;
-use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::devices::virtio::pci::{VirtioPci, queue_groups};
 use drover_vmm::devices::virtio::transport::status;
 use drover_vmm::devices::virtio::{Device, F_EVENT_INDEX, F_VERSION_1};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::ChipsetSave;
+use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::chipset::{PM_TIMER, keyboard, rtc, variables};
-use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::run::guest_end::GuestEnd;
 use vm_memory::{Bytes, GuestAddress};
 

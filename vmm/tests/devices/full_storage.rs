@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use drover_capabilities::{Capability, require};
+use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::virtio::blk::Blk;
-use drover_vmm::devices::virtio::blk::disk::Disk;
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount};
 

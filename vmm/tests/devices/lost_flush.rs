@@ -5,8 +5,8 @@ use std::fs::{File, TryLockError};
 use std::sync::{Arc, mpsc};
 
 use drover_proto::Code;
+use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::virtio::blk::Blk;
-use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::run::gate::LeasedResource;
 
 use crate::driver::Rig;

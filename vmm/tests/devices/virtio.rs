@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
 use drover_migration::vm::PageSet;
+use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::saved::{self, SavedDevice, SavedPci};
 use drover_vmm::devices::virtio::blk::Blk;
-use drover_vmm::devices::virtio::blk::disk::Disk;
 use drover_vmm::devices::virtio::queue::{Chain, DriverError};
 use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::transport::status;

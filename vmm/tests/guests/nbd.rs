@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use drover_proto::v1::{AttachDiskRequest, DetachDiskRequest, VmmInfo, VmmState};
 use drover_proto::{ApiError, Code};
-use drover_vmm::devices::virtio::blk::disk::Disk;
-use drover_vmm::devices::virtio::blk::fence::FencingToken;
-use drover_vmm::devices::virtio::blk::nbd::{DiskOnExport, NbdDisk};
+use drover_vmm::block::disk::Disk;
+use drover_vmm::block::fence::FencingToken;
+use drover_vmm::block::nbd::{DiskOnExport, NbdDisk};
 use drover_vmm::machine::Machine;
 use drover_vmm::run::gate::LeasedResource;
 use proptest::prelude::*;

@@ -287,6 +287,7 @@ pub const SUITES: &[Suite] = &[
         paths: &[
             "node-agent/",
             "migration/src/disks/",
+            "vmm/src/block/",
             "vmm/src/devices/virtio/blk/",
             "vmm/config/",
         ],
@@ -446,6 +447,7 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 4,
         paths: &[
+            "vmm/src/block/",
             "vmm/src/devices/virtio/blk/",
             "node-agent/src/host/",
             "node-agent/src/checks/",

@@ -6,8 +6,8 @@
 use std::cell::Cell;
 use std::io;
 
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::disk::Disk;
+use crate::block::SECTOR;
+use crate::block::disk::Disk;
 
 /// Bytes read for one step; each read costs one more.
 const STEP_BYTES: u64 = 4096;

@@ -22,11 +22,11 @@ use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{Config, FirmwareConfig, FirmwareFiles};
 
 use super::{HIGH_START, put};
+use crate::block::disk::Disk;
 use crate::devices::chipset::fw_cfg::FwCfg;
 use crate::devices::chipset::{Chipset, variables};
 use crate::devices::screen::{FRAMEBUFFER_FILE, SETTINGS_BYTES};
 use crate::devices::serial;
-use crate::devices::virtio::blk::disk::Disk;
 use crate::memory::{FIRMWARE, KVM_PAGES, Memory};
 
 const REGION_BYTES: usize = (FIRMWARE.end - FIRMWARE.start) as usize;

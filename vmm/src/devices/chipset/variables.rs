@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 use tracing::error;
 
 use super::flash::Flash;
+use crate::block::SECTOR;
+use crate::block::disk::Disk;
 use crate::boot::disk::storage::{damaged, le32, le64};
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::disk::Disk;
 use crate::run::gate::{IoGate, IoPermit};
 use crate::run::guest_log::log_guest_error;
 

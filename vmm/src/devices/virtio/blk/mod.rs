@@ -1,54 +1,33 @@
-//! A disk (5.2) on a raw file, a block device, or an export of an NBD server.
+//! A disk (5.2) whose storage is a [`Disk`] of the [block layer](crate::block).
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `mod.rs` | the device: its features and configuration |
 //! | `request.rs` | one request: parsed, checked against the disk's size, executed, answered |
 //! | `status.rs` | the answer to a request, and why the device rejects one |
-//! | `request_error.rs` | why a request fails |
-//! | `held_requests.rs` | requests that wait until their storage has space |
 //! | `direct.rs` | copies data directly between file and guest memory |
-//! | `disk.rs` | the disk with any backend |
-//! | `backend.rs` | what a disk needs from its storage |
-//! | `file.rs` | a file: reads, writes, flushes, holes, the lock |
-//! | `file_lock.rs` | the wait for a lock |
-//! | `file_sync.rs` | syncs of a file, and their failures |
-//! | `dirty_limit.rs` | bounds a file's dirty pages |
-//! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
-//! | `nbd/` | an export of an NBD server |
-//! | `fence.rs` | the fencing token |
 //!
 //! If requests are slow, several are executed in parallel and answered in any order; a flush covers all requests
 //! answered before it arrived. Completed writes are in the host's page cache; after a flush they are on the storage.
 //! For a driver without flushes each write is synced before it is answered.
 
-pub mod backend;
 mod direct;
-mod dirty_limit;
-pub mod disk;
-pub mod fence;
-pub mod file;
-mod file_lock;
-mod file_sync;
-mod held_requests;
-pub mod nbd;
 mod request;
-mod request_error;
 mod status;
-mod unflushed_limit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use self::disk::Disk;
 use super::queue::{Chain, DriverError, QUEUE_SIZE_MAX};
 use super::{Device, copy_config};
+use crate::block::disk::Disk;
 use crate::devices::saved::{SavedBlk, SavedDevice};
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
 
-/// Size of a sector, the unit of all offsets and lengths.
-pub const SECTOR: u64 = 512;
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use crate::block::{SECTOR, backend, disk, fence, file, nbd};
 
 const ID: u16 = 2;
 /// Most queues of a disk; up to this number it has one for each vCPU.

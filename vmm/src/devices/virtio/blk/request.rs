@@ -2,17 +2,18 @@
 //!
 //! A request that fails is answered with an error and changes nothing except, at worst, the sectors it named. One
 //! without space for the status, or without a header, is a [`DriverError`]. One for which the storage has no space is
-//! held ([`super::held_requests`]).
+//! held ([`Disk::execute`]).
 
 use drover_vmm_config::SERIAL_BYTES_MAX;
 
 use super::direct::{self, Direction};
-use super::disk::Disk;
 use super::status::{Failure, Rejection, Status};
 use super::{
     DATA_BYTES_MAX, DISCARD_ALIGNMENT, F_FLUSH, F_SIZE_MAX, LONG_READ_BYTES_MAX, RANGE_SECTORS_MAX,
-    RANGES_MAX, SECTOR,
+    RANGES_MAX,
 };
+use crate::block::SECTOR;
+use crate::block::disk::Disk;
 use crate::devices::traffic;
 use crate::devices::virtio::buffers::Cursor;
 use crate::devices::virtio::queue::{Chain, DriverError};

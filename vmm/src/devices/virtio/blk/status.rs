@@ -1,6 +1,6 @@
 //! How the device answers a request (5.2.6), and why it rejects one.
 
-use super::request_error::RequestError;
+use crate::block::request_error::RequestError;
 use crate::devices::virtio::queue::DriverError;
 
 /// The status returned to the driver.

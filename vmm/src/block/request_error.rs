@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 
 /// Why a request failed. `E`: the errors of the device that made it, if there are any.
-pub(super) enum RequestError<E = Infallible> {
+pub(crate) enum RequestError<E = Infallible> {
     /// The device rejected the request.
     Device(E),
     /// The disk reported an error.

@@ -30,7 +30,7 @@ use super::handshake::ExportInfo;
 use super::pending::{PendingRequests, ProtocolError, Replies, Reply, failed};
 use super::stream::{Requester, Stream, SyncClient};
 use super::wire::Command;
-use crate::devices::virtio::blk::backend::ConnectionStatus;
+use crate::block::backend::ConnectionStatus;
 use crate::run::guest_log::log_guest_error;
 use crate::sandbox::{self, Thread};
 

@@ -140,7 +140,7 @@ impl Disk {
     }
 
     /// Executes a request by `attempt`, which is repeated while the storage is full, if that loses nothing.
-    pub(super) fn execute<T, E>(
+    pub(crate) fn execute<T, E>(
         &self,
         permit: &IoPermit<'_>,
         attempt: impl FnMut() -> Result<T, RequestError<E>>,
@@ -150,7 +150,7 @@ impl Disk {
     }
 
     /// Waits while the disk is frozen; [`Self::execute`] does so itself.
-    pub(super) fn await_thaw<E>(&self, permit: &IoPermit<'_>) -> Result<(), RequestError<E>> {
+    pub(crate) fn await_thaw<E>(&self, permit: &IoPermit<'_>) -> Result<(), RequestError<E>> {
         self.held_requests.await_thaw(permit)
     }
 

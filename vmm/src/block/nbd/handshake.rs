@@ -11,7 +11,7 @@ use super::wire::{
     CAN_READ_ONLY, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, IHAVEOPT, INFO_BLOCK_SIZE, INFO_EXPORT, MAGIC,
     OPT_GO, OPTION_REPLY, REP_ACK, REP_INFO, REP_IS_ERROR, take,
 };
-use crate::devices::virtio::blk::SECTOR;
+use crate::block::SECTOR;
 
 const GREETING_BYTES: usize = 18;
 const REPLY_HEADER_BYTES: usize = 20;

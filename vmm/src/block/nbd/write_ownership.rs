@@ -1,6 +1,6 @@
 //! Decides who may write to an NBD export, and replays unflushed writes on a new connection.
 //!
-//! NBD has no locks. The fencing token, which a file has beside it ([`crate::devices::virtio::blk::fence`]), is
+//! NBD has no locks. The fencing token, which a file has beside it ([`crate::block::fence`]), is
 //! stored inside the export: in the 64 KiB after the disk's last byte, which no guest sees.
 //!
 //! ```text
@@ -29,8 +29,8 @@ use super::reconnecting_client::ConnectCheck;
 use super::stream::Requester;
 use super::unflushed::{Content, UnflushedWrites};
 use super::wire::{CAN_FLUSH, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, Command, take};
-use crate::devices::virtio::blk::SECTOR;
-use crate::devices::virtio::blk::fence::{FenceError, FenceStore, FencingToken};
+use crate::block::SECTOR;
+use crate::block::fence::{FenceError, FenceStore, FencingToken};
 
 /// The sector that contains the token.
 const RECORD_BYTES: u32 = SECTOR as u32;

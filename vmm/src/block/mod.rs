@@ -1,0 +1,30 @@
+//! The block layer: the storage behind a VM's disks. It knows no device; devices, boot, snapshots and migrations use it.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `disk.rs` | the disk with any backend, its observer and its mirror |
+//! | `request_error.rs` | why a request fails |
+//! | `held_requests.rs` | requests that wait until their storage has space |
+//! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
+//! | `backend.rs` | what a disk needs from its storage |
+//! | `file.rs` | a file: reads, writes, flushes, holes, the lock |
+//! | `file_lock.rs` | the wait for a lock |
+//! | `file_sync.rs` | syncs of a file, and their failures |
+//! | `dirty_limit.rs` | bounds a file's dirty pages |
+//! | `nbd/` | an export of an NBD server |
+//! | `fence.rs` | the fencing token |
+
+pub mod backend;
+mod dirty_limit;
+pub mod disk;
+pub mod fence;
+pub mod file;
+mod file_lock;
+mod file_sync;
+mod held_requests;
+pub mod nbd;
+pub(crate) mod request_error;
+mod unflushed_limit;
+
+/// Size of a sector, the unit of all offsets and lengths.
+pub const SECTOR: u64 = 512;
