@@ -21,25 +21,16 @@ pub mod block;
 pub mod boot;
 mod compat;
 pub mod config;
-pub mod connect;
 pub mod control;
 pub mod cpu;
 pub mod devices;
-mod dirty_log_owner;
-mod flusher;
-pub mod forecast;
-pub mod irqchip;
 pub mod machine;
 pub mod memory;
-pub mod opened;
 pub mod run;
 pub mod sandbox;
 pub mod save;
 pub mod snapshot;
 pub mod sys;
-pub mod throttle;
-pub mod vcpu;
-pub mod version;
 pub mod vm;
 
 #[doc(hidden)]

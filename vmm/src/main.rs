@@ -18,9 +18,9 @@ use drover_vmm::control;
 use drover_vmm::cpu::host::HostCpu;
 use drover_vmm::cpu::{features, kvm_cpu};
 use drover_vmm::machine::Machine;
+use drover_vmm::machine::opened::OpenedResources;
 use drover_vmm::memory::sigbus;
 use drover_vmm::memory::uffd::Uffd;
-use drover_vmm::opened::OpenedResources;
 use drover_vmm::sandbox;
 use drover_vmm::sys::caps;
 use drover_vmm::sys::wiping::Wiping;
@@ -32,7 +32,7 @@ use tracing::{error, info};
 static ALLOCATOR: Wiping = Wiping;
 
 #[derive(Parser)]
-#[command(version = drover_vmm::version::text(), about = "Runs one Drover virtual machine; started by drover-agent")]
+#[command(version = drover_vmm::machine::version::text(), about = "Runs one Drover virtual machine; started by drover-agent")]
 struct Args {
     /// Configuration file of the VM (JSON)
     #[arg(long, value_name = "FILE", required_unless_present_any = ["post_copy", "sandbox", "export", "device_model", "cpu_features", "cpu_extensions", "kvm_cpu"])]
@@ -102,7 +102,7 @@ fn run(path: &Path) -> anyhow::Result<()> {
         "starting"
     );
     // Read while this program's file is still accessible.
-    let _ = drover_vmm::version::own();
+    let _ = drover_vmm::machine::version::own();
     let server = control::Server::bind(&config.socket)?;
     let opened = OpenedResources::open(&config);
     if let Some(sandbox_config) = config.sandbox {
@@ -175,7 +175,7 @@ fn describe_cpu(args: &Args) -> Result<String, ApiError> {
 }
 
 fn main() -> ExitCode {
-    drover_vmm::version::init(drover_proto::program_version!());
+    drover_vmm::machine::version::init(drover_proto::program_version!());
     let args = Args::parse();
     if args.device_model {
         println!("{DEVICE_MODEL}");

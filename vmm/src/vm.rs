@@ -31,6 +31,8 @@ use crate::boot::start::{self, Entry};
 use crate::config::{Config, CpuProfile};
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
+use crate::cpu::irqchip;
+use crate::cpu::vcpu::{self, Context, Gate, VcpuCell};
 use crate::cpu::{features, kvmclock, msrs, state, topology};
 use crate::devices::Devices;
 use crate::devices::acpi::{Acpi, Line, SCI_IRQ};
@@ -38,7 +40,6 @@ use crate::devices::chipset::{Chipset, keyboard, rtc};
 use crate::devices::console::Console;
 use crate::devices::device_manager::{DeviceManager, DeviceSpecs};
 use crate::devices::serial::{IRQ, SerialPort};
-use crate::irqchip;
 use crate::memory::backing;
 use crate::memory::dirty::shared_tracker::SharedTracker;
 use crate::memory::dirty::{Bitmap, DirtyTracker};
@@ -48,7 +49,6 @@ use crate::run::gate::IoGate;
 use crate::run::guest_end::GuestEnd;
 use crate::save::{self, Saved, SavedClock, SavedVcpu, bad};
 use crate::sys::caps::{self, Caps};
-use crate::vcpu::{self, Context, Gate, VcpuCell};
 
 /// The fixed cost of transferring a state: two hosts wake each other up.
 const VCPU_WAKE_TIME: Duration = Duration::from_micros(500);

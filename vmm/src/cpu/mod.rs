@@ -1,17 +1,20 @@
-//! A vCPU's visible features, its state, and the guest's clocks.
+//! The vCPUs: their threads, visible features and state, the interrupt controllers, and the guest's clocks.
 
 pub mod arch_capabilities;
 pub mod clock;
 pub mod features;
 pub mod host;
+pub mod irqchip;
 pub mod kvm_cpu;
 pub mod kvmclock;
 mod lapic;
 pub mod msrs;
 pub mod profile;
 pub mod state;
+pub mod throttle;
 pub mod topology;
 mod tsc_rate;
+pub mod vcpu;
 
 use drover_proto::{ApiError, Code};
 

@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 
 use super::Machine;
 use super::moving_disks::{self, DisksReceived};
+use super::opened::{IncomingListener, IncomingResources};
 use crate::DEVICE_MODEL;
 use crate::block::disk::Disk;
 use crate::config::Incoming;
@@ -26,7 +27,6 @@ use crate::cpu::clock::Away;
 use crate::memory::Memory;
 use crate::memory::backing::PAGE;
 use crate::memory::uffd::Uffd;
-use crate::opened::{IncomingListener, IncomingResources};
 use crate::sandbox::{self, Thread};
 use crate::vm::Shape;
 

@@ -15,9 +15,9 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
+use super::opened::IncomingResources;
 use super::{Core, Machine, incoming, outgoing, spawn, watch_loop};
 use crate::devices::device_manager::DeviceSpec;
-use crate::opened::IncomingResources;
 use crate::sys::time::boottime_ns;
 use crate::vm::{Shape, Vm};
 

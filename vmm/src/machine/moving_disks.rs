@@ -16,8 +16,8 @@ use drover_proto::v1::DiskReceipt;
 use drover_proto::{ApiError, Code};
 
 use super::Machine;
+use super::flusher::Flusher;
 use crate::block::disk::Disk;
-use crate::flusher::Flusher;
 use crate::run::gate::{IoGate, LeasedResource, LimitHolder};
 use crate::run::parallel;
 use crate::vm::Vm;

@@ -23,8 +23,8 @@ use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::info;
 
+use super::flusher::Flusher;
 use super::{Machine, moving_disks};
-use crate::flusher::Flusher;
 use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};
 

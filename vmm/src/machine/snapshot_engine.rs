@@ -8,8 +8,8 @@ use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::Machine;
+use super::flusher::Flusher;
 use crate::block::disk::ChangeObserver;
-use crate::flusher::Flusher;
 use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};
 use crate::save::{self, Saved};

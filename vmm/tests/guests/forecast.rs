@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use drover_proto::Code;
 use drover_proto::v1::{ForecastRequest, MigrationOptions, StartOutgoingRequest, VmmState};
-use drover_vmm::forecast;
 use drover_vmm::machine::Machine;
+use drover_vmm::machine::forecast;
 
 use crate::common::{
     PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, seconds, text,

@@ -5,19 +5,24 @@
 //! are published. vCPUs are stopped under the lock, so "paused" is never reported before it is true.
 //!
 //! vCPU threads never take this lock. They leave the guest at its deadline by timers of their own (see
-//! [`crate::vcpu`]), even if the holder of the lock is blocked, or a log line waits for a slow disk; the watch thread
+//! [`crate::cpu::vcpu`]), even if the holder of the lock is blocked, or a log line waits for a slow disk; the watch thread
 //! only updates the reported state. A panic under the lock ends the process, see `main.rs`.
 
 mod balloon;
 mod connect;
+mod dirty_log_owner;
+mod flusher;
+pub mod forecast;
 mod hotplug;
 mod incoming;
 mod migration;
 mod moving_disks;
+pub mod opened;
 mod outgoing;
 mod screen;
 mod snapshot_engine;
 mod snapshots;
+pub mod version;
 
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
@@ -32,13 +37,13 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use tokio::sync::watch;
 use tracing::{error, info};
 
+use self::dirty_log_owner::DirtyLogOwner;
 use self::migration::{Migration, migration_number};
 pub(crate) use self::moving_disks::disks_in;
+use self::opened::{OpenedResources, VmResources};
 use crate::config::Config;
 use crate::devices::console::Console;
 use crate::devices::virtio::vsock::streams::CloseReason;
-use crate::dirty_log_owner::DirtyLogOwner;
-use crate::opened::{OpenedResources, VmResources};
 use crate::run::gate::LimitHolder;
 use crate::run::guest_end::GuestEnd;
 use crate::run_permission::RunPermission;
@@ -46,7 +51,7 @@ use crate::sandbox::{self, Thread};
 use crate::sys::fd;
 use crate::sys::time::{NS_PER_S, boottime_ns};
 use crate::vm::{Shape, Vm};
-use crate::{boot, snapshot, version};
+use crate::{boot, snapshot};
 
 /// Longest sleep of the watch thread, ms, after which it notices viewers that have gone, or that its machine has.
 const WATCH_PERIOD_MS: u16 = 1000;

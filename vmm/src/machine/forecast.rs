@@ -12,7 +12,7 @@ use drover_migration::source;
 use drover_proto::ApiError;
 use drover_proto::v1::{Forecast, ForecastRequest};
 
-use crate::flusher::Flusher;
+use super::flusher::Flusher;
 use crate::machine::{Machine, disks_in};
 use crate::memory::Memory;
 use crate::run::gate::LimitHolder;

@@ -21,7 +21,7 @@
 //! it again. The deadline gets earlier only when a VM without a lease gets one: then vCPUs are kicked, to arm their
 //! timers again.
 //!
-//! A throttle ([`crate::throttle`]) keeps vCPUs out of the guest for a share of each period. The same timer ends a
+//! A throttle ([`crate::cpu::throttle`]) keeps vCPUs out of the guest for a share of each period. The same timer ends a
 //! vCPU's slice: it is armed for the deadline or the end of the slice, whichever is first, and after the flag was
 //! cleared everything is checked again, also the slice and the throttle. Between two slices the thread waits at the
 //! gate's condition variable, outside `KVM_RUN` and without an incomplete instruction; a stop, the deadline and a
@@ -38,12 +38,12 @@ use tracing::{error, info};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::throttle::{PERCENT_MAX, VcpuSchedule, VcpuSlice};
 use crate::devices::Devices;
 use crate::memory::Memory;
 use crate::run::guest_end::GuestEnd;
 use crate::sandbox::{self, Thread};
 use crate::sys::time::boottime_ns;
-use crate::throttle::{PERCENT_MAX, VcpuSchedule, VcpuSlice};
 
 /// Interval at which [`Gate::stop`] repeats its kick. One kick is enough; this is only a safety net.
 const KICK_AGAIN: Duration = Duration::from_millis(20);

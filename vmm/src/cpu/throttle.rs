@@ -10,7 +10,7 @@
 //! thread wakes up, however late that is; so a guest throttled by 99 % still makes progress on a busy host, and no
 //! vCPU gets more than its share for each period that begins.
 //!
-//! Waiting, and leaving the guest in time, is done in [`crate::vcpu`].
+//! Waiting, and leaving the guest in time, is done in [`crate::cpu::vcpu`].
 
 /// Length of a period: short enough for the guest's own timeouts, long enough that entries and exits cost little.
 pub const PERIOD_NS: u64 = 10_000_000;

@@ -4,6 +4,8 @@
 //! root are accepted. Calls that change state run outside the socket's single thread, since stopping vCPUs, or a
 //! test's pause point, may take a while; long polls wait on it without blocking it.
 
+pub mod connect;
+
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net;
@@ -31,7 +33,7 @@ use tracing::{info, warn};
 use crate::devices::screen::picture::Reading;
 use crate::devices::traffic;
 use crate::machine::Machine;
-use crate::{connect, forecast};
+use crate::machine::forecast;
 
 /// Longest long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);
