@@ -20,11 +20,12 @@ use std::sync::Arc;
 
 use ballooned::{Ballooned, INFLATE};
 use driver::{DATA, DESCRIPTORS, Rig, Ring};
+use drover_vmm::block::cd::Cd;
 use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::virtio::Device;
 use drover_vmm::devices::virtio::blk::Blk;
-use drover_vmm::devices::virtio::cd::{Cd, CdDrive};
+use drover_vmm::devices::virtio::cd::CdDrive;
 use drover_vmm::devices::virtio::rng::Rng;
 use drover_vmm::devices::virtio::tablet::Tablet;
 use drover_vmm::devices::virtio::vsock::packet::{Op, PortPair};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use drover_proto::{ApiError, Code, slots};
 pub use drover_vmm_config::*;
 
+use crate::block::cd::Cd;
 use crate::block::disk::Disk;
 use crate::block::fence::{Fence, FencingToken};
 use crate::block::file::FileDisk;
@@ -13,7 +14,6 @@ use crate::block::nbd::{DiskOnExport, NbdDisk};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs, Nic};
 use crate::devices::virtio::balloon::Target;
 use crate::devices::virtio::blk;
-use crate::devices::virtio::cd::Cd;
 use crate::devices::virtio::net;
 use crate::devices::virtio::net::tap::{EarlyOpen, Tap};
 

@@ -1,4 +1,4 @@
-//! The block layer: the storage behind a VM's disks. It knows no device; devices, boot, snapshots and migrations use it.
+//! The block layer: the storage behind a VM's disks and CD. It knows no device; devices, boot, snapshots and migrations use it.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -13,8 +13,11 @@
 //! | `dirty_limit.rs` | bounds a file's dirty pages |
 //! | `nbd/` | an export of an NBD server |
 //! | `fence.rs` | the fencing token |
+//! | `cd.rs` | the image of a CD |
+//! | `storage.rs` | read access for those who parse a disk or an image |
 
 pub mod backend;
+pub mod cd;
 mod dirty_limit;
 pub mod disk;
 pub mod fence;
@@ -24,6 +27,7 @@ mod file_sync;
 mod held_requests;
 pub mod nbd;
 pub(crate) mod request_error;
+pub mod storage;
 mod unflushed_limit;
 
 /// Size of a sector, the unit of all offsets and lengths.

@@ -42,11 +42,11 @@ use drover_proto::{ApiError, Code, slots};
 use vm_memory::{Bytes, GuestAddress};
 
 use self::disk::firmware_needed;
-use self::disk::storage::Storage;
 use self::image::Kernel;
 use self::params::{BootInfo, Initrd};
 use self::start::Entry;
 use crate::block::disk::Disk;
+use crate::block::storage::Storage;
 use crate::config::{CMDLINE_BYTES_MAX, Config};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
 use crate::memory::Memory;

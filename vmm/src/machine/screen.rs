@@ -7,9 +7,9 @@ use drover_proto::{ApiError, Code};
 use tracing::info;
 
 use super::{Core, Machine};
+use crate::block::cd::Cd;
 use crate::devices::chipset::Chipset;
 use crate::devices::screen::picture::Reading;
-use crate::devices::virtio::cd::Cd;
 use crate::sys::time::boottime_ns;
 use crate::vm::Vm;
 

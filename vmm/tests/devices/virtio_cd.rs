@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use drover_vmm::block::cd::Cd;
 use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::saved::SavedDevice;
 use drover_vmm::devices::virtio::Device;
-use drover_vmm::devices::virtio::cd::{Cd, CdDrive};
+use drover_vmm::devices::virtio::cd::CdDrive;
 use drover_vmm::devices::virtio::tablet::Tablet;
 
 use crate::driver::{DATA, Rig, Ring};

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::storage::{Window, damaged, le16, le32};
+use super::storage::Window;
+use crate::block::storage::{damaged, le16, le32};
 
 const SUPERBLOCK_AT: u64 = 1024;
 const SUPERBLOCK_BYTES: usize = 1024;

@@ -4,8 +4,9 @@
 
 use drover_proto::{ApiError, Code};
 
-use super::storage::{BoundedStorage, Storage, Window, le32};
+use super::storage::{BoundedStorage, Window};
 use super::{PARTITIONS_MAX, ext, other, partitions};
+use crate::block::storage::{Storage, le32};
 
 const CD_BLOCK: u64 = 2048;
 /// The blocks in which a CD's volume descriptors are searched.

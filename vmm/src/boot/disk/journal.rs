@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::ext::{Copied, Ext, Inode, Run};
-use super::storage::damaged;
+use crate::block::storage::damaged;
 
 const MAGIC: u32 = 0xc03b_3998;
 const HEADER_BYTES: usize = 12;

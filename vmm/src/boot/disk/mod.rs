@@ -32,9 +32,10 @@ use drover_proto::{ApiError, Code};
 use self::entries::Entry;
 use self::ext::Ext;
 use self::partitions::Partition;
-use self::storage::{BoundedStorage, Storage, Window};
+use self::storage::{BoundedStorage, Window};
 use self::words::{Variables, by_version};
 use super::{INITRD_BYTES_MAX, KERNEL_BYTES_MAX};
+use crate::block::storage::Storage;
 
 /// Most partitions searched.
 const PARTITIONS_MAX: usize = 32;

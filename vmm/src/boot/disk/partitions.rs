@@ -6,7 +6,8 @@
 
 use std::fmt::Write;
 
-use super::storage::{Window, le32, le64};
+use super::storage::Window;
+use crate::block::storage::{le32, le64};
 
 const SECTOR: u64 = 512;
 const GPT_MAGIC: &[u8] = b"EFI PART";

@@ -6,49 +6,14 @@
 use std::cell::Cell;
 use std::io;
 
-use crate::block::SECTOR;
-use crate::block::disk::Disk;
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use crate::block::storage::{Storage, damaged, le16, le32, le64};
 
 /// Bytes read for one step; each read costs one more.
 const STEP_BYTES: u64 = 4096;
 /// Budget of one search: the largest kernel and the largest initial RAM disk take two thirds.
 const STEPS_MAX: u64 = 1 << 19;
-
-/// A source of bytes, addressed by offset.
-pub trait Storage {
-    /// Fills `out` with the bytes from `at` on.
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
-    /// How many there are.
-    fn bytes(&self) -> u64;
-}
-
-impl Storage for Disk {
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        Disk::read_at(self, out, at)
-    }
-
-    fn bytes(&self) -> u64 {
-        self.sectors() * SECTOR
-    }
-}
-
-impl Storage for &[u8] {
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        let from = usize::try_from(at).ok().and_then(|at| self.get(at..));
-        let bytes = from.and_then(|bytes| bytes.get(..out.len()));
-        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
-    }
-
-    fn bytes(&self) -> u64 {
-        self.len() as u64
-    }
-}
-
-/// An error for data that violates its format.
-pub fn damaged(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.into())
-}
 
 /// The disk during a search.
 pub struct BoundedStorage<'a> {
@@ -125,18 +90,6 @@ impl Window<'_> {
         Ok(bytes)
     }
 }
-
-/// The little-endian integer at `at`; 0 beyond the end.
-macro_rules! little {
-    ($($name:ident: $type:ty),*) => {$(
-        /// The little-endian integer at `at`; 0 beyond the end.
-        pub fn $name(bytes: &[u8], at: usize) -> $type {
-            let found = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
-            <$type>::from_le_bytes(found.copied().unwrap_or_default())
-        }
-    )*};
-}
-little!(le16: u16, le32: u32, le64: u64);
 
 #[cfg(test)]
 mod tests {

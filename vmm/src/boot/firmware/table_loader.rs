@@ -87,7 +87,7 @@ pub(super) fn files(vcpus: u32, pci_window: Range<u64>) -> [(&'static str, Vec<u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::boot::disk::storage::{le32, le64};
+    use crate::block::storage::{le32, le64};
 
     #[test]
     fn the_script_makes_the_tables_that_belong_at_the_firmwares_address() {

@@ -22,7 +22,7 @@ use tracing::error;
 use super::flash::Flash;
 use crate::block::SECTOR;
 use crate::block::disk::Disk;
-use crate::boot::disk::storage::{damaged, le32, le64};
+use crate::block::storage::{damaged, le32, le64};
 use crate::run::gate::{IoGate, IoPermit};
 use crate::run::guest_log::log_guest_error;
 

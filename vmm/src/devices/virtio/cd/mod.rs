@@ -2,32 +2,31 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `mod.rs` | the adapter: its configuration and requests; the image's file |
+//! | `mod.rs` | the adapter: its configuration and requests |
 //! | `drive.rs` | the drive's commands (pure) |
 //!
-//! The image is only read, so it needs no lock and no fencing token. Each host opens its own copy.
+//! Its content is a [`Cd`] of the block layer.
 
 pub mod drive;
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use drover_proto::v1::VirtioCdSave;
-use drover_proto::{ApiError, Code};
 
-use self::drive::{Answer, BLOCK_BYTES, Drive, Sense};
+use self::drive::{Answer, Drive, Sense};
 use super::buffers::Cursor;
 use super::queue::{Chain, DriverError};
 use super::{Device, copy_config};
-use crate::boot::disk::storage::{Storage, le32};
+use crate::block::storage::{Storage, le32};
 use crate::devices::saved::SavedDevice;
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
-use crate::sandbox;
+
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use crate::block::cd::Cd;
 
 const ID: u16 = 8;
 const CONTROL_QUEUE: usize = 0;
@@ -52,50 +51,6 @@ const RESPONSE_OVERRUN: u8 = 1;
 const RESPONSE_BAD_TARGET: u8 = 3;
 const CHECK_CONDITION: u8 = 2;
 
-/// An ISO image.
-#[derive(Debug)]
-pub struct Cd {
-    path: PathBuf,
-    file: File,
-    blocks: u32,
-}
-
-impl Cd {
-    /// Opens the image at `path`.
-    pub fn open(path: &Path) -> Result<Self, ApiError> {
-        let unusable = |what: &dyn std::fmt::Display| {
-            ApiError::new(Code::ImageUnusable, format!("CD {}: {what}", path.display())).field("cdrom")
-        };
-        let file = sandbox::open_file(path, true).map_err(|error| unusable(&error))?;
-        let about = file.metadata().map_err(|error| unusable(&error))?;
-        let blocks = u32::try_from(about.len() / BLOCK_BYTES).ok();
-        let Some(blocks) = blocks.filter(|blocks| about.is_file() && *blocks > 0) else {
-            return Err(unusable(&"not a file of 2 KiB to 8 TiB; insert an ISO image"));
-        };
-        let path = path.to_owned();
-        Ok(Self { path, file, blocks })
-    }
-
-    /// The file's name, which is the same on all hosts.
-    pub fn name(&self) -> String {
-        self.path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
-    }
-}
-
-impl Storage for Cd {
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(out, at)
-    }
-
-    fn bytes(&self) -> u64 {
-        u64::from(self.blocks) * BLOCK_BYTES
-    }
-}
-
 #[derive(Clone, Copy)]
 struct Sizes {
     sense: u32,
@@ -119,7 +74,7 @@ impl CdDrive {
     /// A drive with this content.
     pub fn new(cd: Option<Cd>, revision: u64) -> Self {
         let state = State {
-            drive: Drive::with_blocks(cd.as_ref().map_or(0, |cd| cd.blocks)),
+            drive: Drive::with_blocks(cd.as_ref().map_or(0, |cd| cd.blocks())),
             cd: cd.map(Arc::new),
             revision,
             sizes: DEFAULT_SIZES,
@@ -140,14 +95,14 @@ impl CdDrive {
 
     /// The path of its CD, if it has one.
     pub fn path(&self) -> Option<PathBuf> {
-        self.state().cd.as_ref().map(|cd| cd.path.clone())
+        self.state().cd.as_ref().map(|cd| cd.path().to_owned())
     }
 
     /// Replaces its content, unless it has that revision or a later one.
     pub fn change(&self, cd: Option<Cd>, revision: u64) {
         let mut state = self.state();
         if revision > state.revision {
-            state.drive.change(cd.as_ref().map_or(0, |cd| cd.blocks));
+            state.drive.change(cd.as_ref().map_or(0, |cd| cd.blocks()));
             (state.cd, state.revision) = (cd.map(Arc::new), revision);
         }
     }
@@ -169,7 +124,7 @@ impl CdDrive {
             (Answer::Read { at, bytes }, Some(cd)) => {
                 let mut data = vec![0; bytes as usize];
                 cd.read_at(&mut data, at).map_err(|error| {
-                    log_guest_error(|| format!("CD {} cannot be read: {error}", cd.path.display()));
+                    log_guest_error(|| format!("CD {} cannot be read: {error}", cd.path().display()));
                     Failure::Drive(Sense::READ_ERROR)
                 })?;
                 Ok(data)
@@ -307,7 +262,7 @@ impl Device for CdDrive {
         let (name, blocks) = state
             .cd
             .as_ref()
-            .map_or((String::new(), 0), |cd| (cd.name(), cd.blocks));
+            .map_or((String::new(), 0), |cd| (cd.name(), cd.blocks()));
         state.sizes = Sizes {
             sense: saved.sense_bytes.min(SIZE_MAX),
             cdb: saved.cdb_bytes.min(SIZE_MAX),
