@@ -34,6 +34,7 @@ use crate::devices::acpi::{
 };
 use crate::devices::chipset::{PM_TIMER, fw_cfg, keyboard, rtc};
 use crate::devices::{pci, serial};
+use crate::memory::{IO_APIC, PCI_MMIO};
 
 const LOCAL_APIC: u32 = 0xfee0_0000;
 const HEADER_BYTES: usize = 36;
@@ -256,7 +257,7 @@ fn madt(vcpus: u8) -> Vec<u8> {
         body.extend([0, 8, id, id, 1, 0, 0, 0]);
     }
     body.extend([1, 12, 0, 0]);
-    body.extend((pci::IO_APIC as u32).to_le_bytes());
+    body.extend((IO_APIC as u32).to_le_bytes());
     body.extend(0u32.to_le_bytes());
     // Interrupt 9 is active high and level-triggered. No entry moves the timer to pin 2: KVM routes every line to the pin of its number.
     body.extend([2, 10, 0, SCI_IRQ, SCI_IRQ, 0, 0, 0, 0x0d, 0]);
@@ -334,7 +335,7 @@ pub(super) struct Tables {
 pub fn build(vcpus: u32) -> Vec<u8> {
     let board = Board {
         has_chipset: false,
-        pci_window: pci::MMIO,
+        pci_window: PCI_MMIO,
     };
     lay_out(
         u32::try_from(ACPI).expect("the tables stand in low memory"),

@@ -22,8 +22,8 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::console::Console;
 use super::event_fds::IrqRouter;
+use super::pci::SLOTS;
 use super::pci::bus::Bus;
-use super::pci::{MMIO, SLOTS};
 use super::saved::SavedPci;
 use super::virtio::balloon::{Balloon, Level, Target};
 use super::virtio::blk::Blk;
@@ -42,7 +42,7 @@ use crate::block::SECTOR;
 use crate::block::backend::LostHandler;
 use crate::block::cd::Cd;
 use crate::block::disk::Disk;
-use crate::memory::Memory;
+use crate::memory::{Memory, PCI_MMIO};
 use crate::run::gate::{IoGate, LeasedResource};
 use crate::sandbox::{self, Thread};
 
@@ -494,7 +494,7 @@ impl DeviceManager {
             (0..model.queues().len()).map(|queue| wake_events[model.queue_group(queue)].try_clone());
         let doorbells = doorbells.collect::<Result<_, _>>().map_err(start_failed)?;
         let event_fds = self.router.event_fds(vectors(&*model), doorbells)?;
-        let window = u32::try_from(MMIO.start).expect("the window lies below 4 GiB");
+        let window = u32::try_from(PCI_MMIO.start).expect("the window lies below 4 GiB");
         let device = Arc::new(VirtioPci::new(
             model,
             window + u32::try_from(slot).expect("few slots") * REGION_BYTES,

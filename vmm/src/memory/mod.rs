@@ -32,7 +32,6 @@ use vm_memory::{
 };
 
 use self::backing::PAGE;
-use crate::devices::pci;
 
 pub mod backing;
 mod collapse;
@@ -48,6 +47,10 @@ mod userfault;
 pub const HOLE_START: u64 = 3 << 30;
 /// End of the hole, and start of the remaining memory.
 pub const HOLE_END: u64 = 4 << 30;
+/// Addresses to which PCI registers may be mapped: from above the highest memory below 4 GiB to well below the I/O APIC.
+pub const PCI_MMIO: Range<u64> = 0xc000_0000..0xe000_0000;
+/// The address of the I/O APIC. A firmware maps registers up to it: see [`Memory::pci_window`].
+pub const IO_APIC: u64 = 0xfec0_0000;
 /// The region of a firmware, which vCPUs can only read.
 pub const FIRMWARE: Range<u64> = HOLE_END - (4 << 20)..HOLE_END;
 /// KVM's own pages on Intel hosts without unrestricted guests: one for an identity map, then three for a task-state segment.
@@ -297,9 +300,9 @@ impl Memory {
     pub fn pci_window(&self) -> Range<u64> {
         const LOWEST: u64 = 2 << 30;
         match (self.has_firmware(), self.layout[0].len <= LOWEST) {
-            (false, _) => pci::MMIO,
-            (true, true) => LOWEST..pci::IO_APIC,
-            (true, false) => HOLE_START..pci::IO_APIC,
+            (false, _) => PCI_MMIO,
+            (true, true) => LOWEST..IO_APIC,
+            (true, false) => HOLE_START..IO_APIC,
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::MMIO;
+use crate::memory::PCI_MMIO;
 
 /// Its size.
 pub const CONFIG_BYTES: usize = 256;
@@ -60,7 +60,7 @@ impl ConfigSpace {
             bar_bytes: [0; BARS],
             last_capability: CAPABILITIES,
             free: FIRST_CAPABILITY,
-            window: MMIO,
+            window: PCI_MMIO,
         };
         space.put(0x00, &ident.id.0.to_le_bytes());
         space.put(0x02, &ident.id.1.to_le_bytes());
@@ -120,7 +120,7 @@ impl ConfigSpace {
         self.writable[bytes].fill(0xff);
     }
 
-    /// Decodes regions in `window` instead of [`MMIO`].
+    /// Decodes regions in `window` instead of [`PCI_MMIO`].
     pub fn set_window(&mut self, window: Range<u64>) {
         self.window = window;
     }

@@ -9,20 +9,18 @@
 //! 4 KiB would need its own memory window, and no device here uses it. All interrupts are messages (MSI-X): no device
 //! has a pin, so there is no routing table.
 //!
-//! A guest may map registers anywhere in [`MMIO`], where there is never memory, and several devices at the same
-//! address: then the lowest slot responds. Registers mapped elsewhere are unreachable.
+//! A guest may map registers anywhere in [`crate::memory::PCI_MMIO`], where there is never memory, and several devices
+//! at the same address: then the lowest slot responds. Registers mapped elsewhere are unreachable.
 
 pub mod bus;
 pub mod config;
 mod i440fx;
 pub mod msix;
 
-use std::ops::Range;
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use crate::memory::{IO_APIC, PCI_MMIO as MMIO};
 
-/// Addresses to which registers may be mapped: from above the highest memory below 4 GiB to well below the I/O APIC.
-pub const MMIO: Range<u64> = 0xc000_0000..0xe000_0000;
-/// The address of the I/O APIC. A firmware maps registers up to it: see [`crate::memory::Memory::pci_window`].
-pub const IO_APIC: u64 = 0xfec0_0000;
 /// Number of slots; slot 0 is the host bridge's.
 pub const SLOTS: usize = drover_proto::slots::LAST as usize + 1;
 /// The address port: selects a device and a register, 32 bits.
