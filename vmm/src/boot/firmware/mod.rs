@@ -23,6 +23,7 @@ use drover_vmm_config::{Config, FirmwareConfig, FirmwareFiles};
 
 use super::{HIGH_START, put};
 use crate::block::disk::Disk;
+use crate::devices::chipset::flash::VARIABLES_BYTES_MAX;
 use crate::devices::chipset::fw_cfg::FwCfg;
 use crate::devices::chipset::{Chipset, variables};
 use crate::devices::screen::{FRAMEBUFFER_FILE, SETTINGS_BYTES};
@@ -109,9 +110,7 @@ impl Files {
 
     /// The variables on `stored`, or those of a new VM.
     fn variables(&self, stored: Option<&Disk>) -> Result<Vec<u8>, ApiError> {
-        let first = self
-            .second
-            .read(variables::VARIABLES_BYTES_MAX as usize, VOLUME_SIGNATURE)?;
+        let first = self.second.read(VARIABLES_BYTES_MAX as usize, VOLUME_SIGNATURE)?;
         let Some(disk) = stored else { return Ok(first) };
         let path = disk.path().display();
         let stored = variables::load(disk).map_err(|error| {

@@ -19,12 +19,13 @@ use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::lock;
-use super::variables::VARIABLES_BYTES_MAX;
 use crate::devices::saved::narrow;
 use crate::memory::{FIRMWARE, Memory};
 
 /// Size of what is erased at once.
 pub const BLOCK_BYTES: u32 = 4096;
+/// Largest variable store, bytes.
+pub const VARIABLES_BYTES_MAX: u32 = 255 * BLOCK_BYTES;
 const PROGRAM: u8 = 0x10;
 const ERASE: u8 = 0x20;
 const CONFIRM: u8 = 0xd0;

@@ -26,10 +26,13 @@ use crate::block::storage::{damaged, le32, le64};
 use crate::run::gate::{IoGate, IoPermit};
 use crate::run::guest_log::log_guest_error;
 
+// Released paths: see `compat.rs`.
+#[doc(hidden)]
+pub use super::flash::VARIABLES_BYTES_MAX;
+
 const COPY_BYTES: u32 = 1 << 20;
 const HEADER_BYTES: usize = 4096;
-/// Largest variable store, bytes.
-pub const VARIABLES_BYTES_MAX: u32 = COPY_BYTES - HEADER_BYTES as u32;
+const _: () = assert!(HEADER_BYTES as u32 + VARIABLES_BYTES_MAX <= COPY_BYTES);
 const DIGEST_BYTES: usize = 32;
 const MAGIC: &[u8] = b"DROVERNV";
 /// The pause after a save limits what a guest can make the host write. It lasts this many times as long as the save.
