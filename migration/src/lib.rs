@@ -46,6 +46,7 @@ mod received;
 pub mod run_permission;
 pub mod snapshot_stage;
 pub mod source;
+mod stream_auth;
 pub mod target;
 pub mod transport;
 pub mod vm;

@@ -1,14 +1,13 @@
 //! The inputs and outputs of the target's protocol.
 
-use std::fmt;
 use std::time::Duration;
 
 use drover_proto::ApiError;
 use drover_proto::v1::{Progress, Receipt};
 
-use crate::codec::{CompressedPages, Deltas, Frame, Join, Message, PageList, Runs};
-use crate::handshake::TOKEN_BYTES;
+use crate::codec::{CompressedPages, Deltas, Frame, Message, PageList, Runs};
 use crate::pages::{PageSet, Run};
+use crate::stream_auth::StreamAuth;
 
 /// What happened.
 #[derive(Clone, Debug)]
@@ -94,39 +93,6 @@ pub enum Action<'a> {
     MarkReady(ReadyVm),
     /// The attempt has ended. Comes with or after the frame that tells the source.
     End(Result<ReadyVm, ApiError>),
-}
-
-/// Decides which connections are accepted as page streams of this migration.
-#[derive(Clone, PartialEq, Eq)]
-pub struct StreamAuth {
-    /// How many streams, at least 1.
-    pub streams: u32,
-    /// Whether they come without TLS.
-    pub plaintext: bool,
-    pub(super) token: [u8; TOKEN_BYTES],
-}
-
-impl StreamAuth {
-    /// Whether a stream may join that begins with this.
-    pub fn accepts(&self, join: &Join) -> bool {
-        let length_differs = u8::from(join.token.len() != TOKEN_BYTES);
-        // Compares every byte, so that the duration reveals nothing about the token.
-        let differs = join
-            .token
-            .iter()
-            .zip(&self.token)
-            .fold(length_differs, |all, (a, b)| all | (a ^ b));
-        differs == 0 && join.stream < self.streams
-    }
-}
-
-impl fmt::Debug for StreamAuth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Admission")
-            .field("streams", &self.streams)
-            .field("plaintext", &self.plaintext)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The result of a migration whose VM is ready to run.

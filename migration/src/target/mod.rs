@@ -29,7 +29,8 @@ use drover_failpoints::pause_point;
 use drover_proto::{ApiError, Code};
 
 pub use crate::received::Received;
-pub use events::{Action, Event, ReadyVm, StreamAuth};
+pub use crate::stream_auth::StreamAuth;
+pub use events::{Action, Event, ReadyVm};
 pub use protocol::{ROUNDS_ACCEPTED_MAX, TargetProtocol};
 use reconnections::Reconnections;
 use streams::{ControlMonitor, DecodeBuffers, PageReceivers};

@@ -15,13 +15,14 @@ use std::thread::Builder;
 
 use drover_proto::{ApiError, Code};
 
-use super::events::{Action, Event, ReadyVm, StreamAuth};
+use super::events::{Action, Event, ReadyVm};
 use super::protocol::TargetProtocol;
 use super::streams::PageReceivers;
 use super::{Driver, FaultAction, PageSet};
 use crate::codec::{Frame, Message, PageRequest, Runs};
 use crate::pages::PAGE_SIZE;
 use crate::post_copy::{PostCopyVm, TIMEOUT_FACTOR};
+use crate::stream_auth::StreamAuth;
 use crate::transport::{POLL_INTERVAL, Stream, StreamError};
 
 /// The next step of the control channel's thread.

@@ -38,8 +38,9 @@ use crate::handshake::{self, Expected, Negotiated, feature};
 use crate::meter;
 use crate::pages::{PAGE_SIZE, PageSet};
 use crate::post_copy::{self, FaultAction, MissingPages};
+use crate::stream_auth::StreamAuth;
 use crate::target::coverage::Coverage;
-use crate::target::events::{Action, Event, ReadyVm, StreamAuth};
+use crate::target::events::{Action, Event, ReadyVm};
 use crate::target::switchover_times::SwitchoverTimes;
 
 /// Interval of progress reports inside a round.

@@ -8,9 +8,9 @@ use std::sync::{Mutex, PoisonError};
 
 use drover_proto::ApiError;
 
-use super::events::StreamAuth;
 use super::streams::PageReceivers;
 use crate::control::Control;
+use crate::stream_auth::StreamAuth;
 use crate::transport::POLL_INTERVAL;
 
 type Accept<'a, S> = dyn Fn(&StreamAuth, &Control) -> Result<Vec<S>, ApiError> + Sync + 'a;

@@ -26,7 +26,7 @@ use super::tls::{HostStream, accept_plain, accept_tls};
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, SLOW_PEER_FACTOR, failure, is_timeout};
 use crate::codec::{Frame, Message, Refusal};
 use crate::control::Control;
-use crate::target::StreamAuth;
+use crate::stream_auth::StreamAuth;
 
 /// A handshake keeps its slot for at least this long, however many connections wait.
 const HANDSHAKE_SLOT_MIN: Duration = Duration::from_secs(2);

@@ -15,7 +15,8 @@ use drover_proto::{ApiError, Code};
 
 use super::{State, TargetProtocol};
 use crate::handshake::feature;
-use crate::target::events::{Action, Event, StreamAuth};
+use crate::stream_auth::StreamAuth;
+use crate::target::events::{Action, Event};
 
 /// Interval of progress reports while the link is down.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
