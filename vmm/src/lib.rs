@@ -5,13 +5,17 @@
 //!                                          │
 //!                            outgoing ─────┼───────► vm        the parts below, which can be paused,
 //!                            incoming ─────┘          │        saved and restored together
-//!                                                     ├── memory · dirty · reclaim
-//!                                                     ├── cpu (profile, state, clock) · vcpu (threads)
 //!                                                     ├── boot (kernel images, firmware)
-//!                                                     └── devices (serial console, power ports, PCI with virtio, chipset)
+//!                                                     ├── cpu (threads, profile, state, clock)
+//!                                                     ├── devices (serial console, power ports, PCI with virtio, chipset)
+//!                                                     ├── block (disks on files and NBD, CD images)
+//!                                                     └── memory (file, dirty log, userfaultfd)
 //! ```
 //!
-//! All of it runs in a [`sandbox`]: what it needs is opened before ([`opened`]), or passed by the agent.
+//! [`save`] is the saved state of a VM; [`snapshot`] stores it with memory and disks. [`run`] and [`sys`] are what all
+//! parts build on.
+//!
+//! All of it runs in a [`sandbox`]: what it needs is opened before ([`machine::opened`]), or passed by the agent.
 //!
 //! Threads, not async: one a vCPU, one that watches the lease, one for a migration; only the control socket is served
 //! by a small async runtime on its own thread. Everything a guest does is untrusted input: it leads to a state with a

@@ -2,7 +2,7 @@
 //!
 //! A thread flushes the disks repeatedly from the beginning of the migration. That alone does not help if the guest
 //! writes faster than the storage, since each flush then has more to do than the one before. So once the switchover
-//! is near, the amount of unflushed writes is limited (`devices::virtio::blk::unflushed_limit`), and the disks are
+//! is near, the amount of unflushed writes is limited (`block::unflushed_limit`), and the disks are
 //! flushed until a flush is short, or does not get shorter.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};

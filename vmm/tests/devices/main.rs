@@ -27,6 +27,7 @@ mod chipset;
 mod corpus;
 mod full_storage;
 mod lost_flush;
+mod released_paths;
 mod virtio;
 mod virtio_balloon;
 mod virtio_cd;

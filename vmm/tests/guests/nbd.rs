@@ -135,7 +135,7 @@ fn the_end_of_an_export_is_only_taken_where_it_is_nobodys() {
     );
 }
 
-/// The record of a turn, as `blk/fence.rs` has it.
+/// The record of a turn, as `block/fence.rs` has it.
 fn record(writers: u64, epoch: u64) -> Vec<u8> {
     let head = [&b"DROVERWR"[..], &writers.to_le_bytes(), &epoch.to_le_bytes()].concat();
     let digest = blake3::hash(&head);
