@@ -5,6 +5,7 @@
 
 use drover_proto::v1::{ChipsetSave, ClockSave, CpuidEntry, IrqchipSave, Msr, SerialSave, VcpuSave, VmSave};
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::DEVICE_MODEL;
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_MAX_CPUID_ENTRIES,
     kvm_cpuid_entry2, kvm_debugregs, kvm_irqchip, kvm_lapic_state, kvm_mp_state, kvm_msr_entry,
@@ -12,7 +13,6 @@ use kvm_bindings::{
 };
 use prost::Message;
 
-use crate::DEVICE_MODEL;
 use crate::devices::acpi::Registers;
 use crate::devices::saved::{self, SavedPci};
 use crate::devices::serial::{REGISTERS, SavedSerial};

@@ -32,8 +32,7 @@ use tracing::{info, warn};
 
 use crate::devices::screen::picture::Reading;
 use crate::devices::traffic;
-use crate::machine::Machine;
-use crate::machine::forecast;
+use crate::machine::{Machine, forecast};
 
 /// Longest long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);

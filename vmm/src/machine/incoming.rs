@@ -15,12 +15,12 @@ use drover_migration::transport::{IDLE_TIMEOUT, LocalListener};
 use drover_migration::vm::{Layout, PageSet, TargetVm};
 use drover_pki::{CertificateDer, IdentityKind, identity_of};
 use drover_proto::{ApiError, Code, LOCAL_ADDR};
+use drover_vmm_config::DEVICE_MODEL;
 use tracing::{error, info, warn};
 
 use super::Machine;
 use super::moving_disks::{self, DisksReceived};
 use super::opened::{IncomingListener, IncomingResources};
-use crate::DEVICE_MODEL;
 use crate::block::disk::Disk;
 use crate::config::Incoming;
 use crate::cpu::clock::Away;

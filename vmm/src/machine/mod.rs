@@ -28,6 +28,7 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 
+use drover_migration::run_permission::RunPermission;
 use drover_migration::target::Received;
 use drover_proto::v1::{GrantRequest, OutcomeRequest, Reason, VmmInfo, VmmMigration, VmmState};
 use drover_proto::{ApiError, Code};
@@ -46,7 +47,6 @@ use crate::devices::console::Console;
 use crate::devices::virtio::vsock::streams::CloseReason;
 use crate::run::gate::LimitHolder;
 use crate::run::guest_end::GuestEnd;
-use crate::run_permission::RunPermission;
 use crate::sandbox::{self, Thread};
 use crate::sys::fd;
 use crate::sys::time::{NS_PER_S, boottime_ns};

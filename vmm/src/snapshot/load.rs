@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use drover_proto::{ApiError, Code};
+use drover_vmm_config::DEVICE_MODEL;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use tracing::info;
@@ -20,7 +21,6 @@ use super::format::{
     self, BLOCK, BLOCK_BYTES, Digest, FileEntry, MANIFEST, MANIFEST_BYTES_MAX, MEMORY, Manifest, STATE,
     damaged, digest, fold,
 };
-use crate::DEVICE_MODEL;
 use crate::block::SECTOR;
 use crate::block::disk::Disk;
 use crate::config::Config;
