@@ -80,7 +80,7 @@ impl HeldRequests {
         can_repeat: impl Fn(&io::Error) -> bool,
         mut attempt: impl FnMut() -> Result<T, RequestError<E>>,
     ) -> Result<T, RequestError<E>> {
-        self.await_thaw(permit)?;
+        self.await_thaw::<E>(permit)?;
         let mut held = None;
         loop {
             match attempt() {
@@ -89,7 +89,7 @@ impl HeldRequests {
                         return Err(RequestError::Postponed);
                     }
                     held.get_or_insert_with(|| self.hold(&error));
-                    if !self.wait(permit)? {
+                    if !self.wait::<E>(permit)? {
                         return Err(error.into());
                     }
                 }
