@@ -17,22 +17,18 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::{Span, error};
 
-use crate::certificate;
+use crate::cluster::controllers::ConnectError;
+use crate::cluster::service::Console;
+use crate::cluster::{certificate, health, lineage, load, loops};
 use crate::config::Config;
-use crate::console::Console;
 use crate::context::Context;
-use crate::controllers::ConnectError;
-use crate::health;
+use crate::host::hardware;
+use crate::host::machine::{Hardware, KvmQuery, Machine, MachineError};
 use crate::host::owner::{self, Owner, OwnerError};
-use crate::host::pools;
 use crate::host::store::{Store, StoreError};
-use crate::inventory;
-use crate::lineage;
-use crate::load;
-use crate::loops;
-use crate::machine::{Hardware, KvmQuery, Machine, MachineError};
+use crate::storage::pools;
 use crate::supervisor::Supervisor;
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// Events that may wait for the supervisor; further senders wait.
 const EVENTS_MAX: usize = 256;
@@ -145,7 +141,7 @@ pub struct Agent {
 impl Agent {
     /// Checks the configuration, adopts running VMMs and starts the tasks.
     pub async fn start(config: Config) -> Result<Self, AgentError> {
-        Self::start_with(config, inventory::kvm_caps).await
+        Self::start_with(config, hardware::kvm_caps).await
     }
 
     /// As [`Agent::start`], with another source of KVM's capabilities. For tests that run no guest.

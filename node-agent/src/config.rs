@@ -8,10 +8,10 @@ use drover_pki::TlsFiles;
 use drover_proto::pool_mark::local_pool_name;
 use serde::Deserialize;
 
-use crate::inventory::firmware;
+use crate::host::firmware;
 use crate::network::config::NetworksConfig;
-use crate::sandbox::{self, SandboxMode};
-use crate::vmm_id::is_name;
+use crate::vmm::id::is_name;
+use crate::vmm::sandbox::{self, SandboxMode};
 
 /// Most controllers in the configuration.
 const CONTROLLERS_MAX: usize = 16;

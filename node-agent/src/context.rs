@@ -8,15 +8,15 @@ use drover_pki::Credentials;
 use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::cluster::controllers::{ConnectError, Controllers};
+use crate::cluster::grants::Grants;
 use crate::config::Config;
-use crate::controllers::{ConnectError, Controllers};
-use crate::grants::Grants;
 use crate::host::background::{BackgroundFile, in_place};
+use crate::host::machine::{Inspector, Machine, Processes, Storage};
 use crate::host::store::{DESIRED_FILE, Epochs, Store, StoreError};
-use crate::machine::{Inspector, Machine, Processes, Storage};
 use crate::network::Networks;
-use crate::vmm_handle::VmmHandle;
-use crate::vmm_id::VmmId;
+use crate::vmm::handle::VmmHandle;
+use crate::vmm::id::VmmId;
 
 /// Image imports and moves that may run at the same time.
 const CONCURRENT_IMPORTS_MAX: usize = 2;
@@ -41,7 +41,7 @@ pub struct Context {
     pub(crate) desired_file: BackgroundFile,
     /// The VMMs of this host.
     pub vmms: Mutex<BTreeMap<VmmId, Arc<VmmHandle>>>,
-    /// The newest desired state, for a cluster that is restored: see [`crate::lineage`].
+    /// The newest desired state, for a cluster that is restored: see [`crate::cluster::lineage`].
     pub desired: Mutex<HostDesired>,
     /// The cluster's settings, once registered.
     pub settings: watch::Sender<Option<Settings>>,

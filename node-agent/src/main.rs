@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
-use drover_node_agent::host::ceph;
+use drover_node_agent::storage::ceph;
 use drover_node_agent::{Agent, AgentError, Config, leave};
 use tokio::signal::unix::{SignalKind, signal};
 

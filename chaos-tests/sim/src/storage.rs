@@ -1,7 +1,7 @@
 //! The storage that all hosts share: two pools, and the exports of an NBD server.
 //!
 //! A pool is a real folder of sparse files, so that hosts create, grow, copy and remove contents and snapshots with
-//! the agent's own code (`drover_node_agent::host::{volumes, snapshots}`). Such work comes after [`delay`], and after
+//! the agent's own code (`drover_node_agent::storage::{volumes, snapshots}`). Such work comes after [`delay`], and after
 //! [`check_space`] if it needs space. Guests write no bytes. The model here is what one process cannot have of real
 //! storage: the locks and fencing tokens of VMMs on several hosts, and who wrote to a disk last.
 //!

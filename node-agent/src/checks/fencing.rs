@@ -11,7 +11,7 @@ use drover_proto::v1::HostCheck;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::host::pools::explained;
+use crate::storage::pools::explained;
 
 /// The probe's volume and the name of the check, as in `ctl/src/commands/cluster/validate`.
 const VOLUME: &str = "drover-validate";

@@ -20,14 +20,15 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::cluster::health;
 use crate::config::Config;
 use crate::context::Context;
-use crate::health;
-use crate::host::{capabilities, numa, pools};
-use crate::machine::{Inspector, KvmQuery};
+use crate::host::machine::{Inspector, KvmQuery};
+use crate::host::{capabilities, numa};
 use crate::network::firewall::{Firewall, Traffic};
 use crate::network::plan::Names;
 use crate::network::support::NetworkSupport;
+use crate::storage::pools;
 
 /// How long a pool's storage may take to answer.
 const POOL_TIMEOUT: Duration = Duration::from_secs(3);

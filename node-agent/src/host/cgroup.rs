@@ -17,7 +17,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// Mount point of the control groups.
 const MOUNT: &str = "/sys/fs/cgroup";

@@ -72,7 +72,7 @@ pub fn stopped() -> io::Error {
 }
 
 /// The next range at or after `at` that is not a hole.
-pub(super) fn next_data(file: &File, at: u64, bytes: u64) -> io::Result<Option<(u64, u64)>> {
+pub(crate) fn next_data(file: &File, at: u64, bytes: u64) -> io::Result<Option<(u64, u64)>> {
     if at >= bytes {
         return Ok(None);
     }

@@ -91,7 +91,7 @@ pub(crate) fn spawn_on(
 }
 
 /// Resets the OOM score: the kernel spares the agent when memory runs out, but must not spare its VMMs.
-pub(super) fn reset_oom_score() {
+pub(crate) fn reset_oom_score() {
     // SAFETY: system calls with constants and an own descriptor. If they fail, the VMM keeps the agent's OOM score, which
     // does no immediate harm.
     unsafe {

@@ -35,7 +35,7 @@ use std::time::{Duration, SystemTime};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// Ended VMMs of one VM whose marker and log are kept.
 const ENDED_KEPT: usize = 4;
@@ -307,7 +307,7 @@ impl Store {
                 (
                     id.epoch,
                     id.migration()
-                        .and_then(crate::vmm_id::migration_number)
+                        .and_then(crate::vmm::id::migration_number)
                         .unwrap_or(0),
                     id.clone(),
                 )

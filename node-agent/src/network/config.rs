@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
-use crate::vmm_id::is_name;
+use crate::vmm::id::is_name;
 
 /// Most networks of a host.
 const NETWORKS_MAX: usize = 64;

@@ -14,7 +14,7 @@ use super::support::{HostDevices, NetworkSupport};
 use super::{DesiredNetworks, NetworkDevices, gateway, packet, rules, tap};
 use crate::config::Config;
 use crate::host::capabilities;
-use crate::sandbox::{self, SandboxMode};
+use crate::vmm::sandbox::{self, SandboxMode};
 
 /// Unchanged rules are written again after this time: a reloaded firewall may have flushed them.
 const RULES_INTERVAL: Duration = Duration::from_secs(10);

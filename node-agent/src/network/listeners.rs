@@ -14,7 +14,7 @@ use super::dhcp;
 use super::guest_addresses::{Addresses, sender};
 use super::packet::{FRAME_MAX, PacketSocket};
 use super::plan::{Link, Names, Nic};
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// The shortest time between two changes of a NIC's reported addresses.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

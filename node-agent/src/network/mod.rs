@@ -44,7 +44,7 @@ use tokio::sync::{Notify, watch};
 use crate::config::Config;
 use crate::host::background::in_place;
 use crate::host::store::replace_private;
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 use config::NetworksConfig;
 use linux::LinuxDevices;
 use plan::{Names, Nic};

@@ -7,7 +7,7 @@ use drover_proto::{ApiError, Code};
 use serde::{Deserialize, Serialize};
 
 use super::dhcp::DhcpOptions;
-use crate::vmm_id::{VmmId, is_name};
+use crate::vmm::id::{VmmId, is_name};
 
 /// NICs of a VM at most: as many as the controllers allow, and those that a clone's guest has yet to release.
 pub const NICS_MAX: usize = 8;

@@ -20,7 +20,7 @@ use super::config::NetworksConfig;
 use super::dhcp::DhcpOptions;
 use super::nic::MAC_BYTES;
 pub use super::nic::{NICS_MAX, Names, Nic, nics};
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// A device as the kernel reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

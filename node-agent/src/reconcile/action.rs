@@ -6,7 +6,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// A device that can be attached while the VM runs, with its slot and backend.
 #[derive(Clone, Debug, PartialEq)]

@@ -28,7 +28,7 @@ use drover_proto::v1::{
 
 use super::action::{Action, Detach, HotplugDevice, cd_change_name, reason};
 use super::observed::{Observed, ObservedVmm, VmmStatus};
-use crate::host::seed::{SEED_FILE, SEED_SLOT};
+use crate::vmm::seed::{SEED_FILE, SEED_SLOT};
 
 const SLOTS_MAX: u32 = 31;
 const DISK: &str = "disk";
@@ -456,7 +456,7 @@ mod tests {
 
     use super::*;
     use crate::reconcile::observed::{HotplugStatus, ProcessState};
-    use crate::vmm_id::VmmId;
+    use crate::vmm::id::VmmId;
 
     const MIB: u64 = 1 << 20;
 

@@ -17,7 +17,7 @@ use super::action::{Action, Detach, HotplugDevice};
 use super::devices::next;
 use super::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
 use crate::network::plan::{self, Names, Nic};
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 const MIB: u64 = 1 << 20;
 const NETWORK: &str = "lan";

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{Reason, VmDevices, VmmDevices, VmmSnapshot, VmmState};
 
 use crate::network::plan::Nic;
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// What the agent observes on its host.
 #[derive(Clone, Debug, Default)]

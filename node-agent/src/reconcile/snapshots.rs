@@ -183,7 +183,7 @@ mod tests {
     use super::*;
     use crate::reconcile::observed::HotplugStatus;
     use crate::reconcile::reconcile;
-    use crate::vmm_id::VmmId;
+    use crate::vmm::id::VmmId;
 
     fn knows(id: &str, stage: SnapshotStage) -> Option<VmmSnapshot> {
         Some(VmmSnapshot {

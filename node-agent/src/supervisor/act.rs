@@ -11,18 +11,19 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, LOCAL_ADDR, LOCAL_PREFIX};
 use tokio::time::timeout;
 
+use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
-use crate::controllers::REPORT_TIMEOUT;
-use crate::events::Effect;
 use crate::host::background::within;
+use crate::host::machine::Descriptors;
 use crate::host::store::{folder_of, has_host_left};
-use crate::machine::Descriptors;
-use crate::pause::pause_point;
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
 use crate::reconcile::{content_of, name_of_removal};
-use crate::vmm_handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
-use crate::vmm_id::VmmId;
-use crate::{snapshots, vmm};
+use crate::storage::jobs::snapshots;
+use crate::supervisor::events::Effect;
+use crate::util::pause::pause_point;
+use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
+use crate::vmm::id::VmmId;
+use crate::vmm::task;
 
 /// The socket on which the target of a VMM upgrade listens, in the target's folder.
 const HANDOVER_SOCKET: &str = "handover.sock";
@@ -100,10 +101,10 @@ pub(super) async fn execute(
             let name = device.name().to_owned();
             let attached = match device {
                 HotplugDevice::Disk(disk, volume) => {
-                    vmm::attach_disk(context, vmm, revision, disk, volume).await
+                    task::attach_disk(context, vmm, revision, disk, volume).await
                 }
                 HotplugDevice::Nic(nic, network) => {
-                    vmm::attach_nic(context, vmm, revision, &nic, &network).await
+                    task::attach_nic(context, vmm, revision, &nic, &network).await
                 }
             };
             attach_result(id, name, attached)
@@ -123,7 +124,7 @@ pub(super) async fn execute(
             Some(vmm),
         ) => {
             let name = volume.name.clone();
-            let grown = vmm::resize(context, vmm, slot, volume, path).await;
+            let grown = task::resize(context, vmm, slot, volume, path).await;
             attach_result(id, name, grown)
         }
         (Action::Detach { id, name, request }, Some(vmm)) => {
@@ -137,7 +138,7 @@ pub(super) async fn execute(
             Ok(Effect::Attached(id, name, None))
         }
         (Action::SetCd { id, revision, image }, Some(vmm)) => {
-            let changed = vmm::set_cd(context, vmm, revision, &image).await;
+            let changed = task::set_cd(context, vmm, revision, &image).await;
             attach_result(id, cd_change_name(revision), changed)
         }
         (Action::PressPowerButton { id, request }, Some(vmm)) => {
@@ -153,7 +154,7 @@ pub(super) async fn execute(
         }
         (Action::ReportDevices { id, devices }, Some(vmm)) => {
             let _guard = vmm.reporting.lock().await;
-            vmm::report_devices(context, vmm, devices.clone()).await?;
+            task::report_devices(context, vmm, devices.clone()).await?;
             Ok(Effect::DevicesReported(id, devices))
         }
         (Action::TakeSnapshot { id, snapshot, disks }, Some(vmm)) => {
@@ -227,14 +228,14 @@ pub(super) async fn execute(
         ) => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
                 // A refused report would be repeated for as long as the target waits.
-                if !vmm::knows_ended_sources(context) {
+                if !task::knows_ended_sources(context) {
                     return Ok(Effect::Nothing);
                 }
                 tracing::info!(migration, "reporting that {}", reason.message);
             } else {
                 tracing::warn!(migration, "requesting the abort: {}", reason.message);
             }
-            vmm::abort(context, migration, reason, phase.into()).await?;
+            task::abort(context, migration, reason, phase.into()).await?;
             Ok(Effect::Nothing)
         }
         _ => Ok(Effect::Nothing),
@@ -375,5 +376,5 @@ async fn report_end(
         host_left,
         ..Default::default()
     };
-    vmm::report_vm(context, request).await
+    task::report_vm(context, request).await
 }

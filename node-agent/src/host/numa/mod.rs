@@ -24,7 +24,7 @@ pub(crate) use self::binding::{Binding, has_memory_policy};
 use self::choice::{Guest, choose};
 pub(crate) use self::topology::{Node, has_choice, host_nodes};
 use super::store::write_private;
-use crate::vmm_id::VmmId;
+use crate::vmm::id::VmmId;
 
 /// The number of a VMM's node, in its folder; missing if it has none.
 const NODE_FILE: &str = "numa_node";

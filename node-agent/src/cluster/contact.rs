@@ -1,0 +1,258 @@
+//! Heartbeats and the watch of the desired state, with their timing and retries. The simulated hosts of the scale benchmark run
+//! this code too.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use drover_proto::lineage::LINEAGE_FIELD;
+use drover_proto::load::REPORT_INTERVAL_MAX;
+use drover_proto::v1::{
+    HeartbeatRequest, HeartbeatResponse, HostDesired, LoadReport, PoolStatus, Reason, Settings,
+    WatchDesiredRequest,
+};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::controllers::Controllers;
+use super::grants::Grants;
+use crate::util::clock::boottime_ns;
+use crate::util::error_logger::ErrorLogger;
+
+/// Pause after a failed attempt.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause if another agent uses this host's name, which may last.
+const NAME_TAKEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two heartbeats.
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Time between heartbeats until the cluster's settings are known.
+const HEARTBEAT_INTERVAL_DEFAULT: Duration = Duration::from_millis(500);
+/// Bounds for one heartbeat attempt, which lasts a fifth of the lease, so that the agent can try every controller before it
+/// expires.
+const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// Heartbeats for each load report. A request of its own would cost the leader more than the report.
+const HEARTBEATS_PER_LOAD_REPORT: u64 = 10;
+/// Shortest time between two load reports.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// How long a controller may delay its answer to a watch, ms.
+const WATCH_WAIT_MS: u32 = 15_000;
+/// Extra time for that answer.
+const ANSWER_MARGIN: Duration = Duration::from_secs(3);
+/// Longest pause of a failed watch. It ends with the next answered heartbeat, so that leases are renewed first after an outage.
+const WATCH_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Bounds of the time for which a watch is left alone after a heartbeat has announced a change. It doubles with each repetition:
+/// a large desired state or a busy controller may need longer than from one heartbeat to the next.
+const WATCH_GRACE_MIN: Duration = Duration::from_secs(1);
+const WATCH_GRACE_MAX: Duration = Duration::from_secs(128);
+
+pub(crate) fn retry_interval(fault: &ApiError) -> Duration {
+    match fault.code {
+        Code::HostNameTaken => NAME_TAKEN_RETRY_INTERVAL,
+        _ => RETRY_INTERVAL,
+    }
+}
+
+/// The parts of the agent's context that these calls need.
+#[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "the context describes them")]
+pub struct Contact<'a> {
+    pub host: &'a str,
+    pub boot_id: &'a str,
+    pub installation: &'a str,
+    pub controllers: &'a Controllers,
+    pub settings: &'a watch::Sender<Option<Settings>>,
+    pub grants: &'a watch::Sender<Grants>,
+    pub heartbeat_now: &'a Notify,
+    pub register_again: &'a Notify,
+    pub registered_level: &'a AtomicU32,
+    pub load: &'a watch::Sender<Option<LoadReport>>,
+}
+
+impl Contact<'_> {
+    /// Registers again if the controllers do not know this host; before the first registration that is expected and not logged.
+    fn log_outcome(self, errors: &mut ErrorLogger, outcome: Result<(), &ApiError>) {
+        if outcome.is_err_and(|fault| fault.code == Code::HostNotFound) {
+            if self.settings.borrow().is_none() {
+                return;
+            }
+            self.register_again.notify_one();
+        }
+        errors.log(outcome);
+    }
+
+    /// Renews the lease forever. An answer to an earlier heartbeat still counts after the next one was sent, so a lease also
+    /// survives answers that take nearly as long as it lasts. `grants` gets each answer, with the time of its request.
+    pub async fn heartbeat(
+        self,
+        pools: impl Fn() -> Vec<PoolStatus>,
+        grants: impl Fn(u64, HeartbeatResponse) -> Grants,
+    ) {
+        self.heartbeat_with_problem(pools, || None, grants).await;
+    }
+
+    /// Like [`Self::heartbeat`], and also reports why the host should get no VMs.
+    pub(crate) async fn heartbeat_with_problem(
+        self,
+        pools: impl Fn() -> Vec<PoolStatus>,
+        problem: impl Fn() -> Option<Reason>,
+        grants: impl Fn(u64, HeartbeatResponse) -> Grants,
+    ) {
+        let mut errors = ErrorLogger::new("heartbeat");
+        let request = HeartbeatRequest {
+            host: self.host.to_owned(),
+            boot_id: self.boot_id.to_owned(),
+            installation: self.installation.to_owned(),
+            ..HeartbeatRequest::default()
+        };
+        let mut call = self.controllers.repeated_call("heartbeat", |mut client| {
+            let request = HeartbeatRequest {
+                pools: pools(),
+                problem: problem(),
+                load: self.load.send_replace(None),
+                known_revocations: Some(self.controllers.known_revocations()),
+                ..request.clone()
+            };
+            // The lease starts now; a second attempt has its own, later start.
+            let sent_ns = boottime_ns();
+            let register_again = self.register_again;
+            async move {
+                let answer = client.heartbeat(request).await.inspect_err(|status| {
+                    // The cluster may have been formed again; the registration decides whether this host changes over.
+                    if ApiError::from(status).field == LINEAGE_FIELD {
+                        register_again.notify_one();
+                    }
+                });
+                Ok((sent_ns, answer?.into_inner()))
+            }
+        });
+        let mut failures = 0_u32;
+        loop {
+            let settings = *self.settings.borrow();
+            let (period, lease) =
+                settings.map_or((0, 0), |settings| (settings.heartbeat_ms, settings.lease_ms));
+            let attempt =
+                Duration::from_millis(lease / 5).clamp(HEARTBEAT_TIMEOUT_MIN, HEARTBEAT_TIMEOUT_MAX);
+            let outcome = call.answer(attempt).await;
+            self.log_outcome(&mut errors, outcome.as_ref().map(|_| ()));
+            failures = if outcome.is_ok() {
+                0
+            } else {
+                failures.saturating_add(1)
+            };
+            let wait = match outcome {
+                Ok((sent_ns, mut answer)) => {
+                    if let Some(revocations) = answer.revocations.take() {
+                        self.controllers.learn_revocations(revocations);
+                    }
+                    self.controllers.learn(&answer.controllers);
+                    self.controllers.prefer(&answer.leader);
+                    // The lease may have changed since the registration.
+                    self.settings.send_if_modified(|settings| {
+                        settings.as_mut().is_some_and(|known| {
+                            std::mem::replace(&mut known.lease_ms, answer.lease_ms) != answer.lease_ms
+                        })
+                    });
+                    let registered_level = self.registered_level.load(Ordering::Relaxed);
+                    if answer.register || answer.feature_level > registered_level {
+                        self.register_again.notify_one();
+                    }
+                    self.grants.send_replace(grants(sent_ns, answer));
+                    let period = match period {
+                        0 => HEARTBEAT_INTERVAL_DEFAULT,
+                        period => Duration::from_millis(period),
+                    };
+                    // Counted from the request: after an outage several old answers wait, and a pause after each would keep
+                    // the host silent for a whole lease.
+                    let age = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
+                    period.saturating_sub(age).max(HEARTBEAT_INTERVAL_MIN)
+                }
+                // All hosts retry at once while the controllers start. A lease that can still be saved keeps the pause short.
+                Err(fault) => {
+                    let left_ns = self.grants.borrow().deadline_ns.checked_sub(boottime_ns());
+                    let longest = left_ns.map_or(attempt, Duration::from_nanos).min(attempt) / 2;
+                    (RETRY_INTERVAL * failures)
+                        .min(longest)
+                        .max(retry_interval(&fault))
+                }
+            };
+            sleep(HEARTBEAT_INTERVAL_MIN.min(wait)).await;
+            tokio::select! {
+                () = sleep(wait) => {}
+                () = self.heartbeat_now.notified() => {}
+            }
+        }
+    }
+
+    /// Leaves a report for the next heartbeat, and waits until another is due. It is lost if that heartbeat fails.
+    pub async fn offer_load(self, report: Option<LoadReport>) {
+        self.load.send_replace(report);
+        let heartbeat_ms = self.settings.borrow().map_or(0, |settings| settings.heartbeat_ms);
+        let interval = Duration::from_millis(heartbeat_ms.saturating_mul(HEARTBEATS_PER_LOAD_REPORT));
+        sleep(interval.clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)).await;
+    }
+
+    /// Waits until the desired state differs from `known`, and updates that.
+    pub async fn await_change(self, known: &mut HostDesired) {
+        let mut errors = ErrorLogger::new("watch of the desired state");
+        let mut grants = self.grants.subscribe();
+        let mut current = self.controllers.current();
+        let mut grace = Duration::ZERO;
+        loop {
+            let request = WatchDesiredRequest {
+                host: self.host.to_owned(),
+                wait_ms: WATCH_WAIT_MS,
+                boot_id: self.boot_id.to_owned(),
+                installation: self.installation.to_owned(),
+                ..known.next_request()
+            };
+            let attempt = Duration::from_millis(WATCH_WAIT_MS.into()) + ANSWER_MARGIN;
+            let answer = self.controllers.call("watch", attempt, |mut client| {
+                let request = request.clone();
+                async move { Ok(client.watch_desired(request).await?.into_inner()) }
+            });
+            let asked = *current.borrow();
+            // The controller that answers the watch may be outdated or no longer the right one: ask again.
+            let next_grace = async {
+                if !grace.is_zero() {
+                    sleep(grace).await;
+                }
+                tokio::select! {
+                    () = revision_changed(&mut grants, known) => (grace * 2).clamp(WATCH_GRACE_MIN, WATCH_GRACE_MAX),
+                    Ok(_) = current.wait_for(|now| *now != asked) => grace,
+                }
+            };
+            let answer = tokio::select! {
+                biased;
+                answer = answer => answer,
+                next = next_grace => {
+                    grace = next;
+                    continue;
+                }
+            };
+            grace = Duration::ZERO;
+            self.log_outcome(&mut errors, answer.as_ref().map(|_| ()));
+            match answer {
+                Ok(desired) if desired.revision == known.revision => {}
+                Ok(desired) => return known.update(desired),
+                Err(fault) => {
+                    sleep(retry_interval(&fault)).await;
+                    let _ = timeout(WATCH_RETRY_INTERVAL_MAX, grants.changed()).await;
+                }
+            }
+        }
+    }
+}
+
+/// Waits until a heartbeat shows another desired state than `known`.
+async fn revision_changed(grants: &mut watch::Receiver<Grants>, known: &HostDesired) {
+    loop {
+        if grants.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        let grants = grants.borrow_and_update();
+        if grants.revision != 0 && !grants.confirm(known) {
+            return;
+        }
+    }
+}

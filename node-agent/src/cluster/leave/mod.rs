@@ -1,0 +1,160 @@
+//! Prepares the machine for its shutdown (`drover-agent --leave`).
+//!
+//! ```text
+//!   drain by the cluster ── ended ──► keep this machine's controller up while it is needed (`quorum`) ──► exit
+//!        │ ▲ a leader answers
+//!        ▼ │ no leader, or the drain is overdue
+//!   press the power buttons here (`guests`) ── no guest runs, or the time is over ──► exit
+//! ```
+
+mod guests;
+mod quorum;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use drover_proto::v1::{Drain, DrainHostRequest, DrainPhase, OnStuck};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::guests::Guests;
+use super::certificate;
+use super::controllers::Controllers;
+use crate::config::Config;
+
+/// Time after which another controller is called as well.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After this time without an answer, the cluster is not just electing a leader.
+const LOST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The part of the time that guests get to shut down, which they begin at the drain's deadline.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(180);
+/// After that, for the drain to force guests off and end. Within the margin of drover-leave.service.
+const FORCE_OFF_TIME: Duration = Duration::from_secs(45);
+/// The longest drain that controllers accept.
+const WITHIN_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Makes the cluster drain this host, and waits until the machine may shut down. Without a leader, asks the guests itself.
+///
+/// # Errors
+/// The VMs that remain.
+pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
+    let (name, within) = (&config.name, within.min(WITHIN_MAX));
+    let until = Instant::now() + within;
+    let deadline = drain_deadline(within);
+    let answered = watch::Sender::new(Instant::now());
+    let by_cluster = async {
+        let controllers = connect(config)
+            .inspect_err(|error| tracing::error!("{error:#}"))
+            .ok()?;
+        Some((drain(&controllers, name, deadline, &answered).await, controllers))
+    };
+    let (drain, controllers) = tokio::select! {
+        Some(drained) = by_cluster => drained,
+        outcome = stop_guests_if_needed(config, deadline, until, &answered) => return outcome,
+    };
+    quorum::hold_controller(&controllers, name, within, until, quorum::is_powering_off).await;
+    outcome(name, drain)
+}
+
+/// The part of [`leave`] that needs only the controllers, for a machine that is being switched off. It waits for a leader
+/// without a time limit. The simulator calls it, because its VMMs have no sockets.
+///
+/// # Errors
+/// The VMs that remain.
+pub async fn leave_through(controllers: &Controllers, name: &str, within: Duration) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let drain = drain(
+        controllers,
+        name,
+        drain_deadline(within),
+        &watch::Sender::new(began),
+    )
+    .await;
+    quorum::hold_controller(controllers, name, within, began + within, || true).await;
+    outcome(name, drain)
+}
+
+fn drain_deadline(within: Duration) -> Duration {
+    within.saturating_sub(SHUTDOWN_TIME).max(within / 2)
+}
+
+fn outcome(name: &str, drain: Drain) -> anyhow::Result<()> {
+    if drain.phase() != DrainPhase::Empty {
+        let why = drain
+            .reason
+            .map_or_else(|| "the drain was cancelled".to_owned(), |why| why.message);
+        bail!("{name} is not empty: {why}");
+    }
+    tracing::info!("{name} is empty and safe to shut down");
+    Ok(())
+}
+
+fn connect(config: &Config) -> anyhow::Result<Controllers> {
+    let credentials = Arc::new(certificate::load(config).context("cannot call the controllers")?);
+    Ok(Controllers::with_learned(
+        &config.data_dir,
+        &config.controllers,
+        &credentials,
+    )?)
+}
+
+/// Requests the drain and polls it until it has ended. `answered` gets the time of each answer.
+async fn drain(
+    controllers: &Controllers,
+    name: &str,
+    deadline: Duration,
+    answered: &watch::Sender<Instant>,
+) -> Drain {
+    let request = DrainHostRequest {
+        name: name.to_owned(),
+        reason: "the host is shutting down".to_owned(),
+        within_ms: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX),
+        on_stuck: OnStuck::Stop.into(),
+        ..DrainHostRequest::default()
+    };
+    loop {
+        let asked = controllers.call("leave", CALL_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { Ok(client.leave_host(request).await?.into_inner()) }
+        });
+        match asked.await.map(|host| host.drain.unwrap_or_default()) {
+            Ok(drain) if drain.phase() == DrainPhase::Moving => {
+                answered.send_modify(|at| *at = Instant::now())
+            }
+            Ok(drain) => return drain,
+            Err(fault) => tracing::warn!(%fault, "cannot drain this host yet"),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Asks the guests to shut down while the cluster does not. Returns when further waiting is useless.
+async fn stop_guests_if_needed(
+    config: &Config,
+    deadline: Duration,
+    until: Instant,
+    answered: &watch::Sender<Instant>,
+) -> anyhow::Result<()> {
+    let patience = (deadline / 2).clamp(CALL_TIMEOUT * 2, LOST_TIMEOUT);
+    let due = Instant::now() + deadline;
+    let mut guests = Guests::new(&config.data_dir);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let (now, lost_at) = (Instant::now(), *answered.borrow() + patience);
+        let is_alone = now >= lost_at;
+        // A shutdown of the cluster, for example, may reach these guests too late.
+        if !is_alone && now < due + patience {
+            continue;
+        }
+        let left = guests.press_power_buttons(is_alone).await?;
+        let is_over = match is_alone {
+            true => left.running.is_empty() || now >= until.min(lost_at + SHUTDOWN_TIME),
+            false => now >= due + SHUTDOWN_TIME + FORCE_OFF_TIME,
+        };
+        if is_over {
+            return left.outcome(&config.name);
+        }
+    }
+}

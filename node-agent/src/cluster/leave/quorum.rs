@@ -1,0 +1,87 @@
+//! Delays the shutdown of a drained machine while the cluster needs its controller, which systemd stops afterwards.
+//!
+//! A highly available guest freezes without a quorum, and then cannot shut down. So a machine that is switched off, and ends
+//! the quorum, has those guests shut down first. A machine that reboots does not: they continue when it is back.
+
+use std::time::Duration;
+
+use drover_proto::v1::{ReleaseControllerRequest, ReleaseControllerResponse};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::cluster::controllers::{Controllers, REPORT_TIMEOUT};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for other machines to begin their shutdown, and for a restarting controller to return.
+const BRIEF_WAIT: Duration = Duration::from_secs(30);
+/// After this time without an answer there is no quorum left to keep.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Names a file with the output of `systemctl list-jobs`, which drover-leave.service writes.
+const JOBS_VARIABLE: &str = "DROVER_SYSTEMD_JOBS";
+
+/// Returns when the controller on this machine may stop, and by `until`. `within`: the time for the whole shutdown.
+pub(super) async fn hold_controller(
+    controllers: &Controllers,
+    host: &str,
+    within: Duration,
+    until: Instant,
+    is_powering_off: fn() -> bool,
+) {
+    let brief_wait = BRIEF_WAIT.min(within / 10);
+    let mut request = ReleaseControllerRequest {
+        host: host.to_owned(),
+        stop_guests: false,
+    };
+    let (mut last, mut since) = (ReleaseControllerResponse::default(), Instant::now());
+    while Instant::now() < until {
+        let asked = timeout_at(
+            until.min(Instant::now() + NO_QUORUM_TIMEOUT),
+            ask(controllers, &request),
+        );
+        let Some(answer) = asked.await.ok().filter(|answer| !answer.needed_for.is_empty()) else {
+            return;
+        };
+        if answer != last {
+            tracing::info!("keeping this machine's controller up: {}", answer.needed_for);
+            (last, since) = (answer, Instant::now());
+        }
+        let has_waited = since.elapsed() >= brief_wait;
+        request.stop_guests = has_waited && last.ends_quorum && is_powering_off();
+        if has_waited && last.brief && !request.stop_guests {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    if last.ends_quorum {
+        tracing::warn!("highly available guests will be frozen until the controllers have a quorum again");
+    }
+}
+
+/// Repeats the call until a leader answers. Older controllers do not know it, and release every machine.
+async fn ask(controllers: &Controllers, request: &ReleaseControllerRequest) -> ReleaseControllerResponse {
+    loop {
+        let asked = controllers.call("release", REPORT_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move {
+                match client.release_controller(request).await {
+                    Err(status) if status.code() == tonic::Code::Unimplemented => {
+                        Ok(ReleaseControllerResponse::default())
+                    }
+                    answer => Ok(answer?.into_inner()),
+                }
+            }
+        });
+        match asked.await {
+            Ok(answer) => return answer,
+            Err(fault) => tracing::debug!(%fault, "no leader says whether the controller is needed"),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether systemd is switching the machine off or halting it; false if that is unknown.
+pub(super) fn is_powering_off() -> bool {
+    let file = std::env::var_os(JOBS_VARIABLE).unwrap_or_default();
+    let jobs = std::fs::read_to_string(file).unwrap_or_default();
+    jobs.split_whitespace()
+        .any(|word| matches!(word, "poweroff.target" | "halt.target"))
+}

@@ -1,0 +1,204 @@
+//! The three loops between the agent and the controllers: register, heartbeat, watch. They never end, and pause shortly after
+//! an attempt that no controller answered.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
+use drover_proto::v1::{
+    ForwardDelay, HostDesired, HostSpec, PoolStatus, RegisterHostRequest, RegisterHostResponse, Settings,
+};
+use drover_proto::{ApiError, Code};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::contact::{Contact, RETRY_INTERVAL, retry_interval};
+use super::grants::Grants;
+use super::lineage::{self, Registration};
+use crate::context::Context;
+use crate::host::background::in_place;
+use crate::supervisor::events::Event;
+use crate::util::clock::boottime_ns;
+use crate::util::error_logger::ErrorLogger;
+
+/// Time limit of one attempt to register, which controllers write to their log.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a registration waits for the installed VMM to report its features; the rest follows in the next one.
+const VMM_SUPPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) fn contact(context: &Context) -> Contact<'_> {
+    Contact {
+        host: &context.config.name,
+        boot_id: &context.boot_id,
+        installation: &context.installation,
+        controllers: &context.controllers,
+        settings: &context.settings,
+        grants: &context.grants,
+        heartbeat_now: &context.heartbeat_now,
+        register_again: &context.register_again,
+        registered_level: &context.registered_level,
+        load: &context.load,
+    }
+}
+
+/// Renews the lease forever.
+pub async fn heartbeat(context: Arc<Context>) {
+    contact(&context)
+        .heartbeat_with_problem(
+            || context.storage.pool_statuses(),
+            || context.problem.borrow().clone(),
+            Grants::new,
+        )
+        .await;
+}
+
+/// Follows the desired state forever.
+pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
+    let mut known = HostDesired::default();
+    loop {
+        contact(&context).await_change(&mut known).await;
+        let event = Event::Desired {
+            desired: known.clone(),
+            received_ns: boottime_ns(),
+        };
+        if events.send(event).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Registers the host, and again after its images, pools, VMM or networks have changed or if the controllers do not know it.
+pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
+    let mut complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT;
+    let mut pool_errors = ErrorLogger::new("pools");
+    let mut errors = ErrorLogger::new("register");
+    loop {
+        context.storage.describe(&mut spec, complete_by).await;
+        pool_errors.log(pool_problems(context.storage.pool_statuses()).as_ref().copied());
+        spec.certificate_until_s = context.credentials.valid_until().own_s;
+        let authority = context.credentials.certificate().authorities.first().cloned();
+        spec.certificate_authority = authority.unwrap_or_default();
+        context.processes.describe(&mut spec, complete_by).await;
+        let offer = context.networks.support();
+        spec.networks.clone_from(&offer.networks);
+        spec.vxlan = offer.vxlan.map_or_else(String::new, |ip| ip.to_string());
+        spec.networking.clone_from(&offer.networking);
+        spec.tunnel_mtu = offer.tunnel_mtu;
+        spec.nat.clone_from(&offer.nat);
+        spec.name_servers = offer.name_servers.iter().map(IpAddr::to_string).collect();
+        let delays = offer.forward_delays.iter();
+        spec.forward_delays = delays
+            .map(|(network, delay)| ForwardDelay {
+                network: network.clone(),
+                seconds: u32::try_from(delay.as_secs()).unwrap_or(u32::MAX),
+            })
+            .collect();
+        let outcome = register_once(&context, &spec).await;
+        errors.log(outcome.as_ref().map(|_| ()));
+        match outcome {
+            Ok(settings) => {
+                tracing::info!(images = spec.images.len(), "registered");
+                context.settings.send_replace(Some(settings));
+                context.heartbeat_now.notify_one();
+            }
+            Err(fault) => {
+                sleep(retry_interval(&fault)).await;
+                continue;
+            }
+        }
+        tokio::select! {
+            () = context.register_again.notified() => {}
+            () = context.processes.wait_for_change(&spec) => complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT,
+            () = context.storage.wait_for_change(&spec) => {}
+            () = context.networks.wait_for_change(&offer) => {}
+        }
+        // Limit the rate of registrations.
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Why some pools are not offered.
+fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
+    let problems: Vec<_> = pools
+        .into_iter()
+        .filter(|pool| !pool.problem.is_empty())
+        .map(|pool| format!("pool {} is not offered: {}", pool.name, pool.problem))
+        .collect();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(Code::PoolNotFound, problems.join("; ")))
+}
+
+async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, ApiError> {
+    let mut request = RegisterHostRequest {
+        spec: Some(spec.clone()),
+        lineage: Some(context.controllers.registration().lineage()),
+        has_runs: lineage::has_runs(context),
+        runs: None,
+        known_boot_id: Some(String::new()),
+    };
+    let answer = loop {
+        let answer = ask_to_register(context, &request).await?;
+        let known_boot_id = &answer.get_ref().known_boot_id;
+        if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
+            request.known_boot_id = Some(known_boot_id.clone());
+        } else if answer.get_ref().tell_runs && request.runs.is_none() {
+            // The cluster relies on the report, so from now on the lost controllers must not be obeyed.
+            if answer.get_ref().lineage.is_some() {
+                join_cluster(context, &answer)?;
+            }
+            request.runs = Some(lineage::report(context, &spec.pools).await);
+        } else {
+            break answer;
+        }
+    };
+    join_cluster(context, &answer)?;
+    (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);
+    Ok(answer.into_inner().settings.unwrap_or_default())
+}
+
+/// Stores which cluster has answered, and accepts only its controllers from then on.
+fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<(), ApiError> {
+    let (data_dir, known) = (&context.config.data_dir, context.controllers.registration());
+    let has_formation = answer.metadata().contains_key(FORMATION_KEY);
+    let (answer, ours) = (answer.get_ref(), &context.config.cluster_id);
+    if answer.cluster_id != *ours {
+        let theirs = &answer.cluster_id;
+        let message =
+            format!("the controllers belong to cluster {theirs:?}, but this host belongs to {ours:?}");
+        return Err(ApiError::new(Code::Denied, message).field("cluster_id"));
+    }
+    let registration = Registration::new(answer.lineage.unwrap_or(known.lineage()), has_formation);
+    // The controllers check this, too, but a VM may have started since the request was made.
+    if known.is_left_for(registration) && lineage::has_or_starts_runs(context) {
+        let message =
+            "the controllers belong to another cluster with this id, and VMs have just started here";
+        return Err(ApiError::new(Code::Denied, message).field(LINEAGE_FIELD));
+    }
+    if registration != known
+        && let Err(error) = in_place(|| lineage::save(data_dir, registration))
+    {
+        return Err(ApiError::new(
+            Code::Internal,
+            format!("{}: {error}", data_dir.display()),
+        ));
+    }
+    context.controllers.set_registration(registration);
+    Ok(())
+}
+
+async fn ask_to_register(
+    context: &Context,
+    request: &RegisterHostRequest,
+) -> Result<tonic::Response<RegisterHostResponse>, ApiError> {
+    let call = context
+        .controllers
+        .call("register", REGISTER_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { client.register_host(request).await }
+        });
+    call.await
+}

@@ -1,0 +1,15 @@
+//! The host as a member of its cluster: its calls to the controllers ([`controllers`]), the [`loops`] that register it, renew
+//! its [`grants`] and watch its desired state, and the [`service`] that the controllers call.
+
+pub(crate) mod certificate;
+pub mod contact;
+pub mod controllers;
+pub mod grants;
+pub(crate) mod health;
+pub(crate) mod leave;
+pub mod lineage;
+pub mod lineage_link;
+pub(crate) mod load;
+pub mod loops;
+pub(crate) mod revocations;
+pub mod service;

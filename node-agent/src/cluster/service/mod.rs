@@ -1,0 +1,247 @@
+//! The Agent service for controllers: consoles, screens, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
+
+mod image_transfer;
+mod volume_export;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_pki::IdentityKind;
+use drover_proto::codes::CODE_KEY;
+use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::v1::agent_server::Agent;
+use drover_proto::v1::vmm_client::VmmClient;
+use drover_proto::v1::{
+    ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, HostChecks, ImportImageRequest,
+    InspectHostRequest, InspectHostResponse, LookAtExportRequest, LookAtExportResponse, ProbeHostRequest,
+    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest,
+    RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
+};
+use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
+use tokio::time::timeout;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::checks;
+use crate::context::Context;
+use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle};
+
+/// Longest time that a reader may wait for console output or a change of the screen, ms.
+const WAIT_MS_MAX: u32 = 30_000;
+/// Time limit of a forecast, for which the VMM observes the guest.
+const WATCHING: Duration = Duration::from_millis(1_500);
+
+/// The Agent service.
+pub struct Console {
+    context: Arc<Context>,
+}
+
+impl Console {
+    /// The service for the agent behind `context`.
+    pub fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
+    fn only_controllers<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let caller = self.context.credentials.unrevoked_caller(request)?.identity;
+        if caller.kind == IdentityKind::Controller {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Code::Denied,
+            format!("only controllers of this cluster may call this, not {caller}"),
+        )
+        .into())
+    }
+
+    /// The VMM of `vm` for `epoch`; the newest one if `epoch` is 0.
+    fn find(&self, vm: &str, epoch: u64) -> Result<Arc<VmmHandle>, ApiError> {
+        let vmms = self.context.vmms.lock().expect("the lock is never poisoned");
+        let host = &self.context.config.name;
+        let of_vm = || vmms.values().filter(|vmm| vmm.id.vm == vm);
+        // One epoch can also have an aborted target, and during a VMM upgrade the next VMM waits beside the running one.
+        let newest = |vmm: &&Arc<VmmHandle>| (*vmm.epoch_confirmed.borrow(), vmm.id.epoch);
+        let wanted = of_vm()
+            .filter(|vmm| epoch == 0 || vmm.id.epoch == epoch)
+            .max_by_key(newest);
+        match wanted {
+            Some(vmm) => Ok(vmm.clone()),
+            None if of_vm().next().is_some() => Err(ApiError::new(
+                Code::StaleEpoch,
+                format!("{host} has no VMM of {vm} for epoch {epoch}"),
+            )
+            .field("epoch")),
+            // Only the controllers know whether the VM exists.
+            None => Err(ApiError::new(
+                Code::VmState,
+                format!("VM {vm:?} has no VMM on {host}: it has not started there yet or has ended"),
+            )
+            .field("vm")),
+        }
+    }
+}
+
+async fn answered<T>(
+    vmm: &VmmHandle,
+    bound: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<Response<T>, Status> {
+    let unreachable = |why: &str| {
+        Status::from(ApiError::new(
+            Code::HostUnreachable,
+            format!("the VMM {} does not answer: {why}", vmm.id),
+        ))
+    };
+    match timeout(bound, call).await {
+        Ok(Err(status)) if status.code() == tonic::Code::Unavailable => Err(unreachable(status.message())),
+        Ok(answer) => answer,
+        Err(_) => Err(unreachable(&format!("no answer within {} ms", bound.as_millis()))),
+    }
+}
+
+#[tonic::async_trait]
+impl Agent for Console {
+    type ConnectPortStream = Pin<Box<dyn Stream<Item = Result<ConnectPortResponse, Status>> + Send>>;
+
+    async fn read_console(
+        &self,
+        request: Request<ReadConsoleRequest>,
+    ) -> Result<Response<ReadConsoleResponse>, Status> {
+        self.only_controllers(&request)?;
+        let mut request = request.into_inner();
+        request.wait_ms = request.wait_ms.min(WAIT_MS_MAX);
+        let vmm = self.find(&request.vm, request.epoch)?;
+        let bound = Duration::from_millis(request.wait_ms.into()) + VMM_CALL_TIMEOUT;
+        answered(&vmm, bound, vmm.client.clone().read_console(request)).await
+    }
+
+    async fn write_console(
+        &self,
+        request: Request<WriteConsoleRequest>,
+    ) -> Result<Response<WriteConsoleResponse>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        let vmm = self.find(&request.vm, request.epoch)?;
+        answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_console(request)).await
+    }
+
+    async fn read_screen(
+        &self,
+        request: Request<ReadScreenRequest>,
+    ) -> Result<Response<ReadScreenResponse>, Status> {
+        self.only_controllers(&request)?;
+        let mut request = request.into_inner();
+        request.wait_ms = request.wait_ms.min(WAIT_MS_MAX);
+        let vmm = self.find(&request.vm, request.epoch)?;
+        let bound = Duration::from_millis(request.wait_ms.into()) + VMM_CALL_TIMEOUT;
+        answered(&vmm, bound, vmm.client.clone().read_screen(request)).await
+    }
+
+    async fn write_screen(
+        &self,
+        request: Request<WriteScreenRequest>,
+    ) -> Result<Response<WriteScreenResponse>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        let vmm = self.find(&request.vm, request.epoch)?;
+        answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_screen(request)).await
+    }
+
+    async fn connect_port(
+        &self,
+        request: Request<Streaming<ConnectPortRequest>>,
+    ) -> Result<Response<Self::ConnectPortStream>, Status> {
+        self.only_controllers(&request)?;
+        let mut requests = request.into_inner();
+        let first = timeout(VMM_CALL_TIMEOUT, requests.message()).await;
+        let first = first.unwrap_or(Ok(None))?.unwrap_or_default();
+        let vmm = self.find(&first.vm, first.epoch)?;
+        // If the client breaks off, the stream ends without `finished`, which tells the VMM so.
+        let passed_on = tokio_stream::once(first).chain(requests.map_while(Result::ok));
+        let line = DedicatedConnection::default();
+        let mut client = VmmClient::new(self.context.processes.link(&vmm.folder, Some(&line)));
+        let bound = PORT_TAKEN_IN + VMM_CALL_TIMEOUT;
+        let answers = answered(&vmm, bound, client.connect_port(passed_on))
+            .await?
+            .into_inner();
+        let answers = answers.map(move |answer| {
+            // Keeps the connection open as long as the answers are read.
+            let _ = &line;
+            answer.map_err(|status| match status.metadata().get(CODE_KEY) {
+                Some(_) => status,
+                None => {
+                    let message = format!("lost the connection to the VMM {}: {}", vmm.id, status.message());
+                    ApiError::new(Code::HostUnreachable, message).into()
+                }
+            })
+        });
+        Ok(Response::new(Box::pin(answers)))
+    }
+
+    async fn look_at_export(
+        &self,
+        request: Request<LookAtExportRequest>,
+    ) -> Result<Response<LookAtExportResponse>, Status> {
+        self.only_controllers(&request)?;
+        let invalid = |why| ApiError::new(Code::InvalidArgument, format!("export {why}")).field("export");
+        let export = request.get_ref().export.parse().map_err(invalid)?;
+        let found = self.context.processes.probe_export(&export).await?;
+        Ok(Response::new(found))
+    }
+
+    async fn inspect_host(
+        &self,
+        request: Request<InspectHostRequest>,
+    ) -> Result<Response<InspectHostResponse>, Status> {
+        self.only_controllers(&request)?;
+        Ok(Response::new(checks::inspect(&self.context).await))
+    }
+
+    async fn probe_host(&self, request: Request<ProbeHostRequest>) -> Result<Response<HostChecks>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        Ok(Response::new(HostChecks {
+            checks: self.context.inspector.probe(&request).await?,
+            host: request.host,
+        }))
+    }
+
+    async fn store_image(
+        &self,
+        request: Request<Streaming<ImportImageRequest>>,
+    ) -> Result<Response<StoreImageResponse>, Status> {
+        self.only_controllers(&request)?;
+        let stored = image_transfer::store(&*self.context.storage, request.into_inner()).await?;
+        Ok(Response::new(stored))
+    }
+
+    async fn remove_image(
+        &self,
+        request: Request<RemoveImageRequest>,
+    ) -> Result<Response<RemoveImageResponse>, Status> {
+        self.only_controllers(&request)?;
+        let existed = self.context.storage.remove_image(&request.get_ref().name).await?;
+        Ok(Response::new(RemoveImageResponse { existed }))
+    }
+
+    type ExportVolumeStream = volume_export::ResponseStream;
+
+    async fn export_volume(
+        &self,
+        request: Request<VolumeContent>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        self.only_controllers(&request)?;
+        let responses = volume_export::export(&*self.context.storage, request.into_inner()).await?;
+        Ok(Response::new(responses))
+    }
+
+    async fn forecast(&self, request: Request<ForecastRequest>) -> Result<Response<Forecast>, Status> {
+        self.only_controllers(&request)?;
+        let request = request.into_inner();
+        let vmm = self.find(&request.vm, request.epoch)?;
+        let bound = WATCHING + VMM_CALL_TIMEOUT;
+        answered(&vmm, bound, vmm.client.clone().forecast(request)).await
+    }
+}

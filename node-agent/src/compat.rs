@@ -1,0 +1,44 @@
+//! The public paths of earlier releases, which must keep working. Code in this crate does not use them.
+
+/// Re-exported at the top of the crate.
+pub mod root {
+    pub use crate::cluster::{
+        contact, controllers, grants, lineage, lineage_link, loops, service as console,
+    };
+    pub use crate::storage::jobs::snapshots;
+    pub use crate::supervisor::events;
+    pub use crate::util::clock;
+    pub use crate::vmm::{handle as vmm_handle, id as vmm_id, reports, sandbox};
+
+    /// Now in `host`, `images` and `vmm`.
+    pub mod inventory {
+        pub use crate::host::firmware;
+        pub use crate::host::hardware::{boot_id, capacity, cpu_features, kvm_caps};
+        pub use crate::images::{digests, disk as image_disk, folder as images, kind as image_kind};
+        pub use crate::vmm::installed;
+    }
+
+    /// Now in `host` and with each subject.
+    pub mod machine {
+        pub use crate::host::machine::{
+            Descriptors, Exit, Hardware, Inspector, Installed, KvmQuery, Machine, MachineError, MayContinue,
+            Processes, Storage,
+        };
+        pub use crate::host::meter::Meter;
+        pub use crate::storage::linux::LinuxStorage;
+    }
+}
+
+/// Re-exported in `host`.
+pub mod host {
+    pub use crate::images::{convert, raw_disk, reader as image, writer as image_store};
+    pub use crate::storage::{backend, ceph, content, pools, qcow2_export, snapshots, volumes};
+    pub use crate::vmm::seed;
+}
+
+/// Re-exported in `vmm`.
+pub mod vmm {
+    pub use crate::vmm::task::{
+        abort, attach_disk, attach_nic, report_devices, report_vm, resize, set_cd, supervise,
+    };
+}

@@ -1,0 +1,194 @@
+//! Determines what the host offers: capacity, CPU features and KVM capabilities.
+
+use std::fs;
+use std::io;
+
+use drover_proto::v1::HostCapacity;
+use kvm_ioctls::Kvm;
+
+/// Memory reserved for every host, MiB: kernel, agent and controller.
+const HOST_RESERVE_MIB: u64 = 512;
+/// This fraction of the memory is reserved too, for what grows with the guests: with small pages, the page tables of the VMMs
+/// and of KVM take 1/256 of their memory; the rest is for the VMMs themselves and for their disks' dirty pages.
+const HOST_RESERVE_DIVISOR: u64 = 32;
+
+/// KVM capabilities that VMMs use or report, named as in the kernel's header without the prefix.
+const KVM_CAPS: [(&str, u32); 34] = {
+    use kvm_bindings::*;
+    [
+        ("adjust_clock", KVM_CAP_ADJUST_CLOCK),
+        ("coalesced_mmio", KVM_CAP_COALESCED_MMIO),
+        ("debugregs", KVM_CAP_DEBUGREGS),
+        ("dirty_log_ring", KVM_CAP_DIRTY_LOG_RING),
+        ("dirty_log_ring_acq_rel", KVM_CAP_DIRTY_LOG_RING_ACQ_REL),
+        ("exception_payload", KVM_CAP_EXCEPTION_PAYLOAD),
+        ("exit_on_emulation_failure", KVM_CAP_EXIT_ON_EMULATION_FAILURE),
+        ("ext_cpuid", KVM_CAP_EXT_CPUID),
+        ("get_msr_features", KVM_CAP_GET_MSR_FEATURES),
+        ("get_tsc_khz", KVM_CAP_GET_TSC_KHZ),
+        ("immediate_exit", KVM_CAP_IMMEDIATE_EXIT),
+        ("ioeventfd", KVM_CAP_IOEVENTFD),
+        ("irq_routing", KVM_CAP_IRQ_ROUTING),
+        ("irqchip", KVM_CAP_IRQCHIP),
+        ("irqfd", KVM_CAP_IRQFD),
+        ("kvmclock_ctrl", KVM_CAP_KVMCLOCK_CTRL),
+        ("manual_dirty_log_protect2", KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2),
+        ("mp_state", KVM_CAP_MP_STATE),
+        ("nested_state", KVM_CAP_NESTED_STATE),
+        ("pit2", KVM_CAP_PIT2),
+        ("pit_state2", KVM_CAP_PIT_STATE2),
+        ("readonly_mem", KVM_CAP_READONLY_MEM),
+        ("set_identity_map_addr", KVM_CAP_SET_IDENTITY_MAP_ADDR),
+        ("set_tss_addr", KVM_CAP_SET_TSS_ADDR),
+        ("split_irqchip", KVM_CAP_SPLIT_IRQCHIP),
+        ("sync_regs", KVM_CAP_SYNC_REGS),
+        ("tsc_control", KVM_CAP_TSC_CONTROL),
+        ("tsc_deadline_timer", KVM_CAP_TSC_DEADLINE_TIMER),
+        ("user_memory", KVM_CAP_USER_MEMORY),
+        ("vcpu_events", KVM_CAP_VCPU_EVENTS),
+        ("x2apic_api", KVM_CAP_X2APIC_API),
+        ("x86_smm", KVM_CAP_X86_SMM),
+        ("xcrs", KVM_CAP_XCRS),
+        ("xsave", KVM_CAP_XSAVE),
+    ]
+};
+
+/// The host's capacity; configured values take precedence over measured ones.
+pub fn capacity(memory_mib: Option<u64>, cpus: Option<u32>) -> io::Result<HostCapacity> {
+    let cpus = match cpus {
+        Some(configured) => configured,
+        None => u32::try_from(std::thread::available_parallelism()?.get()).unwrap_or(u32::MAX),
+    };
+    Ok(HostCapacity {
+        cpus,
+        memory_mib: guest_memory_mib(&fs::read_to_string("/proc/meminfo")?, memory_mib)?,
+    })
+}
+
+/// Memory for guests: as configured, but no more than the host has. `meminfo`: the text of `/proc/meminfo`, whose
+/// `MemTotal` is in KiB (proc_meminfo(5)).
+fn guest_memory_mib(meminfo: &str, configured: Option<u64>) -> io::Result<u64> {
+    let total_kib = meminfo
+        .lines()
+        .find_map(|line| {
+            line.strip_prefix("MemTotal:")?
+                .trim()
+                .strip_suffix("kB")?
+                .trim()
+                .parse::<u64>()
+                .ok()
+        })
+        .ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))?;
+    let total_mib = total_kib / 1024;
+    match configured {
+        // An agent that refused to start would freeze VMs that run.
+        Some(configured) if configured > total_mib => {
+            tracing::warn!(
+                "memory_mib is {configured}, but this host has {total_mib} MiB; guests may use {total_mib} MiB"
+            );
+            Ok(total_mib)
+        }
+        Some(configured) => Ok(configured),
+        None => {
+            let reserve_mib = HOST_RESERVE_MIB + total_mib / HOST_RESERVE_DIVISOR;
+            Ok(total_mib.saturating_sub(reserve_mib).max(1))
+        }
+    }
+}
+
+/// The CPU's features and its vendor, with the kernel's names, sorted.
+pub fn cpu_features() -> io::Result<Vec<String>> {
+    Ok(features_of(&fs::read_to_string("/proc/cpuinfo")?))
+}
+
+fn features_of(cpuinfo: &str) -> Vec<String> {
+    let of = |key| {
+        let value = |line: &str| Some(line.strip_prefix(key)?.trim_start().strip_prefix(':')?.to_owned());
+        cpuinfo.lines().find_map(value).unwrap_or_default()
+    };
+    let mut names: Vec<String> = [of("flags"), of("vendor_id")]
+        .iter()
+        .flat_map(|value| value.split_whitespace())
+        .map(str::to_owned)
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+/// KVM's capabilities, sorted. Fails if KVM cannot be used.
+pub fn kvm_caps() -> Result<Vec<String>, kvm_ioctls::Error> {
+    let kvm = Kvm::new()?;
+    let has = |cap: u32| kvm.check_extension_raw(cap.into()) > 0;
+    let mut names: Vec<String> = KVM_CAPS
+        .iter()
+        .filter(|(_, cap)| has(*cap))
+        .map(|(name, _)| (*name).to_owned())
+        .collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// The kernel's boot id.
+pub fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_capabilities::{Capability, require};
+
+    use super::*;
+
+    #[test]
+    fn a_number_of_cpus_is_as_configured_or_measured() {
+        assert_eq!(capacity(Some(1), Some(2)).unwrap().cpus, 2);
+        let measured = capacity(None, None).unwrap();
+        assert!(measured.cpus >= 1 && measured.memory_mib >= 1);
+    }
+
+    #[test]
+    fn the_vendor_stands_among_the_features() {
+        let cpuinfo = "processor\t: 0\nvendor_id\t: GenuineIntel\nflags\t\t: sse2 avx sse2\n";
+        assert_eq!(features_of(cpuinfo), ["GenuineIntel", "avx", "sse2"]);
+        assert!(features_of("").is_empty());
+    }
+
+    #[test]
+    fn guests_get_what_is_configured_but_no_more_than_the_host_has() {
+        let meminfo = "MemTotal:        8388608 kB\nMemFree: 1 kB\n";
+        let guests = |configured| guest_memory_mib(meminfo, configured).unwrap();
+        assert_eq!(
+            [guests(None), guests(Some(8192)), guests(Some(999_999))],
+            [8192 - 768, 8192, 8192]
+        );
+        let large = guest_memory_mib("MemTotal: 536870912 kB\n", None).unwrap();
+        assert_eq!((512 << 10) - large, 16_896, "page tables alone take 2048 MiB");
+        assert_eq!(guest_memory_mib("MemTotal: 1024 kB\n", None).unwrap(), 1);
+        assert!(guest_memory_mib("MemFree: 1 kB\n", None).is_err());
+    }
+
+    #[test]
+    fn features_are_sorted_and_stand_once() {
+        let text = "processor: 0\nflags\t\t: sse2 fpu sse2 avx\n\nprocessor: 1\nflags\t\t: other\n";
+        assert_eq!(features_of(text), ["avx", "fpu", "sse2"]);
+        assert!(features_of("no flags").is_empty());
+    }
+
+    #[test]
+    fn this_machines_kvm_names_what_a_vmm_needs() {
+        if !require(&[Capability::Kvm]) {
+            return;
+        }
+        let caps = kvm_caps().unwrap();
+        for needed in ["user_memory", "irqchip"] {
+            assert!(
+                caps.iter().any(|cap| cap == needed),
+                "{needed} is missing in {caps:?}"
+            );
+        }
+        assert!(caps.is_sorted());
+    }
+}

@@ -1,0 +1,223 @@
+//! Disk images that `qemu-img` reads: VMDK, VHDX, VHD, VDI, QED, and qcow2 with Zstandard or extended L2 entries.
+//!
+//! `qemu-img` converts some images without an error although the result is wrong. These are refused before:
+//!
+//! - An image that names another file, as its parent or as an extent. Its author could read that file of the host.
+//! - A truncated image, whose missing part would be read as zeros.
+//! - A differencing VHD, which would be read without its parent.
+//!
+//! Compressed data is read only by the conversion, so some truncated images are refused only then.
+
+use std::fs::{File, Permissions};
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::confined::{Confinement, INPUT, Job, output_path};
+use super::{Program, time_limit};
+use crate::images::raw_disk::read_at;
+use crate::images::reader::{check_content_fits, check_tables};
+
+/// The program that reads these images.
+pub const QEMU_IMG: Program = Program {
+    name: "qemu-img",
+    package: "qemu-utils",
+};
+
+/// Time limit for reading an image's header.
+const INFO_TIME_LIMIT: Duration = Duration::from_secs(60);
+/// The time limit for a pass over an image grows by a second for this many bytes of its disk.
+const EMPTY_BYTES_PER_SECOND_MIN: u64 = 512 << 20;
+/// Longest answer of `qemu-img info`, bytes.
+const INFO_BYTES_MAX: u64 = 1 << 20;
+/// Longest line of `qemu-img map` and of the progress, bytes.
+const LINE_BYTES_MAX: u64 = 1024;
+/// The type of a VHD is at this byte of its footer, of which a dynamic VHD has a copy at its beginning.
+const VHD_TYPE_AT: u64 = 60;
+const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
+
+/// An image that has passed the checks.
+pub struct ForeignDisk {
+    confinement: Confinement,
+    file: File,
+    /// The options with which `qemu-img` opens it. The format is never guessed: a raw disk could begin with any header.
+    source: String,
+    bytes: u64,
+}
+
+/// An entry of `qemu-img map`.
+#[derive(Deserialize)]
+struct Extent {
+    length: u64,
+    data: bool,
+    /// The position in the file. Compressed data has none, and cannot be converted if it is incomplete.
+    offset: Option<u64>,
+}
+
+impl ForeignDisk {
+    /// Checks the image's header and tables. `may_continue` returns false to cancel.
+    ///
+    /// # Errors
+    /// It is damaged, truncated or names another file, or `qemu-img` is not installed.
+    pub fn open(
+        confinement: Confinement,
+        file: File,
+        format: &'static str,
+        may_continue: &dyn Fn() -> bool,
+    ) -> io::Result<Self> {
+        let mut source = format!("driver={format},file.filename={INPUT}");
+        match format {
+            // Otherwise QEMU takes the size of Azure's and VirtualBox's disks from their geometry, and cuts off their end.
+            "vpc" => source.push_str(",force_size_calc=current_size"),
+            // QEMU takes tables beyond the file's end for empty.
+            "qcow2" => _ = check_tables(&file)?,
+            _ => {}
+        }
+        let mut disk = Self {
+            confinement,
+            file,
+            source,
+            bytes: 0,
+        };
+        let info = disk.info(may_continue)?;
+        let is_differencing = format == "vpc" && read_at(&disk.file, VHD_TYPE_AT, 4)? == VHD_DIFFERENCING;
+        if is_differencing || names_another_file(&info) {
+            return Err(io::Error::other(
+                "the image is incomplete without another file; export the disk as one file, without snapshots",
+            ));
+        }
+        let bytes = info["virtual-size"].as_u64().filter(|bytes| *bytes > 0);
+        disk.bytes = bytes.ok_or_else(|| io::Error::other("the image's disk is empty"))?;
+        let (needed, has) = (disk.end_of_data(may_continue)?, disk.file.metadata()?.len());
+        if needed > has {
+            return Err(io::Error::other(format!(
+                "the file is truncated: its tables need {needed} bytes, but it has {has}; copy it again"
+            )));
+        }
+        Ok(disk)
+    }
+
+    /// The disk's size.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Like [`Disk::copy_to`](crate::images::reader::Disk::copy_to). Other users must not be able to enter the folder of `to`.
+    ///
+    /// # Errors
+    /// What cannot be read or written.
+    pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        let target = output_path(to);
+        let args = [
+            "convert",
+            "-O",
+            "raw",
+            "-p",
+            "-n",
+            "--target-is-zero",
+            "--image-opts",
+            &self.source,
+            &target,
+        ];
+        let job = Job {
+            output: Some(to),
+            ..self.job(&args, self.time_limit()?)
+        };
+        let done = AtomicU64::new(0);
+        let read_progress = |output| {
+            each_line(output, b'\r', |line| {
+                done.fetch_max(self.bytes / 100 * percent(line), Ordering::Relaxed);
+                Ok(())
+            })
+        };
+        let private = to.metadata()?.permissions();
+        if self.confinement.user.is_some() {
+            // Unlike a change of the owner, this works on NFS servers that do not trust root.
+            to.set_permissions(Permissions::from_mode(0o666))?;
+        }
+        let may_continue_now = || may_continue(done.load(Ordering::Relaxed));
+        self.confinement.run(&job, &may_continue_now, read_progress)?;
+        check_content_fits(to, self.bytes)?;
+        may_continue(self.bytes);
+        to.set_permissions(private)
+    }
+
+    /// Some formats make `qemu-img` read all of an empty disk, at about 2 GiB/s.
+    fn time_limit(&self) -> io::Result<Duration> {
+        Ok(time_limit(&self.file)? + Duration::from_secs(self.bytes / EMPTY_BYTES_PER_SECOND_MIN))
+    }
+
+    fn job<'a>(&'a self, args: &'a [&'a str], time_limit: Duration) -> Job<'a> {
+        Job {
+            program: QEMU_IMG,
+            args,
+            input: &self.file,
+            output: None,
+            time_limit,
+        }
+    }
+
+    fn info(&self, may_continue: &dyn Fn() -> bool) -> io::Result<Value> {
+        let is_public = self.file.metadata()?.permissions().mode() & 0o004 != 0;
+        if self.confinement.user.is_some() && !is_public {
+            return Err(io::Error::other(
+                "qemu-img runs as another user and cannot read the image; allow that with chmod a+r",
+            ));
+        }
+        let args = ["info", "--output=json", "--image-opts", &self.source];
+        let job = self.job(&args, INFO_TIME_LIMIT);
+        self.confinement.run(&job, may_continue, |output| {
+            let answer = BufReader::new(output.take(INFO_BYTES_MAX));
+            Ok(serde_json::from_reader(answer)?)
+        })
+    }
+
+    /// The largest position in the file that the image's tables refer to.
+    fn end_of_data(&self, may_continue: &dyn Fn() -> bool) -> io::Result<u64> {
+        let args = ["map", "--output=json", "--image-opts", &self.source];
+        let job = self.job(&args, self.time_limit()?);
+        self.confinement.run(&job, may_continue, |output| {
+            let mut end = 0;
+            // The answer is an array with one entry in each line, and may have millions of them.
+            each_line(output, b'\n', |line| {
+                let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
+                if let Some(offset) = extent.offset.filter(|_| extent.data) {
+                    end = offset.saturating_add(extent.length).max(end);
+                }
+                Ok(())
+            })?;
+            Ok(end)
+        })
+    }
+}
+
+fn names_another_file(info: &Value) -> bool {
+    let details = &info["format-specific"]["data"];
+    let mut extents = details["extents"].as_array().into_iter().flatten();
+    !info["backing-filename"].is_null()
+        || !details["data-file"].is_null()
+        || extents.any(|extent| extent["filename"] != INPUT)
+}
+
+/// Calls `take` with each line that is not blank, without the blanks around it.
+fn each_line(output: impl Read, end: u8, mut take: impl FnMut(&str) -> io::Result<()>) -> io::Result<()> {
+    let (mut output, mut line) = (BufReader::new(output), Vec::new());
+    while (&mut output).take(LINE_BYTES_MAX).read_until(end, &mut line)? > 0 {
+        match String::from_utf8_lossy(&line).trim() {
+            "" => {}
+            text => take(text)?,
+        }
+        line.clear();
+    }
+    Ok(())
+}
+
+/// The whole percent of a line such as `(12.34/100%)`; 0 for any other line.
+fn percent(line: &str) -> u64 {
+    let whole = line.strip_prefix('(').and_then(|rest| rest.split('.').next());
+    whole.and_then(|whole| whole.parse().ok()).unwrap_or(0).min(100)
+}

@@ -1,0 +1,296 @@
+//! Opens the disk in an image of any format: by the agent's own code, or through other programs.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::convert::confined::Confinement;
+use super::convert::foreign::ForeignDisk;
+use super::convert::unpack::unpack;
+use super::kind::{Conversion, kind_of};
+use super::reader::Disk;
+
+/// The disk in an image.
+pub enum ImageDisk {
+    /// Raw or plain qcow2.
+    Native(Disk),
+    /// Read by `qemu-img`.
+    Foreign(ForeignDisk),
+}
+
+/// What is needed to open an image.
+pub struct Opener<'a> {
+    /// For the programs that read it.
+    pub confinement: Confinement,
+    /// A compressed image is unpacked into a file without a name, in the first of these folders that can be written to.
+    pub scratch: &'a [&'a Path],
+    /// Returns false to cancel.
+    pub may_continue: &'a dyn Fn() -> bool,
+}
+
+impl Opener<'_> {
+    /// Opens the image `name`. This reads all of a compressed image, and only the tables of others.
+    ///
+    /// # Errors
+    /// Why no volume can be created from it. `Interrupted`: it was cancelled.
+    pub fn open(&self, file: File, name: &str) -> io::Result<ImageDisk> {
+        match kind_of(file.try_clone()?, name)?.conversion {
+            None => Disk::open(file).map(ImageDisk::Native),
+            Some(Conversion::Foreign(format)) => self.open_foreign(file, format),
+            Some(Conversion::Unpack(program)) => {
+                let content = self.scratch_file()?;
+                unpack(&self.confinement, program, (&file, &content), self.may_continue)?;
+                self.open_unpacked(content, name.rsplit_once('.').map_or(name, |(stem, _)| stem))
+            }
+        }
+    }
+
+    fn open_foreign(&self, file: File, format: &'static str) -> io::Result<ImageDisk> {
+        ForeignDisk::open(self.confinement, file, format, self.may_continue).map(ImageDisk::Foreign)
+    }
+
+    fn open_unpacked(&self, file: File, name: &str) -> io::Result<ImageDisk> {
+        let content = kind_of(file.try_clone()?, name)?;
+        let problem = match (content.conversion, content.problem.as_str()) {
+            (Some(Conversion::Foreign(format)), _) => return self.open_foreign(file, format),
+            (None, _) if content.disk_bytes > 0 => return Disk::open(file).map(ImageDisk::Native),
+            (_, "") => "the content is no disk image",
+            (_, problem) => problem,
+        };
+        Err(io::Error::other(format!("after unpacking: {problem}")))
+    }
+
+    fn scratch_file(&self) -> io::Result<File> {
+        let mut file = Err(io::ErrorKind::NotFound.into());
+        for folder in self.scratch {
+            file = file.or_else(|_| tempfile::tempfile_in(folder));
+        }
+        file.map_err(|error| io::Error::other(format!("cannot create a file to unpack the image: {error}")))
+    }
+}
+
+impl ImageDisk {
+    /// The disk's size.
+    ///
+    /// # Errors
+    /// The size cannot be read.
+    pub fn bytes(&self) -> io::Result<u64> {
+        match self {
+            Self::Native(disk) => disk.bytes(),
+            Self::Foreign(disk) => Ok(disk.bytes()),
+        }
+    }
+
+    /// See [`Disk::copy_to`].
+    ///
+    /// # Errors
+    /// What cannot be read or written.
+    pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        match self {
+            Self::Native(disk) => disk.copy_to(to, may_continue),
+            Self::Foreign(disk) => disk.copy_to(to, may_continue),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::fs;
+    use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+    use std::process::Command;
+
+    use drover_capabilities::{Capability, require};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::images::convert::confined::tests::confinement;
+    use crate::images::raw_disk::tests::with_mbr;
+
+    const MIB: usize = 1 << 20;
+    pub const DISK_BYTES: usize = 9 * MIB;
+
+    /// Names of images, and the commands that make them of `disk.raw`.
+    const IMAGES: [(&str, &str); 14] = [
+        ("a.vmdk", "qemu-img convert -O vmdk disk.raw a.vmdk"),
+        (
+            "s.vmdk",
+            "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw s.vmdk",
+        ),
+        (
+            "a.vhdx",
+            "qemu-img convert -O vhdx -o block_size=1M disk.raw a.vhdx",
+        ),
+        ("a.vhd", "qemu-img convert -O vpc disk.raw a.vhd"),
+        (
+            "f.vhd",
+            "qemu-img convert -O vpc -o subformat=fixed,force_size disk.raw f.vhd",
+        ),
+        ("a.vdi", "qemu-img convert -O vdi disk.raw a.vdi"),
+        ("a.qed", "qemu-img convert -O qed disk.raw a.qed"),
+        (
+            "z.qcow2",
+            "qemu-img convert -O qcow2 -c -o compression_type=zstd disk.raw z.qcow2",
+        ),
+        (
+            "e.qcow2",
+            "qemu-img convert -O qcow2 -o extended_l2=on disk.raw e.qcow2",
+        ),
+        ("disk.raw.gz", "gzip -1 -k disk.raw"),
+        ("disk.raw.xz", "xz -0 -k disk.raw"),
+        ("DISK.IMG.ZST", "zstd disk.raw -o DISK.IMG.ZST"),
+        (
+            "b.qcow2.xz",
+            "qemu-img convert -O qcow2 disk.raw b.qcow2; xz -0 b.qcow2",
+        ),
+        (
+            "b.vmdk.gz",
+            "qemu-img convert -O vmdk disk.raw b.vmdk; gzip -1 b.vmdk",
+        ),
+    ];
+
+    /// A folder with `disk.raw`, in which `script` has run; `None` without `qemu-img`.
+    pub fn folder(script: &str) -> Option<TempDir> {
+        if !require(&[Capability::QemuUtils]) {
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk = with_mbr(DISK_BYTES, DISK_BYTES as u64);
+        let mut noise = blake3::Hasher::new().finalize_xof();
+        noise.fill(&mut disk[3 * MIB..4 * MIB + 7]);
+        noise.fill(&mut disk[DISK_BYTES - MIB..]);
+        fs::write(dir.path().join("disk.raw"), disk).unwrap();
+        let ran = Command::new("sh")
+            .args(["-ec", &format!("{script}; chmod a+r *")])
+            .current_dir(dir.path())
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "{script}: {ran:?}");
+        Some(dir)
+    }
+
+    fn open(dir: &Path, name: &str) -> io::Result<ImageDisk> {
+        let opener = Opener {
+            confinement: confinement(),
+            scratch: &[Path::new("/nowhere"), dir],
+            may_continue: &|| true,
+        };
+        opener.open(File::open(dir.join(name)).unwrap(), name)
+    }
+
+    /// The file of a volume that is larger than the image's disk.
+    fn volume(dir: &Path, name: &str) -> io::Result<File> {
+        let disk = open(dir, name)?;
+        let to = tempfile::tempfile_in(dir).unwrap();
+        to.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
+        to.set_len(2 * DISK_BYTES as u64).unwrap();
+        let reported = std::cell::Cell::new(0);
+        disk.copy_to(&to, &|done| done >= reported.replace(done))?;
+        assert_eq!(reported.get(), disk.bytes().unwrap(), "{name}");
+        Ok(to)
+    }
+
+    #[test]
+    fn every_format_gives_the_same_sparse_and_private_volume() {
+        for (name, script) in IMAGES {
+            let Some(dir) = folder(script) else { return };
+            let volume = volume(dir.path(), name).unwrap_or_else(|error| panic!("{name}: {error}"));
+            let mut expected = fs::read(dir.path().join("disk.raw")).unwrap();
+            expected.resize(2 * DISK_BYTES, 0);
+            let mut content = vec![1; expected.len()];
+            volume.read_exact_at(&mut content, 0).unwrap();
+            assert!(content == expected, "{name}");
+            let file = volume.metadata().unwrap();
+            assert_eq!((file.len(), file.mode() & 0o777), (expected.len() as u64, 0o600));
+            assert!(file.blocks() * 512 < 4 * MIB as u64, "{name}: {}", file.blocks());
+        }
+    }
+
+    #[test]
+    fn a_truncated_image_of_any_format_is_refused() {
+        for (name, script) in IMAGES {
+            let Some(dir) = folder(script) else { return };
+            let file = File::options().write(true).open(dir.path().join(name)).unwrap();
+            let bytes = file.metadata().unwrap().len();
+            // The end of some formats is unused.
+            let lengths = match name {
+                "a.vhdx" | "a.vhd" => vec![bytes / 2],
+                // The last one cuts off an L2 table.
+                "z.qcow2" | "e.qcow2" => vec![bytes - 70_000, bytes / 2, 256 << 10],
+                _ => vec![bytes - 70_000, bytes / 2],
+            };
+            for length in lengths {
+                file.set_len(length).unwrap();
+                let result = volume(dir.path(), name);
+                // Without its footer a fixed VHD is a raw disk, whose partition table is checked.
+                assert!(result.is_err(), "{name} with {length} of {bytes} bytes");
+            }
+        }
+    }
+
+    /// Changes the header of a dynamic VHD, and its checksum.
+    fn edit_vhd(path: &Path, at: usize, bytes: &[u8]) {
+        let mut vhd = fs::read(path).unwrap();
+        vhd[at..][..bytes.len()].copy_from_slice(bytes);
+        vhd[64..68].fill(0);
+        let sum: u32 = vhd[..512].iter().copied().map(u32::from).sum();
+        vhd[64..68].copy_from_slice(&(!sum).to_be_bytes());
+        fs::write(path, vhd).unwrap();
+    }
+
+    #[test]
+    fn a_vhd_that_is_larger_than_its_geometry_keeps_its_end() {
+        let script = "qemu-img convert -O vpc -o force_size disk.raw a.vhd";
+        let Some(dir) = folder(script) else { return };
+        let path = dir.path().join("a.vhd");
+        edit_vhd(&path, 28, b"vbox");
+        // 271 cylinders, 4 heads, 17 sectors.
+        edit_vhd(&path, 56, &[1, 15, 4, 17]);
+        let disk = open(dir.path(), "a.vhd").unwrap();
+        assert_eq!(disk.bytes().unwrap(), DISK_BYTES as u64);
+    }
+
+    #[test]
+    fn an_extent_of_a_split_vmdk_is_named_as_a_part() {
+        let script = "qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw a.vmdk";
+        let Some(dir) = folder(script) else { return };
+        let kind = super::super::kind::detect(&dir.path().join("a-s001.vmdk"), "a-s001.vmdk");
+        assert!(kind.problem.contains("one of several files"), "{kind:?}");
+    }
+
+    #[test]
+    fn an_image_that_names_another_file_is_refused() {
+        let script = "qemu-img convert -O vmdk disk.raw base.vmdk
+            qemu-img create -f vmdk -F vmdk -b base.vmdk child.vmdk
+            qemu-img create -f qed -F raw -b /usr/bin/env child.qed 1M
+            qemu-img convert -O vpc disk.raw child.vhd";
+        let Some(dir) = folder(script) else { return };
+        // QEMU makes no differencing VHDs.
+        edit_vhd(&dir.path().join("child.vhd"), 63, &[4]);
+        // A sparse header without a capacity makes its descriptor count. Landlock allows the file that this one names.
+        let mut vmdk = fs::read(dir.path().join("base.vmdk")).unwrap();
+        vmdk[12..20].fill(0);
+        let descriptor = b"version=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n\
+            RW 8 FLAT \"/usr/bin/env\" 0\n\0";
+        vmdk[512..][..descriptor.len()].copy_from_slice(descriptor);
+        fs::write(dir.path().join("base.vmdk"), vmdk).unwrap();
+        for name in ["child.vmdk", "child.qed", "child.vhd", "base.vmdk"] {
+            let refusal = open(dir.path(), name).err().unwrap().to_string();
+            assert!(refusal.contains("without another file"), "{name}: {refusal}");
+        }
+    }
+
+    #[test]
+    fn a_compressed_file_without_a_whole_disk_is_refused() {
+        let script = "head -c 1M disk.raw | gzip > cut.raw.gz; gzip -c disk.raw | gzip > twice.raw.gz
+            echo '<html>' | xz > page.qcow2.xz";
+        let Some(dir) = folder(script) else { return };
+        for (name, problem) in [
+            ("cut.raw.gz", "truncated"),
+            ("twice.raw.gz", "no disk image"),
+            ("page.qcow2.xz", "the content is something else"),
+        ] {
+            let refusal = open(dir.path(), name).err().unwrap().to_string();
+            assert!(refusal.contains(problem), "{name}: {refusal}");
+        }
+    }
+}

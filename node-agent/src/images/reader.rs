@@ -1,0 +1,475 @@
+//! Reads disk images, raw or qcow2, the format of most cloud images.
+//!
+//! Only the agent reads image formats; volumes are always raw. An image that refers to another file (a backing file or a data
+//! file) is refused, because its author could make a guest read any file of this host. So is one with a feature that the
+//! library does not know, see [`Obstacle`].
+//!
+//! Guests never write to qcow2 files: the library (`imago` 0.2.6) does not sync between updates of an image's tables, so
+//! after a power failure two blocks of the guest could share one place.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use imago::qcow2::Qcow2;
+use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder, Mapping};
+
+use super::raw_disk;
+use crate::host::copy;
+
+/// The first bytes of a qcow2 file (QEMU, docs/interop/qcow2.txt).
+pub const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
+/// The part of the header up to the offset of the L1 table; numbers are big-endian.
+const HEAD_BYTES: usize = 48;
+const CLUSTER_BITS_AT: usize = 20;
+const TABLE_ENTRIES_AT: usize = 36;
+const TABLE_AT: usize = 40;
+/// The rest of the header, as far as it names features. Version 2 ends before the incompatible features.
+const FEATURES_END: u64 = 112;
+const VERSION_AT: usize = 4;
+const BACKING_AT: usize = 8;
+const ENCRYPTION_AT: usize = 32;
+const INCOMPATIBLE_AT: usize = 72;
+const COMPRESSION_AT: usize = 104;
+/// Incompatible features by their bits.
+const INCOMPATIBLE: [(u64, Obstacle); 5] = [
+    (1, Obstacle::Unclean),
+    (1 << 1, Obstacle::Unclean),
+    (1 << 2, Obstacle::DataFile),
+    (1 << 3, Obstacle::Compression),
+    (1 << 4, Obstacle::ExtendedL2),
+];
+/// Most entries of the L1 table: 32 MiB, QEMU's limit.
+const TABLE_ENTRIES_MAX: u32 = 4 << 20;
+/// The bits of an L1 entry with the offset of an L2 table; 0 if there is none.
+const PLACE: u64 = 0x00ff_ffff_ffff_fe00;
+/// Bytes read at once.
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// Why an intact qcow2 image cannot be read here, although QEMU can.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// Its content is encrypted; guests would get the ciphertext.
+    Encrypted,
+    /// It contains only what differs from another file.
+    BackingFile,
+    /// Its content is in another file.
+    DataFile,
+    /// It was not closed properly, or QEMU has found damage.
+    Unclean,
+    /// Its clusters are compressed by Zstandard.
+    Compression,
+    /// Its table entries are extended by subclusters.
+    ExtendedL2,
+}
+
+impl Obstacle {
+    /// The obstacle in words that follow "the image".
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Encrypted => "is encrypted",
+            Self::BackingFile => "has a backing file, without which it is incomplete",
+            Self::DataFile => "keeps its content in another file",
+            Self::Unclean => "was not closed properly or is damaged",
+            Self::Compression => "is compressed by Zstandard",
+            Self::ExtendedL2 => "has extended L2 entries",
+        }
+    }
+
+    /// What keeps the qcow2 image `file` from being read here, if anything does.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn find(file: &File) -> io::Result<Option<Self>> {
+        let mut head = raw_disk::read_at(file, 0, FEATURES_END)?;
+        head.resize(usize::try_from(FEATURES_END).map_err(io::Error::other)?, 0);
+        let is_set = |at: usize, length: usize| head[at..at + length].iter().any(|byte| *byte != 0);
+        if is_set(ENCRYPTION_AT, 4) {
+            return Ok(Some(Self::Encrypted));
+        }
+        if is_set(BACKING_AT, 8) {
+            return Ok(Some(Self::BackingFile));
+        }
+        if head[VERSION_AT..VERSION_AT + 4] < [0, 0, 0, 3][..] {
+            return Ok(None);
+        }
+        let bits = head[INCOMPATIBLE_AT..INCOMPATIBLE_AT + 8].try_into();
+        let bits = u64::from_be_bytes(bits.map_err(io::Error::other)?);
+        let found = INCOMPATIBLE.iter().find(|(bit, _)| bits & bit != 0);
+        Ok(found
+            .map(|(_, obstacle)| *obstacle)
+            .or(is_set(COMPRESSION_AT, 1).then_some(Self::Compression)))
+    }
+}
+
+/// An open image.
+pub enum Disk {
+    /// A raw image.
+    Raw(File),
+    /// A qcow2 image.
+    Qcow2 {
+        /// The open image.
+        image: Box<FormatAccess<imago::file::File>>,
+        /// The end of the file, rounded up by one cluster, because the last cluster may be short.
+        beyond: u64,
+    },
+}
+
+impl Disk {
+    /// Opens an image; reads only its header and tables.
+    ///
+    /// # Errors
+    /// It is damaged, truncated, has an [`Obstacle`], or cannot be read.
+    pub fn open(file: File) -> io::Result<Self> {
+        if raw_disk::read_at(&file, 0, QCOW2_MAGIC.len() as u64)? != QCOW2_MAGIC {
+            check_content_fits(&file, file.metadata()?.len())?;
+            return Ok(Self::Raw(file));
+        }
+        if let Some(obstacle) = Obstacle::find(&file)? {
+            return Err(io::Error::other(format!("the image {}", obstacle.as_str())));
+        }
+        let bytes = file.metadata()?.len();
+        let cluster = check_tables(&file)?;
+        let storage = imago::file::File::try_from(file)?;
+        let image = Qcow2::<imago::file::File>::builder(storage).open(DenyImplicitOpenGate::default())?;
+        Ok(Self::Qcow2 {
+            image: Box::new(FormatAccess::new(image)),
+            beyond: bytes + cluster,
+        })
+    }
+
+    /// The disk's size.
+    ///
+    /// # Errors
+    /// The size cannot be read.
+    pub fn bytes(&self) -> io::Result<u64> {
+        match self {
+            Self::Raw(file) => Ok(file.metadata()?.len()),
+            Self::Qcow2 { image, .. } => Ok(image.size()),
+        }
+    }
+
+    /// Copies the disk to the start of `to`, which must be empty and at least as large. `may_continue` gets the number of
+    /// processed bytes and returns false to cancel, which is an error.
+    ///
+    /// # Errors
+    /// What cannot be read or written.
+    pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        match self {
+            Self::Raw(file) => copy::copy(file, to, may_continue),
+            Self::Qcow2 { image, beyond } => copy_mapped(image, *beyond, to, may_continue),
+        }
+    }
+}
+
+/// Checks that the partitions or the file system of the raw disk in `file` end within its first `has` bytes.
+///
+/// # Errors
+/// They do not, or the file cannot be read.
+pub(super) fn check_content_fits(file: &File, has: u64) -> io::Result<()> {
+    match raw_disk::needed_bytes(file)? {
+        needed if needed > has => Err(shorter_than_content(needed, has)),
+        _ => Ok(()),
+    }
+}
+
+/// The sizes are rounded away from each other, so that they differ even if one byte is missing.
+fn shorter_than_content(needed: u64, has: u64) -> io::Error {
+    let (unit, name) = if has < 1 << 20 {
+        (1 << 10, "KiB")
+    } else {
+        (1 << 20, "MiB")
+    };
+    io::Error::other(format!(
+        "the file is truncated: its partition table or file system needs {} {name}, but it has {} {name}; copy it again",
+        needed.div_ceil(unit),
+        has / unit
+    ))
+}
+
+fn cut_short() -> io::Error {
+    io::Error::other("the file is truncated or damaged")
+}
+
+/// Checks that all tables of a qcow2 image are inside the file, and returns the cluster size. The library reads zeros
+/// beyond the end of a truncated file and would produce an empty disk.
+pub(super) fn check_tables(file: &File) -> io::Result<u64> {
+    let head = raw_disk::read_at(file, 0, HEAD_BYTES as u64)?;
+    let head = <[u8; HEAD_BYTES]>::try_from(head).map_err(|_| cut_short())?;
+    let bytes = file.metadata()?.len();
+    let u32_at = |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("four bytes"));
+    let cluster = 1u64
+        .checked_shl(u32_at(CLUSTER_BITS_AT))
+        .filter(|cluster| (512..=2 << 20).contains(cluster))
+        .ok_or_else(cut_short)?;
+    let entries = u32_at(TABLE_ENTRIES_AT);
+    let place = u64::from_be_bytes(head[TABLE_AT..].try_into().expect("eight bytes"));
+    let end = place.checked_add(u64::from(entries) * 8);
+    if entries > TABLE_ENTRIES_MAX || end.is_none_or(|end| end > bytes) {
+        return Err(cut_short());
+    }
+    let mut table = vec![0; entries as usize * 8];
+    file.read_exact_at(&mut table, place)?;
+    for entry in table.chunks_exact(8) {
+        let second = u64::from_be_bytes(entry.try_into().expect("eight bytes")) & PLACE;
+        if second
+            .checked_add(cluster)
+            .is_none_or(|end| second > 0 && end > bytes)
+        {
+            return Err(cut_short());
+        }
+    }
+    Ok(cluster)
+}
+
+/// `beyond`: see [`Disk::Qcow2`].
+fn copy_mapped(
+    image: &FormatAccess<imago::file::File>,
+    beyond: u64,
+    to: &File,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> io::Result<()> {
+    let (mut at, end) = (0, image.size());
+    let mut block = vec![0; BLOCK_BYTES];
+    while at < end {
+        if !may_continue(at) {
+            return Err(copy::stopped());
+        }
+        let unreadable = |error| io::Error::other(format!("cannot read the image at byte {at}: {error}"));
+        let (mapping, length) = image.get_mapping(at, end - at).map_err(unreadable)?;
+        let length = length.min(end - at);
+        if length == 0 {
+            return Err(unreadable(io::ErrorKind::UnexpectedEof.into()));
+        }
+        if let Mapping::Zero { .. } = mapping {
+            at += length;
+            continue;
+        }
+        // The library reads zeros beyond the end of the file.
+        if let Mapping::Raw { offset, .. } = mapping
+            && offset.checked_add(length).is_none_or(|end| end >= beyond)
+        {
+            return Err(unreadable(cut_short()));
+        }
+        let now = usize::try_from(length).map_or(BLOCK_BYTES, |length| length.min(BLOCK_BYTES));
+        let part = &mut block[..now];
+        image.read(&mut *part, at).map_err(unreadable)?;
+        copy::write_nonzero(to, part, at)?;
+        at += part.len() as u64;
+    }
+    may_continue(end);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+    use std::process::Command;
+
+    use drover_capabilities::{Capability, require};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// A raw file with some data, and `qemu-img`'s conversion of it; `None` if that is not installed.
+    fn converted(dir: &Path, words: &[&str]) -> Option<(Vec<u8>, PathBuf)> {
+        if !require(&[Capability::QemuUtils]) {
+            return None;
+        }
+        let (raw, image) = (dir.join("raw"), dir.join("image"));
+        let mut content = vec![0; 9 * MIB + 512];
+        for (at, length) in [(0, 512), (MIB - 5, 9), (3 * MIB, 2 * MIB + 7), (9 * MIB, 512)] {
+            for (place, byte) in content[at..at + length].iter_mut().enumerate() {
+                *byte = (place % 251) as u8 + 1;
+            }
+        }
+        fs::write(&raw, &content).unwrap();
+        let made = Command::new("qemu-img")
+            .arg("convert")
+            .args(words)
+            .arg(&raw)
+            .arg(&image)
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{made:?}");
+        Some((content, image))
+    }
+
+    fn copied(image: &Path, dir: &Path) -> Vec<u8> {
+        let disk = Disk::open(File::open(image).unwrap()).unwrap();
+        let (path, bytes) = (dir.join("copy"), disk.bytes().unwrap());
+        let to = File::create(&path).unwrap();
+        to.set_len(bytes + MIB as u64).unwrap();
+        let told = std::cell::Cell::new(0);
+        let rises = |done| {
+            assert!(done >= told.replace(done));
+            true
+        };
+        disk.copy_to(&to, &rises).unwrap();
+        assert_eq!(told.get(), bytes);
+        let mut copy = fs::read(&path).unwrap();
+        assert!(
+            copy.split_off(usize::try_from(bytes).unwrap())
+                .iter()
+                .all(|byte| *byte == 0)
+        );
+        copy
+    }
+
+    #[test]
+    fn what_qemu_img_writes_is_read_as_it_was_in_every_form() {
+        for words in [
+            &["-f", "raw", "-O", "raw"][..],
+            &["-f", "raw", "-O", "qcow2"],
+            &["-f", "raw", "-O", "qcow2", "-c"],
+            &["-f", "raw", "-O", "qcow2", "-o", "compat=0.10,cluster_size=4096"],
+            &[
+                "-f",
+                "raw",
+                "-O",
+                "qcow2",
+                "-o",
+                "cluster_size=2M,lazy_refcounts=on",
+            ],
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let Some((content, image)) = converted(dir.path(), words) else {
+                return;
+            };
+            assert!(copied(&image, dir.path()) == content, "{words:?}");
+        }
+    }
+
+    #[test]
+    fn an_image_that_refers_to_another_file_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some((_, base)) = converted(dir.path(), &["-f", "raw", "-O", "qcow2"]) else {
+            return;
+        };
+        let overlay = dir.path().join("overlay");
+        let made = Command::new("qemu-img")
+            .args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b"])
+            .args([&base, &overlay])
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{made:?}");
+        assert!(Disk::open(File::open(&overlay).unwrap()).is_err());
+        let data = dir.path().join("data");
+        let option = format!("data_file={}", data.display());
+        let made = Command::new("qemu-img")
+            .args(["create", "-q", "-f", "qcow2", "-o", &option])
+            .arg(&overlay)
+            .arg("16M")
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{made:?}");
+        assert!(Disk::open(File::open(&overlay).unwrap()).is_err());
+    }
+
+    #[test]
+    fn every_obstacle_is_found_in_what_qemu_img_writes() {
+        let cases: [(&[&str], Option<Obstacle>); 5] = [
+            (&["-o", "compat=1.1"], None),
+            (&["-o", "compat=0.10"], None),
+            (&["-o", "extended_l2=on"], Some(Obstacle::ExtendedL2)),
+            (
+                &["-c", "-o", "compression_type=zstd"],
+                Some(Obstacle::Compression),
+            ),
+            (
+                &[
+                    "--object",
+                    "secret,id=key,data=test",
+                    "-o",
+                    "encrypt.format=luks,encrypt.key-secret=key,encrypt.iter-time=10",
+                ],
+                Some(Obstacle::Encrypted),
+            ),
+        ];
+        for (words, obstacle) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let words = [&["-f", "raw", "-O", "qcow2"], words].concat();
+            let Some((_, image)) = converted(dir.path(), &words) else {
+                return;
+            };
+            let file = File::open(image).unwrap();
+            assert_eq!(Obstacle::find(&file).unwrap(), obstacle, "{words:?}");
+            assert_eq!(Disk::open(file).is_ok(), obstacle.is_none(), "{words:?}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_image_is_an_error_and_one_that_is_cut_short_too() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some((_, image)) = converted(dir.path(), &["-f", "raw", "-O", "qcow2", "-c"]) else {
+            return;
+        };
+        let whole = fs::read(&image).unwrap();
+        let harmed = dir.path().join("harmed");
+        // The header's version, then the offset of the L1 table.
+        for at in [7, 41] {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 0x55;
+            fs::write(&harmed, &bytes).unwrap();
+            let to = File::create(dir.path().join("copy")).unwrap();
+            let opened = Disk::open(File::open(&harmed).unwrap());
+            let copied = opened.and_then(|disk| disk.copy_to(&to, &|_| true));
+            assert!(copied.is_err(), "byte {at}");
+        }
+        let is_refused = |bytes: &[u8]| {
+            fs::write(&harmed, bytes).unwrap();
+            let to = File::create(dir.path().join("copy")).unwrap();
+            let opened = Disk::open(File::open(&harmed).unwrap());
+            opened.and_then(|disk| disk.copy_to(&to, &|_| true)).is_err()
+        };
+        assert!(is_refused(&whole[..whole.len() / 2]));
+        let Some((_, image)) = converted(dir.path(), &["-f", "raw", "-O", "qcow2"]) else {
+            return;
+        };
+        let whole = fs::read(&image).unwrap();
+        assert!(!is_refused(&whole));
+        assert!(is_refused(&whole[..whole.len() - MIB]));
+    }
+
+    #[test]
+    fn a_raw_image_that_is_cut_short_is_refused_with_both_sizes() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&raw_disk::tests::with_mbr(512, 64 << 20), 0)
+            .unwrap();
+        for (bytes, has) in [(29 << 20, 29), ((64 << 20) - 1, 63)] {
+            file.set_len(bytes).unwrap();
+            let refused = Disk::open(file.try_clone().unwrap()).err().unwrap().to_string();
+            assert!(
+                refused.contains(&format!("needs 64 MiB, but it has {has} MiB")),
+                "{refused}"
+            );
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::prelude::ProptestConfig::with_cases(64))]
+        #[test]
+        fn whatever_bytes_are_harmed_it_ends_and_nobody_panics(
+            harm in proptest::collection::vec((0usize..0x5_0000, proptest::num::u8::ANY), 1..6),
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let Some((_, image)) = converted(dir.path(), &["-f", "raw", "-O", "qcow2"]) else { return Ok(()) };
+            let mut bytes = fs::read(&image).unwrap();
+            for (at, byte) in harm {
+                // Damage the header and the start of the tables; everything else is content.
+                let at = if at % 2 == 0 { at % 0x70 } else { at };
+                if let Some(there) = bytes.get_mut(at) {
+                    *there = byte;
+                }
+            }
+            fs::write(&image, &bytes).unwrap();
+            let to = File::create(dir.path().join("copy")).unwrap();
+            if let Ok(disk) = Disk::open(File::open(&image).unwrap()) {
+                let steps = std::cell::Cell::new(0);
+                let _ = disk.copy_to(&to, &|_| { steps.set(steps.get() + 1); steps.get() < 64 });
+            }
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! Writes and removes files in the images folder by order of the controllers.
+//!
+//! ```text
+//! .NAME.HOST.import   while it arrives; synced, and checked against size and digest
+//! NAME                renamed once it is complete
+//! ```
+//!
+//! Hosts may share the folder, so the temporary name contains the host's. An agent that starts removes what it left behind.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use drover_proto::v1::ImportImageRequest;
+use drover_proto::{ApiError, Code};
+use tokio::sync::mpsc;
+
+use super::digests::{self, Digests, Stamp};
+use super::folder::is_image_name;
+use super::kind::cut_short_iso;
+use crate::host::copy::check_space;
+
+/// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
+const SYNC_BYTES: u64 = 64 << 20;
+/// How often an existing file is read again because it changed meanwhile.
+const READINGS_MAX: usize = 16;
+
+/// A file while it arrives; removed when dropped.
+struct Incoming {
+    path: PathBuf,
+    file: File,
+    hasher: blake3::Hasher,
+    bytes: u64,
+    synced: u64,
+    has_final_name: bool,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        if !self.has_final_name
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!("cannot remove {}: {error}", self.path.display());
+        }
+    }
+}
+
+/// The ending of this host's temporary files.
+fn temp_ending(host: &str) -> String {
+    format!(".{host}.import")
+}
+
+/// Removes temporary files that this host left behind when its agent ended.
+///
+/// # Errors
+/// The folder cannot be read, or a file cannot be removed.
+pub fn remove_leftovers(dir: &Path, host: &str) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with('.') && name.ends_with(&temp_ending(host)) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Stores the image `first.name` from the `pieces`, of which the last is `finished` and has size and digest; blocks on
+/// storage. Returns whether the same file existed already.
+///
+/// # Errors
+/// `image_unusable`: another file has the name, what arrived is not what was sent, or it is only a part of an ISO image.
+/// `cancelled`: the pieces ended early. `internal`: the folder cannot be written to.
+pub fn store(
+    dir: &Path,
+    host: &str,
+    digests: &Digests,
+    first: &ImportImageRequest,
+    mut pieces: mpsc::Receiver<ImportImageRequest>,
+) -> Result<bool, ApiError> {
+    let name = checked_name(&first.name)?;
+    let path = dir.join(name);
+    let failed = |error: io::Error| write_error(&path, &error);
+    let mut incoming = begin(dir, host, name)?;
+    let last = loop {
+        let Some(piece) = pieces.blocking_recv() else {
+            return Err(ApiError::new(
+                Code::Cancelled,
+                "the import ended before the image was complete",
+            ));
+        };
+        incoming.write(&piece.data).map_err(failed)?;
+        if piece.finished {
+            break piece;
+        }
+    };
+    let blake3 = incoming.hasher.finalize().to_hex().to_string();
+    if (incoming.bytes, &blake3) != (last.bytes, &last.blake3) {
+        let message = format!(
+            "image {name} arrived with {} bytes and digest {blake3}, expected {} and {}; try again",
+            incoming.bytes, last.bytes, last.blake3
+        );
+        return Err(unusable(message));
+    }
+    if let Some(problem) = cut_short_iso(&incoming.file).map_err(failed)? {
+        return Err(unusable(format!("image {name} cannot be used: {problem}")));
+    }
+    let existing = existing_digest(&path, name, digests, incoming.bytes).map_err(failed)?;
+    if existing.as_ref() == Some(&blake3) {
+        return Ok(true);
+    }
+    if existing.is_some() && !first.replace {
+        let message = format!(
+            "another file is named {name}; choose another name, or pass --replace (REST: replace=true)"
+        );
+        return Err(unusable(message).field("replace"));
+    }
+    check_space(&incoming.file).map_err(failed)?;
+    incoming.file.sync_all().map_err(failed)?;
+    fs::rename(&incoming.path, &path).map_err(failed)?;
+    incoming.has_final_name = true;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    // Renaming has changed the file's times.
+    let stamp = incoming.file.metadata().map_err(failed)?;
+    digests.update(vec![(name.to_owned(), Stamp::of(&stamp), blake3)], |_| true);
+    Ok(false)
+}
+
+/// Removes an image; returns whether it existed.
+///
+/// # Errors
+/// `invalid_argument`: no image has such a name. `internal`: it cannot be removed.
+pub fn remove(dir: &Path, name: &str) -> Result<bool, ApiError> {
+    let path = dir.join(checked_name(name)?);
+    match fs::remove_file(&path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(write_error(&path, &error)),
+    }
+}
+
+impl Incoming {
+    fn write(&mut self, data: &[u8]) -> io::Result<()> {
+        self.file.write_all(data)?;
+        self.hasher.update(data);
+        self.bytes += data.len() as u64;
+        if self.bytes - self.synced >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.synced = self.bytes;
+            check_space(&self.file)?;
+        }
+        Ok(())
+    }
+}
+
+fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
+    let path = dir.join(format!(".{name}{}", temp_ending(host)));
+    // VMMs run as another user and read kernels.
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o644)
+        .open(&path);
+    match file {
+        Ok(file) => Ok(Incoming {
+            path,
+            file,
+            hasher: blake3::Hasher::new(),
+            bytes: 0,
+            synced: 0,
+            has_final_name: false,
+        }),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            let message = format!("image {name} is already being imported; try again when this is complete");
+            Err(unusable(message))
+        }
+        Err(error) => Err(write_error(&path, &error)),
+    }
+}
+
+/// The digest of the file at `path`, if there is one. It is empty if the file has not `bytes`, and thus other content.
+///
+/// Hosts that share the folder get an image at the same time, so another one may replace the file while it is read.
+fn existing_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
+    for _ in 0..READINGS_MAX {
+        match current_digest(path, name, digests, bytes) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Interrupted | ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+                ) => {}
+            result => return result,
+        }
+    }
+    Err(io::Error::other("another program keeps changing this file"))
+}
+
+fn current_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
+    let stamp = match fs::metadata(path) {
+        Ok(metadata) => Stamp::of(&metadata),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    if stamp.bytes != bytes {
+        return Ok(Some(String::new()));
+    }
+    match digests.get(name, stamp) {
+        Some(digest) => Ok(Some(digest)),
+        None => digests::compute(path, stamp).map(Some),
+    }
+}
+
+fn checked_name(name: &str) -> Result<&str, ApiError> {
+    if is_image_name(name) {
+        return Ok(name);
+    }
+    let message = "invalid image name, expected 1 to 128 printable ASCII characters without / and spaces, not beginning with a dot";
+    Err(ApiError::new(Code::InvalidArgument, message).field("name"))
+}
+
+fn unusable(message: String) -> ApiError {
+    ApiError::new(Code::ImageUnusable, message)
+}
+
+fn write_error(path: &Path, error: &io::Error) -> ApiError {
+    let hint = match error.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+            "; the agent must be able to write to the images folder"
+        }
+        _ => "",
+    };
+    ApiError::new(Code::Internal, format!("{}: {error}{hint}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn piece(data: &[u8]) -> ImportImageRequest {
+        ImportImageRequest {
+            data: data.to_vec(),
+            ..ImportImageRequest::default()
+        }
+    }
+
+    fn last(content: &[u8]) -> ImportImageRequest {
+        ImportImageRequest {
+            finished: true,
+            bytes: content.len() as u64,
+            blake3: blake3::hash(content).to_hex().to_string(),
+            ..ImportImageRequest::default()
+        }
+    }
+
+    fn put(dir: &Path, name: &str, replace: bool, pieces: Vec<ImportImageRequest>) -> Result<bool, Code> {
+        let first = ImportImageRequest {
+            name: name.to_owned(),
+            replace,
+            ..ImportImageRequest::default()
+        };
+        let (sender, receiver) = mpsc::channel(pieces.len().max(1));
+        for piece in pieces {
+            sender.try_send(piece).unwrap();
+        }
+        drop(sender);
+        let data = tempfile::tempdir().unwrap();
+        store(dir, "host1", &Digests::load(data.path()), &first, receiver).map_err(|fault| fault.code)
+    }
+
+    fn names(dir: &Path) -> Vec<String> {
+        let entries = fs::read_dir(dir).unwrap();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn an_image_is_there_when_it_is_complete_and_no_other_file_is_replaced_unasked() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let all = || vec![piece(b"one "), piece(b"two"), last(b"one two")];
+        assert_eq!(put(dir, "a.raw", false, all()), Ok(false));
+        assert_eq!(fs::read(dir.join("a.raw")).unwrap(), b"one two");
+        assert_eq!(put(dir, "a.raw", false, all()), Ok(true), "it is there already");
+        let other = || vec![piece(b"two one"), last(b"two one")];
+        assert_eq!(put(dir, "a.raw", false, other()), Err(Code::ImageUnusable));
+        assert_eq!(fs::read(dir.join("a.raw")).unwrap(), b"one two");
+        assert_eq!(put(dir, "a.raw", true, other()), Ok(false));
+        assert_eq!(fs::read(dir.join("a.raw")).unwrap(), b"two one");
+        assert_eq!(names(dir), ["a.raw"]);
+        assert_eq!(
+            (remove(dir, "a.raw"), remove(dir, "a.raw")),
+            (Ok(true), Ok(false))
+        );
+    }
+
+    #[test]
+    fn a_file_that_another_host_replaces_while_it_is_read_is_read_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("a"), dir.path().join(".a.host2.import"));
+        // Opening a pipe waits for its other end, so the replacement comes after the file's times were read.
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+        fs::write(&other, "").unwrap();
+        let digests = Digests::load(dir.path());
+        let digest = std::thread::scope(|threads| {
+            let reader = threads.spawn(|| existing_digest(&path, "a", &digests, 0));
+            let mut pipe = OpenOptions::new().write(true).open(&path).unwrap();
+            fs::rename(&other, &path).unwrap();
+            // Fails if the reader has already noticed the replacement.
+            let _ = pipe.write_all(b"x");
+            drop(pipe);
+            reader.join().unwrap()
+        });
+        assert_eq!(digest.unwrap(), Some(blake3::hash(b"").to_hex().to_string()));
+    }
+
+    #[test]
+    fn what_is_incomplete_damaged_or_named_wrongly_leaves_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        assert_eq!(put(dir, "a", false, vec![piece(b"one")]), Err(Code::Cancelled));
+        let damaged = vec![piece(b"onf"), last(b"one")];
+        assert_eq!(put(dir, "a", false, damaged), Err(Code::ImageUnusable));
+        let iso = crate::images::raw_disk::tests::iso(68 << 10, 70 << 10);
+        assert_eq!(
+            put(dir, "a", false, vec![piece(&iso), last(&iso)]),
+            Err(Code::ImageUnusable)
+        );
+        for name in ["", ".a", "../a", "a/b", "a b"] {
+            let outcome = put(dir, name, false, vec![piece(b"one"), last(b"one")]);
+            assert_eq!(outcome, Err(Code::InvalidArgument), "{name:?}");
+            assert!(remove(dir, name).is_err());
+        }
+        assert_eq!(names(dir), [""; 0]);
+    }
+
+    #[test]
+    fn an_agent_removes_what_it_left_behind_and_nothing_else() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [".a.host1.import", ".a.host2.import", "a.host1.import"] {
+            fs::write(dir.path().join(name), "x").unwrap();
+        }
+        remove_leftovers(dir.path(), "host1").unwrap();
+        assert_eq!(names(dir.path()), [".a.host2.import", "a.host1.import"]);
+    }
+}

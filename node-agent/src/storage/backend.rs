@@ -1,0 +1,343 @@
+//! What the agent needs from a pool for its volumes and snapshots, whether it is a folder or on Ceph ([`super::ceph`]). All calls block on
+//! storage.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
+use drover_proto::{ApiError, Code};
+
+use super::content::Content;
+use super::pools::{self, Pool};
+use super::snapshots;
+use super::volumes::{self, Files, mirrors, stream};
+use crate::config::Config;
+use crate::images::convert::confined::Confinement;
+use crate::vmm::id::VmmId;
+
+/// Takes a piece of a volume's data, with its offset. Pieces that it never gets are zero.
+pub type Sink<'a> = &'a dyn Fn(&[u8], u64) -> io::Result<()>;
+/// Writes all data of a volume to a sink.
+pub type Fill<'a> = &'a dyn Fn(Sink<'_>) -> Result<(), ApiError>;
+
+/// The storage of a pool.
+pub trait Backend: Send + Sync {
+    /// Fails if the storage is not available.
+    fn check(&self) -> Result<(), ApiError>;
+
+    /// The volumes, and the highest number of a snapshot.
+    fn list(&self, config: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
+
+    /// What a VMM opens for the volume. Creates its content if the VMM `creator` may.
+    fn files(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        creator: &VmmId,
+        writes: bool,
+    ) -> Result<Files, ApiError>;
+
+    /// Creates the empty content into which a migration mirrors the volume. It is not listed until it is complete.
+    fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
+
+    /// Marks that content as complete, durably; may be repeated. Fails if it was removed.
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Removes that content unless it is complete.
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Creates the volume's content from its image, unless it exists.
+    fn import_image(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        confinement: Confinement,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError>;
+
+    /// The free space, if it is known.
+    fn free_bytes(&self) -> Option<u64>;
+
+    /// The space that the volume's content takes, if it is known.
+    fn used_bytes(&self, volume: &Volume) -> Option<u64>;
+
+    /// Reads the data of a volume that has no writer.
+    fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError>;
+
+    /// Creates the volume's content, unless it exists: complete or not at all.
+    fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError>;
+
+    /// Removes a content; succeeds if it does not exist.
+    fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError>;
+
+    /// Opens a volume, or its content in a snapshot; `None` if the volume was never used.
+    fn open_content(
+        &self,
+        config: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError>;
+
+    /// Whether the storage takes the snapshots of [its own volumes](kept_volumes), so that the VMM does not copy them.
+    fn takes_snapshots(&self) -> bool {
+        false
+    }
+
+    /// Creates the folder to which a VMM writes the snapshot, unless it exists.
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
+
+    /// Makes the files that the VMM has written a complete snapshot; may be repeated.
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
+
+    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError>;
+
+    /// Creates the content of `target` from the disk in `slot` of a snapshot in this pool, unless it exists.
+    fn restore_content(
+        &self,
+        config: &Config,
+        source: (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError>;
+
+    /// Removes a snapshot; succeeds if it does not exist.
+    fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
+
+    /// The pool, if it is a folder. Only between two folders can the file system share blocks.
+    fn as_folder(&self) -> Option<&Pool> {
+        None
+    }
+}
+
+/// A volume that is restored.
+pub struct RestoreTarget<'a> {
+    /// Its pool.
+    pub pool: &'a dyn Backend,
+    /// The volume, with its new content id.
+    pub volume: &'a Volume,
+    /// The VMM that will use it.
+    pub creator: &'a VmmId,
+}
+
+/// The writable volumes of a snapshot that are in its own pool, with their slots.
+pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
+    let disks = snapshot
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.disks)
+        .zip(&snapshot.volumes);
+    let kept = disks.filter(|(disk, volume)| !disk.read_only && volume.pool == snapshot.pool);
+    kept.map(|(disk, volume)| (disk.slot, volume))
+}
+
+/// Creates the content of `target` as a copy of the disk in `slot` of a snapshot in the pool `from`.
+pub fn restore_by_copy(
+    config: &Config,
+    (from, snapshot, slot): (&dyn Backend, &Snapshot, u32),
+    RestoreTarget { pool, volume, .. }: RestoreTarget<'_>,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> Result<(), ApiError> {
+    let content = VolumeContent {
+        volume: Some(volume.clone()),
+        snapshot: snapshot.id.clone(),
+        slot,
+    };
+    let read = |sink: Sink<'_>| {
+        let Some(mut content) = from.open_content(config, &content)? else {
+            return Ok(());
+        };
+        content.read_all(volume.size_bytes, sink).map_err(|error| {
+            let message = format!(
+                "volume {} cannot be restored from {}: {error}",
+                volume.name, snapshot.id
+            );
+            ApiError::new(Code::DiskUnusable, message).field("disks")
+        })
+    };
+    copy_content(config, &read, (pool, volume), may_continue)
+}
+
+/// Creates the content of `target` from the data of `read`; fails with `vm_stopped` if it is cancelled.
+pub fn copy_content(
+    config: &Config,
+    read: Fill<'_>,
+    (to, target): (&dyn Backend, &Volume),
+    may_continue: &dyn Fn(u64) -> bool,
+) -> Result<(), ApiError> {
+    let stopped = std::cell::Cell::new(false);
+    let copied = to.write_content(config, target, &|sink| {
+        read(&|data, at| {
+            stopped.set(!may_continue(at));
+            if stopped.get() {
+                return Err(crate::host::copy::stopped());
+            }
+            sink(data, at)
+        })
+    });
+    copied.map_err(|fault| {
+        if stopped.get() {
+            volumes::not_desired()
+        } else {
+            fault
+        }
+    })
+}
+
+fn internal(folder: &Path) -> impl Fn(io::Error) -> ApiError {
+    move |error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display()))
+}
+
+impl Backend for Pool {
+    fn check(&self) -> Result<(), ApiError> {
+        self.claim(Code::DiskUnusable).map(drop)
+    }
+
+    fn list(&self, config: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        let folder = self.claim(Code::Internal)?;
+        let last_snapshot = snapshots::last_number(folder, &config.cluster_id).map_err(internal(folder))?;
+        Ok((
+            volumes::list(folder, name).map_err(internal(folder))?,
+            last_snapshot,
+        ))
+    }
+
+    fn files(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        creator: &VmmId,
+        writes: bool,
+    ) -> Result<Files, ApiError> {
+        let folder = self
+            .claim(Code::DiskUnusable)
+            .map_err(|fault| fault.field("disks"))?;
+        volumes::files(folder, volume, &config.name, creator, writes)
+    }
+
+    fn begin_mirror(&self, _: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        mirrors::begin(self.claim(Code::DiskUnusable)?, volume, writes)
+    }
+
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        mirrors::complete(self.claim(Code::DiskUnusable)?, volume)
+    }
+
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        mirrors::discard(self.claim(Code::DiskUnusable)?, volume)
+    }
+
+    fn import_image(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        confinement: Confinement,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let (folder, image) = (
+            self.claim(Code::DiskUnusable)?,
+            config.images_dir.join(&volume.image),
+        );
+        volumes::import_image(folder, volume, &image, (&config.name, confinement), may_continue)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        pools::free_bytes(self.claim(Code::DiskUnusable).ok()?).ok()
+    }
+
+    fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        let file = volumes::path(self.claim(Code::DiskUnusable).ok()?, volume);
+        Some(file.metadata().ok()?.blocks().saturating_mul(512))
+    }
+
+    fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
+        stream::read_content(self.claim(Code::DiskUnusable)?, volume, sink)
+    }
+
+    fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
+        stream::write_content(self.claim(Code::DiskUnusable)?, volume, &config.name, fill)
+    }
+
+    fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
+        // Without its storage everything would seem to be removed already.
+        let folder = self.claim(Code::Internal)?;
+        volumes::remove_content(folder, volume, content_id).map_err(internal(folder))
+    }
+
+    fn open_content(
+        &self,
+        config: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let (pool, volume) = (
+            self.claim(Code::DiskUnusable)?,
+            content.volume.clone().unwrap_or_default(),
+        );
+        let file = match content.snapshot.as_str() {
+            "" => volumes::open_content(pool, &volume)?,
+            id => snapshots::folder(pool, &config.cluster_id, id)
+                .and_then(|folder| snapshots::open_disk(&folder, content.slot, volume.size_bytes))
+                .map(Some)
+                .map_err(|error| ApiError::new(Code::SnapshotDamaged, error.to_string()))?,
+        };
+        Ok(file.map(|file| Box::new(file) as _))
+    }
+
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        let pool = self.claim(Code::SnapshotFailed)?;
+        snapshots::make(pool, &config.cluster_id, &snapshot.id)
+            .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
+    }
+
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        snapshots::name_manifest(&self.folder, &config.cluster_id, id).map_err(|error| {
+            let message = format!("the manifest of {id} in {}: {error}", self.folder.display());
+            ApiError::new(Code::SnapshotFailed, message)
+        })
+    }
+
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        _: u64,
+        _: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError> {
+        snapshots::folder(&self.folder, &config.cluster_id, &snapshot.id).map_err(internal(&self.folder))
+    }
+
+    fn restore_content(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let Some(to) = target.pool.as_folder() else {
+            return restore_by_copy(config, (self, snapshot, slot), target, may_continue);
+        };
+        let source = self
+            .fetch_snapshot(config, snapshot, 0, may_continue)?
+            .join(snapshots::disk_name(slot));
+        let (to, by) = (
+            to.claim(Code::DiskUnusable)?,
+            (config.name.as_str(), target.creator),
+        );
+        volumes::restore_content(to, target.volume, &source, by, may_continue).map(drop)
+    }
+
+    fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        let folder = self.claim(Code::Internal)?;
+        snapshots::remove(folder, &config.cluster_id, id).map_err(internal(folder))
+    }
+
+    fn as_folder(&self) -> Option<&Pool> {
+        Some(self)
+    }
+}

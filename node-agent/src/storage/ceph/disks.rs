@@ -1,0 +1,134 @@
+//! Starts a process for each connection to a [served disk](drover_vmm_config::served). It is this program with `--serve-disk`,
+//! and has the connection as its standard input. So the key and the network stay outside the VMM, and the disk outlives the
+//! agent.
+#![allow(unsafe_code)]
+
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use drover_rbd::Settings;
+use drover_vmm_config::served::{DiskName, socket_path};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::CephPools;
+use super::volumes::Scratch;
+use crate::host::priority;
+use crate::vmm::id::is_name;
+
+/// Longest name of a disk, bytes.
+const NAME_BYTES_MAX: usize = 256;
+/// Time limit for the name, which is sent right after connecting.
+const NAME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause after a connection could not be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The value of `--serve-disk`.
+#[derive(Serialize, Deserialize)]
+struct Order {
+    settings: Settings,
+    image: String,
+    writable: bool,
+}
+
+/// The main function of a disk's process.
+pub fn serve(order: &str) -> io::Result<()> {
+    let Order {
+        settings,
+        image,
+        writable,
+    } = serde_json::from_str(order)?;
+    let stream = io::stdin().as_fd().try_clone_to_owned()?.into();
+    drover_rbd::serve(&stream, &settings, &image, writable)
+}
+
+/// Listens in the data folder, which the caller must hold, and returns the task that accepts connections. Also removes the
+/// unfinished imports of an earlier agent.
+pub fn listen(data_dir: &Path, pools: CephPools) -> io::Result<impl Future<Output = ()> + use<>> {
+    let unless_missing = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    unless_missing(std::fs::remove_dir_all(data_dir.join(Scratch::FOLDER)))?;
+    let (path, _folder) = socket_path(data_dir)?;
+    unless_missing(std::fs::remove_file(&path))?;
+    let (listener, data_dir) = (UnixListener::bind(path)?, data_dir.to_owned());
+    Ok(async move {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => drop(tokio::spawn(run(stream, pools.clone(), data_dir.clone()))),
+                Err(error) => {
+                    warn!("cannot accept the connection of a disk: {error}");
+                    sleep(ACCEPT_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    })
+}
+
+async fn run(stream: UnixStream, pools: CephPools, data_dir: PathBuf) {
+    if let Err(error) = start(stream, &pools, &data_dir).await {
+        warn!("cannot serve a disk: {error}");
+    }
+}
+
+/// Reads byte by byte, because what follows is for the disk's process.
+async fn read_name(stream: &mut UnixStream) -> io::Result<DiskName> {
+    let mut name = String::new();
+    while name.len() < NAME_BYTES_MAX {
+        match stream.read_u8().await? {
+            b'\n' => break,
+            byte => name.push(byte.into()),
+        }
+    }
+    name.parse()
+        .map_err(|why| io::Error::other(format!("its name {why}")))
+}
+
+async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io::Result<()> {
+    if stream.peer_cred()?.uid() != nix::unistd::geteuid().as_raw() {
+        return Err(io::Error::other("the connection is from another user"));
+    }
+    let name = timeout(NAME_TIMEOUT, read_name(&mut stream)).await??;
+    let pool = pools.get(&name.pool).filter(|_| is_name(&name.volume));
+    let pool = pool.ok_or_else(|| io::Error::other(format!("{name} is in no Ceph pool of this host")))?;
+    let order = Order {
+        image: pool.image(&name.volume, name.content_id),
+        settings: pool.settings,
+        writable: name.writable,
+    };
+    let stream = stream.into_std()?;
+    stream.set_nonblocking(false)?;
+    // This path works also after an upgrade has replaced the file.
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("drover-agent")
+        .arg("--serve-disk")
+        .arg(serde_json::to_string(&order)?)
+        // Shows in the list of processes which agent and disk it belongs to.
+        .arg(data_dir.join(name.to_string()))
+        .stdin(OwnedFd::from(stream))
+        .stdout(Stdio::null());
+    // SAFETY: between fork and exec the closure makes only a few system calls, which are async-signal-safe.
+    unsafe {
+        command.pre_exec(|| {
+            priority::reset();
+            // It must not inherit the agent's right to change the host's networks.
+            if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
+                return Err(io::Error::last_os_error());
+            }
+            nix::unistd::setsid().map(drop).map_err(io::Error::from)
+        });
+    }
+    let mut child = command.spawn()?;
+    // It holds the connection, whose end the VMM must see.
+    drop(command);
+    child.wait().await.map(drop)
+}

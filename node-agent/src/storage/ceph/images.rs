@@ -1,0 +1,144 @@
+//! Reads and creates whole images.
+
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use drover_rbd::{Pool, Reader};
+
+use crate::storage::backend::Sink;
+use crate::storage::content::{Content, PIECE_BYTES};
+
+/// The range whose extents are listed at once, bytes; it bounds their memory and the time of a call.
+const EXTENTS_RANGE_BYTES: u64 = 256 << 20;
+/// Pieces of this size are not written if they are zero, bytes.
+const SPARSE_BYTES: usize = 1 << 20;
+
+/// An image or an RBD snapshot that is being read.
+pub struct ImageContent {
+    reader: Reader,
+    /// The range that was listed last, and its extents.
+    listed: (Range<u64>, Vec<Range<u64>>),
+    /// The offset and the data of the last request to Ceph. Small requests would be slow.
+    buffer: (u64, Vec<u8>),
+}
+
+impl ImageContent {
+    /// Opens the first of these images that exists, each with the name of a snapshot or without.
+    pub fn open(pool: Pool, images: &[(&str, Option<&str>)]) -> io::Result<Option<Box<dyn Content>>> {
+        let Some(reader) = pool.into_reader(images)? else {
+            return Ok(None);
+        };
+        Ok(Some(Box::new(Self {
+            reader,
+            listed: Default::default(),
+            buffer: Default::default(),
+        })))
+    }
+}
+
+impl Content for ImageContent {
+    fn bytes(&self) -> io::Result<u64> {
+        self.reader.with(|image| image.bytes())
+    }
+
+    fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
+        if at >= end {
+            return Ok(None);
+        }
+        if !self.listed.0.contains(&at) {
+            let range = at..end.min(at + EXTENTS_RANGE_BYTES);
+            self.listed = (range.clone(), self.reader.with(|image| image.extents(range))?);
+        }
+        let (range, extents) = &self.listed;
+        // Without data it names the range's last byte, so that the caller can report progress or stop.
+        let next = extents.iter().find(|extent| extent.end > at);
+        let next = next.cloned().unwrap_or(range.end - 1..range.end);
+        Ok(Some((next.start.max(at), next.end.min(end))))
+    }
+
+    fn read(&mut self, out: &mut [u8], at: u64) -> io::Result<()> {
+        let ((start, data), end) = (&mut self.buffer, at + out.len() as u64);
+        if at < *start || end > *start + data.len() as u64 {
+            let extent = self
+                .listed
+                .1
+                .iter()
+                .find(|extent| extent.end > at && extent.start < end);
+            let end = extent.map_or(end, |extent| extent.end.min(at + PIECE_BYTES).max(end));
+            let mut piece = vec![0; (end - at) as usize];
+            self.reader.with(|image| image.read(&mut piece, at))?;
+            (*start, *data) = (at, piece);
+        }
+        out.copy_from_slice(&data[(at - *start) as usize..][..out.len()]);
+        Ok(())
+    }
+}
+
+/// Creates an image unless it exists: complete or not at all. `create` gets the name of the incomplete one.
+pub fn create_once(
+    pool: &Pool,
+    name: &str,
+    host: &str,
+    create: impl FnOnce(&str) -> io::Result<()>,
+) -> io::Result<()> {
+    let exists = || pool.open(name, false).map(|image| image.is_some());
+    // The part of a killed agent cannot be removed for 30 s, so each attempt has its own.
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let (part, mut created) = (format!("{name}.part-{host}-{}", since.as_millis()), Ok(()));
+    if !exists()? {
+        created = create(&part).and_then(|()| pool.rename(&part, name));
+    }
+    let removed = if exists()? {
+        // Another host may have been faster, and its image is just as good.
+        created = pool
+            .finish_rename(&part, name)
+            .and_then(|()| finish_renames(pool, name));
+        remove_parts(pool, name)
+    } else {
+        // Another host's part may be complete, and about to become the image.
+        pool.remove(&part)
+    };
+    if let Err(error) = removed {
+        tracing::warn!(
+            image = name,
+            "an incomplete copy stays until the image is removed: {error}"
+        );
+    }
+    created
+}
+
+/// Creates a thin image with the data of `fill`.
+pub fn write(
+    pool: &Pool,
+    name: &str,
+    bytes: u64,
+    fill: impl FnOnce(Sink<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    pool.create(name, bytes)?;
+    let image = pool.open(name, true)?.ok_or(ErrorKind::NotFound)?;
+    fill(&|data, at| {
+        let pieces = data.chunks(SPARSE_BYTES).zip((at..).step_by(SPARSE_BYTES));
+        let mut pieces = pieces.filter(|(piece, _)| piece.iter().any(|byte| *byte != 0));
+        pieces.try_for_each(|(piece, at)| image.write(piece, at))
+    })
+}
+
+/// Removes the incomplete copies of an image, of all hosts. Those that are being written cannot be removed.
+pub fn remove_parts(pool: &Pool, image: &str) -> io::Result<()> {
+    finish_renames(pool, image)?;
+    remove_all(pool, &format!("{image}.part-"))
+}
+
+/// An interrupted rename leaves both names, and removing the part would remove the image.
+fn finish_renames(pool: &Pool, image: &str) -> io::Result<()> {
+    let (images, prefix) = (pool.images()?, format!("{image}.part-"));
+    let mut parts = images.iter().filter(|name| name.starts_with(&prefix));
+    parts.try_for_each(|part| pool.finish_rename(part, image))
+}
+
+/// Removes the images whose names begin with `prefix`.
+pub fn remove_all(pool: &Pool, prefix: &str) -> io::Result<()> {
+    let images = pool.images()?.into_iter().filter(|name| name.starts_with(prefix));
+    images.map(|image| pool.remove(&image)).fold(Ok(()), Result::and)
+}

@@ -1,0 +1,73 @@
+//! VMMs write and read snapshots only as files, so the files of a snapshot on Ceph pass through the agent's data folder. It has
+//! the layout of a [folder pool](crate::storage::snapshots); a restore uses its own number as the id.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_proto::v1::HostDesired;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::config::Config;
+use crate::storage::{pools, snapshots};
+
+/// How often unused folders are looked for.
+const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The ids of the folders that are in use; `None` while that is uncertain.
+pub type InUse = Option<BTreeSet<String>>;
+
+/// The id of a restore's folder. Snapshots and restores take their numbers from one counter.
+pub fn restore_id(number: u64) -> String {
+    format!("s{number}")
+}
+
+/// The folders of the snapshots and restores that are in progress.
+pub fn in_use(desired: &HostDesired) -> BTreeSet<String> {
+    let taken = desired
+        .vms
+        .iter()
+        .filter_map(|vm| Some(vm.snapshot.as_ref()?.id.clone()));
+    let restored = desired
+        .vms
+        .iter()
+        .filter_map(|vm| Some(restore_id(vm.restore.as_ref()?.number)));
+    taken.chain(restored).collect()
+}
+
+/// Creates a folder unless it exists; fails if there is no space for `bytes` in it.
+pub fn create(config: &Config, id: &str, bytes: u64) -> std::io::Result<PathBuf> {
+    let needed = bytes + drover_proto::POOL_RESERVE_BYTES;
+    if pools::free_bytes(&config.data_dir)? < needed {
+        let (folder, host, mib) = (config.data_dir.display(), &config.name, needed >> 20);
+        return Err(std::io::Error::other(format!(
+            "{folder} on {host} needs {mib} MiB of free space for the guest's memory"
+        )));
+    }
+    snapshots::make(&config.data_dir, &config.cluster_id, id)
+}
+
+/// Removes unused folders, forever.
+pub async fn clean(config: Arc<Config>, in_use: watch::Receiver<InUse>) {
+    loop {
+        sleep(CLEAN_INTERVAL).await;
+        let (config, in_use) = (config.clone(), in_use.clone());
+        let remove = move || {
+            // Listed first: a folder is in use before it is created.
+            for number in snapshots::numbers(&config.data_dir, &config.cluster_id)? {
+                let id = restore_id(number);
+                let is_unused = in_use.borrow().as_ref().is_some_and(|ids| !ids.contains(&id));
+                if is_unused {
+                    snapshots::remove(&config.data_dir, &config.cluster_id, &id)?;
+                }
+            }
+            std::io::Result::Ok(())
+        };
+        if let Ok(Err(error)) = spawn_blocking(remove).await {
+            tracing::warn!("cannot remove the local files of a snapshot: {error}");
+        }
+    }
+}

@@ -1,0 +1,422 @@
+//! Volumes as RBD images, named `drover.<cluster>.<volume>.<content>`.
+//!
+//! The rules are those of [files](crate::storage::volumes): an image is created only for a volume that was never used, and a copy
+//! gets its name only when it is complete. The agent never changes an image after that, because that would take its lock
+//! without fencing: the disk's process grows it before a write.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use drover_proto::v1::{self, PoolFile, PoolVolume, Snapshot, Volume, VolumeContent};
+use drover_proto::{ApiError, Code};
+use drover_rbd::{Pool, Settings};
+use drover_vmm_config::served::{DiskName, ServedDisk};
+
+use super::images::{self, ImageContent};
+use crate::config::Config;
+use crate::host::copy;
+use crate::images::convert::confined::Confinement;
+use crate::storage::backend::{
+    Backend, Fill, RestoreTarget, Sink, copy_content, kept_volumes, restore_by_copy,
+};
+use crate::storage::content::Content;
+use crate::storage::snapshots;
+use crate::storage::volumes::{self, Files, stream};
+use crate::vmm::id::VmmId;
+
+/// Time limit for each request of the agent to Ceph.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A pool on Ceph.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CephPool {
+    pub(super) name: String,
+    pub(super) settings: Settings,
+    /// Begins the names of this cluster's images.
+    pub(super) prefix: String,
+}
+
+impl CephPool {
+    /// The pool of the cluster with this id.
+    pub fn new(cluster_id: &str, pool: &v1::CephPool) -> Self {
+        let v1::CephPool {
+            name,
+            conf,
+            rbd_pool,
+            keyring,
+            user,
+        } = pool.clone();
+        Self {
+            name,
+            settings: Settings {
+                conf,
+                keyring,
+                user,
+                rbd_pool,
+            },
+            prefix: format!("drover.{cluster_id}."),
+        }
+    }
+
+    /// The name of a content's image.
+    pub fn image(&self, volume: &str, content_id: u64) -> String {
+        format!("{}{volume}.{content_id}", self.prefix)
+    }
+
+    pub(super) fn connect(&self) -> io::Result<Pool> {
+        Pool::connect(&self.settings, Some(REQUEST_TIMEOUT))
+    }
+
+    /// Size and free space, once an OSD has answered; both 0 if they are unknown.
+    pub(super) fn space(&self) -> io::Result<(u64, u64)> {
+        let pool = self.connect()?;
+        drover_rbd::last_writer_generation(&pool, &self.prefix).map_err(|error| {
+            io::Error::other(format!(
+                "cannot read from the Ceph pool {}: {error}; check `ceph health`, and that the user has osd 'profile rbd'",
+                self.settings.rbd_pool
+            ))
+        })?;
+        Ok(pool.space()?.unwrap_or_default())
+    }
+
+    fn served_path(&self, config: &Config, volume: &Volume, writable: bool) -> PathBuf {
+        let disk = ServedDisk {
+            folder: config.data_dir.clone(),
+            name: DiskName {
+                pool: self.name.clone(),
+                volume: volume.name.clone(),
+                content_id: volume.content_id,
+                writable,
+            },
+        };
+        disk.to_string().into()
+    }
+
+    fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
+        let subject = format!("volume {volume} in pool {}", self.name);
+        move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
+    }
+
+    fn snapshot_error(&self, id: &str, code: Code) -> impl Fn(io::Error) -> ApiError {
+        let subject = format!("snapshot {id} in pool {}", self.name);
+        move |error| ApiError::new(code, format!("{subject}: {error}"))
+    }
+
+    /// The error for a snapshot that cannot be read.
+    fn unreadable(&self, id: &str, error: io::Error) -> ApiError {
+        match error.kind() {
+            ErrorKind::Interrupted => volumes::not_desired(),
+            ErrorKind::NotFound => self.snapshot_error(id, Code::SnapshotDamaged)(error),
+            _ => self.snapshot_error(id, Code::DiskUnusable)(error),
+        }
+    }
+
+    /// Opens a volume that has no writer; `None` if it was never used.
+    fn open_volume(&self, volume: &Volume) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let (name, failed) = (
+            self.image(&volume.name, volume.content_id),
+            self.unusable(&volume.name),
+        );
+        let pool = self.connect().map_err(&failed)?;
+        let writable = pool.open(&name, true).map_err(&failed)?;
+        let owner = writable.map_or(Ok(None), |image| drover_rbd::remaining_owner(&image));
+        if let Some(owner) = owner.map_err(&failed)? {
+            let message = format!(
+                "volume {} is still locked by the Ceph client {owner}; if its host was lost, start and stop the VM once",
+                volume.name
+            );
+            return Err(ApiError::new(Code::DiskLocked, message));
+        }
+        match ImageContent::open(pool, &[(&name, None)]).map_err(&failed)? {
+            None if was_used(volume) => Err(failed(missing(&name))),
+            content => Ok(content),
+        }
+    }
+
+    fn list_volumes(&self) -> io::Result<Vec<PoolVolume>> {
+        let pool = self.connect()?;
+        let mut volumes: BTreeMap<String, PoolVolume> = BTreeMap::new();
+        for image in pool.images()? {
+            let content = image
+                .strip_prefix(&self.prefix)
+                .and_then(|rest| rest.split_once('.'));
+            let Some((name, Ok(content_id))) = content.map(|(name, id)| (name, id.parse())) else {
+                continue;
+            };
+            let Some(opened) = pool.open(&image, false)? else {
+                continue;
+            };
+            if drover_rbd::is_incomplete_copy(&pool, &image)? {
+                continue;
+            }
+            let volume = volumes.entry(name.to_owned()).or_default();
+            (volume.pool, volume.name) = (self.name.clone(), name.to_owned());
+            volume.files.push(PoolFile {
+                content_id,
+                size_bytes: opened.bytes()?,
+            });
+            volume.files.sort_by_key(|file| file.content_id);
+            let generation = drover_rbd::last_writer_generation(&pool, &image)?;
+            volume.writer_generation = volume.writer_generation.max(generation);
+        }
+        Ok(volumes.into_values().collect())
+    }
+}
+
+/// Whether the volume's image must exist.
+fn was_used(volume: &Volume) -> bool {
+    volume.initialized || !volume.image.is_empty()
+}
+
+fn missing(image: &str) -> io::Error {
+    io::Error::other(format!(
+        "the RBD image {image} is missing, but the volume was used before: does this host use the right Ceph cluster?"
+    ))
+}
+
+impl Backend for CephPool {
+    fn check(&self) -> Result<(), ApiError> {
+        let failed = |error| ApiError::new(Code::DiskUnusable, format!("pool {}: {error}", self.name));
+        self.space().map(drop).map_err(failed)
+    }
+
+    fn list(&self, _: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        let failed = |error| ApiError::new(Code::Internal, format!("pool {name}: {error}"));
+        Ok((
+            self.list_volumes().map_err(failed)?,
+            self.last_snapshot().map_err(failed)?,
+        ))
+    }
+
+    fn files(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        creator: &VmmId,
+        writes: bool,
+    ) -> Result<Files, ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let ensure = || {
+            let pool = self.connect()?;
+            if pool.open(&image, false)?.is_some() {
+                return Ok(());
+            }
+            if was_used(volume) || creator.migration().is_some() {
+                return Err(missing(&image));
+            }
+            match pool.create(&image, volume.size_bytes) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => match pool.open(&image, false)? {
+                    Some(_) => Ok(()),
+                    // An earlier creation was interrupted.
+                    None => pool
+                        .remove(&image)
+                        .and_then(|()| pool.create(&image, volume.size_bytes)),
+                },
+                created => created,
+            }
+        };
+        ensure().map_err(self.unusable(&volume.name))?;
+        Ok(Files {
+            content: self.served_path(config, volume, writes),
+            fence: None,
+            mirror: None,
+        })
+    }
+
+    /// The VMM opens the image by its name, so the image has that from the start, and its token tells whether it is complete.
+    fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let create = |pool: Pool| {
+            drover_rbd::mark_copy(&pool, &image, false)?;
+            pool.create(&image, volume.size_bytes)
+        };
+        self.connect()
+            .and_then(create)
+            .map_err(self.unusable(&volume.name))?;
+        Ok(Files {
+            content: self.served_path(config, volume, writes),
+            fence: None,
+            mirror: Some(self.served_path(config, volume, true)),
+        })
+    }
+
+    fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let complete = |pool: Pool| {
+            pool.open(&image, false)?.ok_or(ErrorKind::NotFound)?;
+            drover_rbd::mark_copy(&pool, &image, true)
+        };
+        self.connect()
+            .and_then(complete)
+            .map_err(self.unusable(&volume.name))
+    }
+
+    fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let incomplete = self
+            .connect()
+            .and_then(|pool| drover_rbd::is_incomplete_copy(&pool, &image));
+        match incomplete.map_err(self.unusable(&volume.name))? {
+            true => self.remove_content(&volume.name, volume.content_id),
+            false => Ok(()),
+        }
+    }
+
+    /// Converters write only to files, so the image is first imported into a scratch pool in the data folder.
+    fn import_image(
+        &self,
+        config: &Config,
+        volume: &Volume,
+        confinement: Confinement,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let failed = self.unusable(&volume.name);
+        let scratch = Scratch::create(config, volume).map_err(&failed)?;
+        let image = config.images_dir.join(&volume.image);
+        volumes::import_image(
+            &scratch.0,
+            volume,
+            &image,
+            (&config.name, confinement),
+            may_continue,
+        )?;
+        let read = |sink: Sink<'_>| stream::read_content(&scratch.0, volume, sink);
+        copy_content(config, &read, (self, volume), may_continue)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.connect().ok()?.space().ok()?.map(|(_, free)| free)
+    }
+
+    fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        let pool = self.connect().ok()?;
+        let image = pool
+            .open(&self.image(&volume.name, volume.content_id), false)
+            .ok()??;
+        image.used_bytes().ok()
+    }
+
+    fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
+        let Some(mut content) = self.open_volume(volume)? else {
+            return Ok(());
+        };
+        content
+            .read_all(volume.size_bytes, sink)
+            .map_err(self.unusable(&volume.name))
+    }
+
+    fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
+        let (name, failed) = (
+            self.image(&volume.name, volume.content_id),
+            self.unusable(&volume.name),
+        );
+        let (pool, mut fault) = (self.connect().map_err(&failed)?, None);
+        let created = images::create_once(&pool, &name, &config.name, |part| {
+            images::write(&pool, part, volume.size_bytes, |sink| {
+                fill(sink).map_err(|error| {
+                    fault = Some(error);
+                    copy::stopped()
+                })
+            })
+        });
+        created.map_err(|error| fault.unwrap_or_else(|| failed(error)))
+    }
+
+    fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
+        let image = self.image(volume, content_id);
+        let remove = || {
+            let pool = self.connect()?;
+            images::remove_parts(&pool, &image)?;
+            self.remove_image(&pool, &image)?;
+            drover_rbd::remove_token(&pool, &image)
+        };
+        remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))
+    }
+
+    fn open_content(
+        &self,
+        _: &Config,
+        content: &VolumeContent,
+    ) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let volume = content.volume.clone().unwrap_or_default();
+        match content.snapshot.as_str() {
+            "" => self.open_volume(&volume),
+            id => self
+                .open_disk(id, content.slot, &volume)
+                .map(Some)
+                .map_err(|error| self.unreadable(id, error)),
+        }
+    }
+
+    fn takes_snapshots(&self) -> bool {
+        true
+    }
+
+    fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        self.stage(config, snapshot)
+            .map_err(self.snapshot_error(&snapshot.id, Code::SnapshotFailed))
+    }
+
+    fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
+        snapshots::name_manifest(&config.data_dir, &config.cluster_id, id)
+            .and_then(|()| self.upload(config, id))
+            .map_err(self.snapshot_error(id, Code::SnapshotFailed))
+    }
+
+    fn fetch_snapshot(
+        &self,
+        config: &Config,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<PathBuf, ApiError> {
+        self.download(config, snapshot, restore, may_continue)
+            .map_err(|error| self.unreadable(&snapshot.id, error))
+    }
+
+    fn restore_content(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        target: RestoreTarget<'_>,
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        // A restored volume is in the pool that it was in.
+        let Some((_, then)) = kept_volumes(snapshot).find(|(kept, _)| *kept == slot) else {
+            return restore_by_copy(config, (self, snapshot, slot), target, may_continue);
+        };
+        self.clone_volume(config, (&snapshot.id, then), target.volume, may_continue)
+            .map_err(|error| self.unreadable(&snapshot.id, error))
+    }
+
+    fn remove_snapshot(&self, _: &Config, id: &str) -> Result<(), ApiError> {
+        self.remove_index(id)
+            .map_err(self.snapshot_error(id, Code::Internal))
+    }
+}
+
+/// A folder for one import, removed when it is dropped.
+pub(super) struct Scratch(PathBuf);
+
+impl Scratch {
+    /// The parent of all of them, in the data folder.
+    pub(super) const FOLDER: &str = "imports";
+
+    fn create(config: &Config, volume: &Volume) -> io::Result<Self> {
+        let folder = config
+            .data_dir
+            .join(Self::FOLDER)
+            .join(volume.content_id.to_string());
+        std::fs::create_dir_all(&folder).map(|()| Self(folder))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            tracing::warn!(folder = %self.0.display(), "cannot remove it: {error}");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Reads the data of a volume or of a snapshot's file, whatever its storage is.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use super::backend::Sink;
+use crate::host::copy;
+
+/// Length of a piece, bytes: one object of an RBD image.
+pub const PIECE_BYTES: u64 = 4 << 20;
+
+/// Open data that does not change.
+pub trait Content: Send {
+    /// Its size.
+    fn bytes(&self) -> io::Result<u64>;
+
+    /// The start and the end of the next range between `at` and `end` that may not be zero.
+    fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>>;
+
+    /// Fills `out`.
+    fn read(&mut self, out: &mut [u8], at: u64) -> io::Result<()>;
+
+    /// Gives the data in the first `bytes_max` bytes to `sink`, piece by piece.
+    fn read_all(&mut self, bytes_max: u64, sink: Sink<'_>) -> io::Result<()> {
+        let (bytes, mut next) = (self.bytes()?.min(bytes_max), 0);
+        while let Some((start, end)) = self.next_data(next, bytes)? {
+            for at in (start..end).step_by(PIECE_BYTES as usize) {
+                let mut piece = vec![0; (end - at).min(PIECE_BYTES) as usize];
+                self.read(&mut piece, at)?;
+                sink(&piece, at)?;
+            }
+            next = end;
+        }
+        Ok(())
+    }
+}
+
+impl Content for File {
+    fn bytes(&self) -> io::Result<u64> {
+        self.metadata().map(|metadata| metadata.len())
+    }
+
+    fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
+        copy::next_data(self, at, end)
+    }
+
+    fn read(&mut self, out: &mut [u8], at: u64) -> io::Result<()> {
+        self.read_exact_at(out, at)
+    }
+}

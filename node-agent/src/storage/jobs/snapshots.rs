@@ -1,0 +1,564 @@
+//! Snapshots, restores, image imports and moves on this host: calls the VMM, copies volume content and reports the results.
+//! [`crate::reconcile`] decides what to do, [`crate::storage::snapshots`] knows the files.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use drover_proto::v1::{
+    BeginRestoreRequest, CancelSnapshotRequest, Reason, Removal, ReportSnapshotRequest, ReportVolumeRequest,
+    Restore, Snapshot, SnapshotDisk, SnapshotProgress, SnapshotStage, SnapshotUpdate, TakeSnapshotRequest,
+    VmDesired, VmmInfo, VmmSnapshot, Volume, VolumeUpdate,
+};
+use drover_proto::{ApiError, Code};
+use tokio::time::{Instant, sleep_until};
+
+use crate::cluster::controllers::REPORT_TIMEOUT;
+use crate::context::Context;
+use crate::host::machine::Descriptors;
+use crate::reconcile::{content_of, progress_of, with_slots};
+use crate::storage::snapshots;
+use crate::util::pause::pause_point;
+use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
+
+/// Time between two progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Time limit of a progress report; after that it is outdated.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The folder from which the VMM reads the snapshot to restore.
+pub async fn fetch(context: &Context, vmm: &Arc<VmmHandle>, restore: &Restore) -> Result<PathBuf, ApiError> {
+    let vmm = vmm.clone();
+    let may_continue = Arc::new(move |_| !vmm.cancelled.load(Ordering::SeqCst));
+    (context.storage)
+        .fetch_snapshot(source(restore)?, restore.number, may_continue)
+        .await
+}
+
+fn source(restore: &Restore) -> Result<&Snapshot, ApiError> {
+    restore.source.as_ref().ok_or_else(|| {
+        let message = format!(
+            "the desired state for restore {} does not contain its snapshot",
+            restore.number
+        );
+        ApiError::new(Code::Internal, message)
+    })
+}
+
+/// Creates the snapshot's folder and starts the snapshot. Returns true if it failed for good, which has been reported then.
+pub async fn take(
+    context: &Context,
+    vmm: &VmmHandle,
+    snapshot: &Snapshot,
+    slots: &[u32],
+) -> Result<bool, ApiError> {
+    let refused = match try_to_take(context, vmm, snapshot, slots).await {
+        Ok(()) => return Ok(false),
+        Err(fault) => fault,
+    };
+    let is_temporary = matches!(
+        refused.code,
+        Code::VmState | Code::MigrationActive | Code::SnapshotActive | Code::HostUnreachable | Code::NoLeader
+    );
+    if is_temporary {
+        return Err(refused);
+    }
+    tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "cannot take the snapshot: {refused}");
+    let report = ReportSnapshotRequest {
+        snapshot: snapshot.id.clone(),
+        epoch: snapshot.epoch,
+        news: SnapshotUpdate::Failed.into(),
+        reason: Some(refused.into()),
+        ..ReportSnapshotRequest::default()
+    };
+    self::report(context, report, REPORT_TIMEOUT).await.map(|()| true)
+}
+
+async fn try_to_take(
+    context: &Context,
+    vmm: &VmmHandle,
+    snapshot: &Snapshot,
+    slots: &[u32],
+) -> Result<(), ApiError> {
+    let sandboxed = context.processes.is_sandboxed(vmm);
+    let takes_files = vmm.newest_info().is_some_and(|info| info.snapshot_files_handed);
+    if sandboxed && !takes_files {
+        let message = "the VM's VMM is too old for snapshots in its sandbox; upgrade it with ctl vm upgrade";
+        return Err(ApiError::new(Code::SnapshotUnavailable, message));
+    }
+    let folder = context.storage.create_snapshot(snapshot).await?;
+    let path_text = |path: PathBuf| {
+        let text = path.to_str().map(str::to_owned);
+        let invalid_path = || {
+            ApiError::new(
+                Code::SnapshotFailed,
+                format!("{} is not valid UTF-8", path.display()),
+            )
+        };
+        text.ok_or_else(invalid_path)
+    };
+    let uncopied = context.storage.uncopied_slots(snapshot);
+    let copied: Vec<u32> = slots
+        .iter()
+        .copied()
+        .filter(|slot| !uncopied.contains(slot))
+        .collect();
+    let disk = |&slot: &u32| {
+        let path = match copied.contains(&slot) {
+            true => path_text(folder.join(snapshots::disk_name(slot)))?,
+            false => String::new(),
+        };
+        Ok(SnapshotDisk { slot, path })
+    };
+    let request = TakeSnapshotRequest {
+        id: snapshot.id.clone(),
+        disks: slots.iter().map(disk).collect::<Result<_, ApiError>>()?,
+        folder: path_text(folder.clone())?,
+    };
+    tracing::info!(vmm = %vmm.id, snapshot = snapshot.id, "taking the snapshot");
+    pause_point("agent.before_snapshot").await;
+    // The VMM did not accept the files: retry the whole step.
+    let retry = |fault: ApiError| match fault.code {
+        Code::Internal => ApiError::new(Code::HostUnreachable, fault.message),
+        _ => fault,
+    };
+    let files = Descriptors::Snapshot {
+        folder: &folder,
+        slots: &copied,
+    };
+    context.processes.pass(&vmm.folder, files).await.map_err(retry)?;
+    call_vmm(vmm.client.clone().take_snapshot(request)).await?;
+    pause_point("agent.after_snapshot").await;
+    Ok(())
+}
+
+/// Completes the snapshot that the VMM has written, and reports it. If that fails, there is no snapshot.
+pub async fn complete(
+    context: &Context,
+    vmm: &VmmHandle,
+    snapshot: &Snapshot,
+    mut report: ReportSnapshotRequest,
+) -> Result<(), ApiError> {
+    pause_point("agent.before_naming").await;
+    if let Err(fault) = context.storage.complete_snapshot(snapshot).await {
+        tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "the snapshot failed: {fault}");
+        report.set_news(SnapshotUpdate::Failed);
+        report.reason = Some(fault.into());
+    }
+    pause_point("agent.after_naming").await;
+    self::report(context, report, REPORT_TIMEOUT).await
+}
+
+/// Cancels a snapshot that is no longer desired.
+pub async fn cancel(vmm: &VmmHandle, id: String) -> Result<(), ApiError> {
+    tracing::info!(vmm = %vmm.id, snapshot = id, "cancelling the snapshot");
+    let request = CancelSnapshotRequest { id };
+    call_vmm(vmm.client.clone().cancel_snapshot(request))
+        .await
+        .map(drop)
+}
+
+/// Sends a snapshot report for this host.
+pub async fn report(
+    context: &Context,
+    mut request: ReportSnapshotRequest,
+    attempt: Duration,
+) -> Result<(), ApiError> {
+    request.host = context.config.name.clone();
+    let call = context.controllers.call("report", attempt, |mut client| {
+        let request = request.clone();
+        async move { client.report_snapshot(request).await }
+    });
+    call.await.map(drop)
+}
+
+/// Asks the controllers whether a restored VM may run. If not, the desired state will soon stop it.
+pub async fn begin(context: &Context, vmm: &VmmHandle, restore: u64) -> Result<bool, ApiError> {
+    pause_point("agent.before_begin_restore").await;
+    let request = BeginRestoreRequest {
+        host: context.config.name.clone(),
+        vm: vmm.id.vm.clone(),
+        epoch: vmm.id.epoch,
+        restore,
+    };
+    let call = context.controllers.call("begin", REPORT_TIMEOUT, |mut client| {
+        let request = request.clone();
+        async move { client.begin_restore(request).await }
+    });
+    let begun = call.await?.into_inner().begun;
+    tracing::info!(vmm = %vmm.id, restore, begun, "asked the controllers whether the restored VM may run");
+    pause_point("agent.after_begin_restore").await;
+    Ok(begun)
+}
+
+/// Removes what the controllers have ordered, and reports it.
+pub async fn remove(context: &Context, removal: &Removal) -> Result<(), ApiError> {
+    context.storage.remove(removal).await?;
+    tracing::info!(?removal, "removed");
+    let report = ReportSnapshotRequest {
+        news: SnapshotUpdate::Removed.into(),
+        removal: Some(removal.clone()),
+        ..ReportSnapshotRequest::default()
+    };
+    self::report(context, report, REPORT_TIMEOUT).await
+}
+
+/// Imports an image into a volume or copies a moving one, and reports the result. Stops without a report if that is no longer
+/// desired.
+///
+/// # Errors
+/// Temporary ones, after which it has to be tried again: also that the storage of an import is not mounted now.
+pub async fn fill(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+    pause_point("agent.before_fill").await;
+    let filled = fill_with_progress(context, volume).await;
+    let (news, reason) = match filled {
+        Ok(()) => (VolumeUpdate::Filled, None),
+        Err(fault) if fault.code == Code::VmStopped => return Ok(()),
+        Err(fault) if volume.moving.is_some() => {
+            tracing::warn!(volume = volume.name, "cannot move the volume: {fault}");
+            (VolumeUpdate::Failed, Some(fault.into()))
+        }
+        Err(fault) => {
+            // Without its storage the failure says nothing about the image.
+            context.storage.check_pool(&volume.pool).await?;
+            tracing::warn!(
+                volume = volume.name,
+                image = volume.image,
+                "cannot import the image: {fault}"
+            );
+            (VolumeUpdate::Failed, Some(fault.into()))
+        }
+    };
+    pause_point("agent.after_fill").await;
+    report_volume(context, volume, news, None, reason, REPORT_TIMEOUT).await
+}
+
+async fn fill_with_progress(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+    let permit = context.import_permits.acquire().await;
+    let _permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    let (imports, content_id) = (context.imports.clone(), content_of(volume).content_id);
+    if !imports
+        .lock()
+        .expect("the lock is never poisoned")
+        .contains(&content_id)
+    {
+        return Err(ApiError::new(Code::VmStopped, "no longer desired on this host"));
+    }
+    let done = Arc::new(AtomicU64::new(0));
+    let done_bytes = done.clone();
+    let may_continue = move |bytes: u64| {
+        done_bytes.store(bytes, Ordering::Relaxed);
+        let imports = imports.lock().expect("the lock is never poisoned");
+        imports.contains(&content_id)
+    };
+    let filled = if let Some(target) = volume.move_target() {
+        tracing::info!(volume = volume.name, pool = target.pool, "copying the volume");
+        (context.storage).copy_content(volume, target, Arc::new(may_continue))
+    } else {
+        tracing::info!(volume = volume.name, image = volume.image, "importing the image");
+        context.storage.import_image(volume, Arc::new(may_continue))
+    };
+    let reporting = async {
+        loop {
+            let progress = SnapshotProgress {
+                bytes_done: done.load(Ordering::Relaxed),
+                bytes_total: volume.size_bytes,
+            };
+            let next = Instant::now() + PROGRESS_INTERVAL;
+            // A lost progress report does not matter, the next one replaces it.
+            let (news, progress) = (VolumeUpdate::Progress, Some(progress));
+            let _ = report_volume(context, volume, news, progress, None, PROGRESS_TIMEOUT).await;
+            sleep_until(next).await;
+        }
+    };
+    tokio::select! {
+        filled = filled => filled,
+        () = reporting => Ok(()),
+    }
+}
+
+async fn report_volume(
+    context: &Context,
+    volume: &Volume,
+    news: VolumeUpdate,
+    progress: Option<SnapshotProgress>,
+    reason: Option<Reason>,
+    attempt: Duration,
+) -> Result<(), ApiError> {
+    let request = ReportVolumeRequest {
+        host: context.config.name.clone(),
+        volume: volume.name.clone(),
+        content_id: content_of(volume).content_id,
+        news: news.into(),
+        progress,
+        reason,
+    };
+    let call = context.controllers.call("report", attempt, |mut client| {
+        let request = request.clone();
+        async move { client.report_volume(request).await }
+    });
+    call.await.map(drop)
+}
+
+/// Gives the VM's writable volumes their content from the snapshot. Existing contents are never overwritten, and
+/// nothing uses the new ones until the VM runs.
+pub async fn restore_disks(
+    context: &Arc<Context>,
+    vmm: &Arc<VmmHandle>,
+    desired: &VmDesired,
+    restore: &Restore,
+) -> Result<(), ApiError> {
+    let snapshot = source(restore)?;
+    let mut work = Vec::new();
+    for disk in desired
+        .spec
+        .iter()
+        .flat_map(|spec| with_slots(spec).disks)
+        .filter(|disk| !disk.read_only)
+    {
+        let volume = desired.volumes.iter().find(|volume| volume.name == disk.volume);
+        let volume = volume.cloned().ok_or_else(|| {
+            let message = format!(
+                "the desired state for {} does not contain its volume {}",
+                vmm.id, disk.volume
+            );
+            ApiError::new(Code::VolumeNotFound, message).field("disks")
+        })?;
+        work.push((volume, disk.slot));
+    }
+    let bytes_total: u64 = work.iter().map(|(volume, _)| volume.size_bytes).sum();
+    let done = Arc::new(AtomicU64::new(0));
+    let copied = async {
+        let mut before = 0;
+        for (volume, slot) in work {
+            let (done_bytes, copy_vmm) = (done.clone(), vmm.clone());
+            let may_continue = Arc::new(move |bytes: u64| {
+                done_bytes.store(before + bytes, Ordering::Relaxed);
+                !copy_vmm.cancelled.load(Ordering::SeqCst)
+            });
+            context
+                .storage
+                .restore_content(&volume, (snapshot, slot), &vmm.id, may_continue)
+                .await?;
+            before += volume.size_bytes;
+            done.store(before, Ordering::Relaxed);
+        }
+        Ok::<(), ApiError>(())
+    };
+    let reporting = async {
+        loop {
+            let progress = SnapshotProgress {
+                bytes_done: done.load(Ordering::Relaxed),
+                bytes_total,
+            };
+            let next = Instant::now() + PROGRESS_INTERVAL;
+            report_restore_progress(
+                context,
+                ReportSnapshotRequest {
+                    restore: restore.number,
+                    progress: Some(progress),
+                    ..ReportSnapshotRequest::default()
+                },
+            )
+            .await;
+            sleep_until(next).await;
+        }
+    };
+    tokio::select! {
+        copied = copied => copied?,
+        () = reporting => {}
+    }
+    tracing::info!(vmm = %vmm.id, restore = restore.number, bytes = bytes_total, "restored the content of its disks");
+    pause_point("agent.after_restore_copy").await;
+    Ok(())
+}
+
+async fn report_restore_progress(context: &Context, mut request: ReportSnapshotRequest) {
+    request.set_news(SnapshotUpdate::Progress);
+    // A lost progress report does not matter, the next one replaces it.
+    let _ = report(context, request, PROGRESS_TIMEOUT).await;
+}
+
+/// Reports the progress of the VMM's snapshot while it is being taken.
+pub async fn report_progress(context: &Context, vmm: &VmmHandle) {
+    let taken = |info: &VmmInfo| {
+        let known = info.snapshot.clone();
+        known.filter(|known| known.stage() == SnapshotStage::Running)
+    };
+    let mut last: Option<VmmSnapshot> = None;
+    loop {
+        let info = wait_for_info(vmm, |info| {
+            let now = taken(info);
+            now.is_some() && now != last
+        })
+        .await;
+        let next = Instant::now() + PROGRESS_INTERVAL;
+        if let Some(known) = taken(&info) {
+            report_restore_progress(
+                context,
+                ReportSnapshotRequest {
+                    snapshot: known.id.clone(),
+                    epoch: vmm.id.epoch,
+                    progress: Some(progress_of(&known)),
+                    ..ReportSnapshotRequest::default()
+                },
+            )
+            .await;
+            last = Some(known);
+        }
+        sleep_until(next).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use drover_pki::{ClusterCa, Credentials, IdentityKind};
+    use drover_proto::v1::{VmDisk, VmSpec};
+    use serde_json::json;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::host::machine::Machine;
+    use crate::host::store::Store;
+    use crate::vmm::id::VmmId;
+
+    const BYTES: u64 = 1 << 20;
+
+    /// An agent with the pools `default` and `other`, whose folders are empty, and a controller that never answers.
+    async fn agent(dir: &Path, controller: &TcpListener) -> Arc<Context> {
+        drover_pki::install_provider();
+        let ca = ClusterCa::create("test").unwrap();
+        let tls = ca
+            .issue_to(&dir.join("tls"), IdentityKind::Host, "host1")
+            .unwrap();
+        let credentials = Arc::new(Credentials::load(&tls, "test").unwrap());
+        for folder in ["data", "images", "default", "other"] {
+            fs::create_dir(dir.join(folder)).unwrap();
+        }
+        let config = json!({
+            "cluster_id": "test", "name": "host1", "data_dir": dir.join("data"), "listen": "127.0.0.1:0",
+            "advertise": "127.0.0.1:0", "migration_ip": "127.0.0.1", "controllers": [controller.local_addr().unwrap()],
+            "images_dir": dir.join("images"), "vmm": dir.join("drover-vmm"), "tls": tls, "sandbox": "off",
+            "pools": {"default": dir.join("default"), "other": dir.join("other")},
+        });
+        let config = serde_json::from_value(config).unwrap();
+        let (store, _) = Store::open(&dir.join("data")).unwrap();
+        let machine = Machine::linux(&config, || Ok(Vec::new())).await.unwrap();
+        let context = Context::new(
+            config,
+            credentials,
+            store,
+            String::new(),
+            Default::default(),
+            machine,
+        );
+        Arc::new(context.unwrap())
+    }
+
+    fn mark(dir: &Path, pool: &str) {
+        let mark = json!({"cluster_id": "test", "pool": pool});
+        fs::write(dir.join(pool).join(".drover-pool"), mark.to_string()).unwrap();
+    }
+
+    fn names_in(folder: &Path) -> Vec<String> {
+        let entries = fs::read_dir(folder).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name != ".drover-pool").collect()
+    }
+
+    #[tokio::test]
+    async fn nothing_is_created_in_a_pool_whose_storage_is_not_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let controller = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let context = agent(dir.path(), &controller).await;
+        let image = vec![7; 4096];
+        fs::write(dir.path().join("images/root.raw"), &image).unwrap();
+        let volume = |content_id| Volume {
+            name: "root".into(),
+            pool: "default".into(),
+            size_bytes: BYTES,
+            content_id,
+            image: "root.raw".into(),
+            image_blake3: blake3::hash(&image).to_hex().to_string(),
+            ..Volume::default()
+        };
+        context.imports.lock().unwrap().insert(1);
+        let snapshot = Snapshot {
+            id: "s7".into(),
+            pool: "default".into(),
+            ..Snapshot::default()
+        };
+        let link = context.processes.link(&dir.path().join("vm1"), None);
+        let vmm = VmmHandle::new(VmmId::start("vm1", 1), dir.path().join("vm1"), link);
+        // Its snapshot is in the other pool, which is mounted.
+        mark(dir.path(), "other");
+        let kept = snapshots::make(&dir.path().join("other"), "test", "s6").unwrap();
+        fs::write(kept.join("disk-1.raw"), vec![7; usize::try_from(BYTES).unwrap()]).unwrap();
+        let restore = Restore {
+            source: Some(Snapshot {
+                id: "s6".into(),
+                pool: "other".into(),
+                ..Snapshot::default()
+            }),
+            ..Restore::default()
+        };
+        let desired = VmDesired {
+            spec: Some(VmSpec {
+                disks: vec![VmDisk {
+                    volume: "root".into(),
+                    ..VmDisk::default()
+                }],
+                ..VmSpec::default()
+            }),
+            volumes: vec![volume(2)],
+            ..VmDesired::default()
+        };
+        let removal = Removal {
+            pool: "default".into(),
+            snapshot: "s5".into(),
+            ..Removal::default()
+        };
+
+        let refused = [
+            fill_with_progress(&context, &volume(1)).await,
+            try_to_take(&context, &vmm, &snapshot, &[1]).await,
+            restore_disks(&context, &vmm, &desired, &restore).await,
+            remove(&context, &removal).await,
+        ];
+        let codes = refused.map(|outcome| {
+            let fault = outcome.unwrap_err();
+            assert!(
+                fault.message.contains("mount the pool's storage there"),
+                "{fault}"
+            );
+            fault.code
+        });
+        assert_eq!(
+            codes,
+            [
+                Code::DiskUnusable,
+                Code::SnapshotFailed,
+                Code::DiskUnusable,
+                Code::Internal
+            ]
+        );
+        // The import is not reported as failed, which this controller would not answer: it is tried again.
+        let fault = fill(&context, &volume(1)).await.unwrap_err();
+        assert_eq!(fault.code, Code::DiskUnusable, "{fault}");
+        assert!(names_in(&dir.path().join("default")).is_empty());
+
+        mark(dir.path(), "default");
+        fill_with_progress(&context, &volume(1)).await.unwrap();
+        restore_disks(&context, &vmm, &desired, &restore).await.unwrap();
+        // There is no VMM that could take the snapshot, but its folder is there.
+        try_to_take(&context, &vmm, &snapshot, &[1]).await.unwrap_err();
+        let mut names = names_in(&dir.path().join("default"));
+        names.sort_unstable();
+        assert_eq!(names, [".snapshots", "root"]);
+        assert_eq!(names_in(&dir.path().join("default/root")).len(), 2);
+    }
+}

@@ -1,0 +1,385 @@
+//! [`Storage`] on Linux: finds the folders, and runs the file operations of [`crate::storage`] on threads, because storage may
+//! hang.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_proto::v1::{
+    self, HostDesired, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot,
+    Volume, VolumeContent,
+};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Mutex, OnceCell, mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::backend::{self, Backend, RestoreTarget};
+use super::ceph::{self, CephPool, CephPools, staging};
+use super::content::Content;
+use super::pools::{Pool, PoolMonitor};
+use super::volumes::{self, Files};
+use crate::config::Config;
+use crate::host::machine::{MayContinue, Storage};
+use crate::host::{firmware, priority, store};
+use crate::images::convert::confined::Confinement;
+use crate::images::digests::Digests;
+use crate::images::folder::Images;
+use crate::images::writer;
+use crate::util::error_logger::ErrorLogger;
+use crate::vmm::id::VmmId;
+
+/// How often the folders of the images and of the firmware are scanned.
+const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The images may be on the storage of a pool that hangs, whose loss must still be registered.
+const IMAGES_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The folders that the configuration names.
+pub struct LinuxStorage {
+    config: Arc<Config>,
+    confinement: Confinement,
+    pools: PoolMonitor,
+    ceph: CephPools,
+    /// The local files of snapshots on Ceph that must be kept.
+    staged: watch::Sender<staging::InUse>,
+    /// Accept the connections of served disks, and remove unused staged files.
+    tasks: JoinSet<()>,
+    images: Arc<Mutex<(Images, ErrorLogger)>>,
+    digests: Arc<Digests>,
+    /// Set once incomplete images of an earlier agent are removed; imports wait for it.
+    images_cleaned: Arc<OnceCell<()>>,
+}
+
+/// Runs work that blocks on storage.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let ended = spawn_blocking(|| priority::as_normal(work)).await;
+    ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+}
+
+/// Removes the incomplete images that an earlier agent left behind, once.
+async fn remove_leftovers(config: Arc<Config>, cleaned: Arc<OnceCell<()>>) {
+    let remove = move || {
+        if let Err(error) = writer::remove_leftovers(&config.images_dir, &config.name) {
+            let dir = config.images_dir.display();
+            tracing::warn!("cannot remove incomplete images from {dir}: {error}");
+        }
+    };
+    cleaned
+        .get_or_init(|| async { drop(spawn_blocking(remove).await) })
+        .await;
+}
+
+impl LinuxStorage {
+    /// Starts to remove incomplete images. `pools` tells which pools are usable; `confinement` is for programs that read
+    /// images.
+    pub fn start(config: &Config, pools: PoolMonitor, confinement: Confinement) -> Self {
+        let (config, images_cleaned) = (Arc::new(config.clone()), Arc::new(OnceCell::new()));
+        tokio::spawn(remove_leftovers(config.clone(), images_cleaned.clone()));
+        let digests = Arc::new(Digests::load(&config.data_dir));
+        let images = Images::new(&config.images_dir, &config.data_dir, confinement, &digests);
+        Self {
+            confinement,
+            pools,
+            ceph: CephPools::default(),
+            staged: watch::Sender::default(),
+            tasks: JoinSet::new(),
+            images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
+            digests,
+            images_cleaned,
+            config,
+        }
+    }
+
+    /// Also serves disks to VMMs. The caller must hold the data folder.
+    pub fn serving_disks(mut self) -> Self {
+        match ceph::disks::listen(&self.config.data_dir, self.ceph.clone()) {
+            Ok(accept) => drop(self.tasks.spawn(accept)),
+            Err(error) => tracing::error!("cannot serve disks on Ceph: {error}"),
+        }
+        self.tasks
+            .spawn(staging::clean(self.config.clone(), self.staged.subscribe()));
+        self
+    }
+
+    /// The storage of the pool of this name, to which `owner` belongs.
+    fn backend(&self, name: &str, owner: &str) -> Result<Box<dyn Backend>, ApiError> {
+        Ok(match self.ceph.get(name) {
+            Some(pool) => Box::new(pool),
+            None => Box::new(self.pool(name, owner)?),
+        })
+    }
+
+    fn backend_of(&self, volume: &Volume) -> Result<Box<dyn Backend>, ApiError> {
+        self.backend(&volume.pool, &format!("volume {}", volume.name))
+    }
+
+    /// The names of the pools that can be used, sorted.
+    fn offered(&self) -> Vec<String> {
+        let statuses = self.ceph.statuses().into_iter();
+        let mut names = self.pools.offered();
+        names.extend(
+            statuses
+                .filter(|pool| pool.problem.is_empty())
+                .map(|pool| pool.name),
+        );
+        names.sort_unstable();
+        names
+    }
+
+    /// The folder pool of this name, to which `owner` belongs.
+    fn pool(&self, name: &str, owner: &str) -> Result<Pool, ApiError> {
+        let folder = self.config.pools.get(name).ok_or_else(|| {
+            let message = format!("{} does not have pool {name:?} of {owner}", self.config.name);
+            ApiError::new(Code::PoolNotFound, message)
+        })?;
+        Ok(Pool::new(&self.config.cluster_id, name, folder))
+    }
+
+    fn backend_of_snapshot(&self, snapshot: &Snapshot) -> Result<Box<dyn Backend>, ApiError> {
+        self.backend(&snapshot.pool, &format!("snapshot {}", snapshot.id))
+    }
+
+    /// The images; those of the last scan if their folder cannot be read. `None` if it does not answer.
+    async fn scan_images(&self) -> Option<Vec<Image>> {
+        let (config, deadline) = (self.config.clone(), Instant::now() + IMAGES_SCAN_TIMEOUT);
+        // A scan that hangs keeps the lock, so it blocks only one thread.
+        let mut images = timeout_at(deadline, self.images.clone().lock_owned())
+            .await
+            .ok()?;
+        let scan = move || {
+            let (images, errors) = &mut *images;
+            let unreadable = |error| {
+                ApiError::new(
+                    Code::Internal,
+                    format!("{}: {error}", config.images_dir.display()),
+                )
+            };
+            errors.log(images.scan().map_err(unreadable).as_ref().map(|_| ()));
+            images.list()
+        };
+        let scanned = timeout_at(deadline, spawn_blocking(scan)).await.ok()?;
+        Some(scanned.expect("scanning does not panic and the runtime is running"))
+    }
+}
+
+#[tonic::async_trait]
+impl Storage for LinuxStorage {
+    async fn describe(&self, spec: &mut HostSpec, complete_by: Instant) {
+        if let Some(images) = self.scan_images().await {
+            spec.images = images;
+        }
+        spec.firmware = firmware::names(&self.config.firmware_dirs);
+        // A pool that has not answered by then is registered later.
+        let _ = timeout_at(complete_by, self.pools.checked()).await;
+        let _ = timeout_at(complete_by, self.ceph.checked()).await;
+        spec.pools = self.offered();
+    }
+
+    async fn wait_for_change(&self, spec: &HostSpec) {
+        loop {
+            sleep(IMAGES_SCAN_INTERVAL).await;
+            if self
+                .scan_images()
+                .await
+                .is_some_and(|images| images != spec.images)
+                || self.offered() != spec.pools
+                || firmware::names(&self.config.firmware_dirs) != spec.firmware
+            {
+                return;
+            }
+        }
+    }
+
+    fn set_ceph_pools(&self, pools: &[v1::CephPool]) {
+        // A folder of the same name may have volumes.
+        let pools = pools
+            .iter()
+            .filter(|pool| !self.config.pools.contains_key(&pool.name));
+        self.ceph
+            .set(pools.map(|pool| CephPool::new(&self.config.cluster_id, pool)));
+    }
+
+    fn keep_files_for(&self, desired: Option<&HostDesired>) {
+        self.staged.send_replace(desired.map(staging::in_use));
+    }
+
+    async fn probe_data_folder(&self) -> std::io::Result<()> {
+        let config = self.config.clone();
+        spawn_blocking(move || store::probe(&config.data_dir)).await?
+    }
+
+    fn pool_statuses(&self) -> Vec<PoolStatus> {
+        let mut statuses = [self.pools.statuses(), self.ceph.statuses()].concat();
+        statuses.sort_by(|one, other| one.name.cmp(&other.name));
+        statuses
+    }
+
+    async fn check_pool(&self, name: &str) -> Result<(), ApiError> {
+        let Ok(pool) = self.backend(name, "") else {
+            return Ok(());
+        };
+        blocking(move || pool.check()).await
+    }
+
+    async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
+        let pool = self.backend(name, "this cluster")?;
+        let (config, name) = (self.config.clone(), name.to_owned());
+        blocking(move || pool.list(&config, &name)).await
+    }
+
+    async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
+        let pool = self.backend_of(volume).map_err(|fault| fault.field("disks"))?;
+        let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
+        blocking(move || pool.files(&config, &volume, &creator, writes)).await
+    }
+
+    async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
+        let pool = self.backend_of(volume)?;
+        let (config, volume, confinement) = (self.config.clone(), volume.clone(), self.confinement);
+        blocking(move || pool.import_image(&config, &volume, confinement, &*may_continue)).await
+    }
+
+    async fn copy_content(
+        &self,
+        volume: &Volume,
+        target: Volume,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let (config, volume) = (self.config.clone(), volume.clone());
+        let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
+        blocking(move || {
+            let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
+                // Only if the copy does not exist yet.
+                let read = |sink: backend::Sink<'_>| {
+                    if let Some((free, needed)) = to.free_bytes().zip(from.used_bytes(&volume)) {
+                        drover_proto::check_free_space(&format!("pool {}", target.pool), free, needed)?;
+                    }
+                    from.read_content(&volume, sink)
+                };
+                return backend::copy_content(&config, &read, (&*to, &target), &*may_continue);
+            };
+            let source = (from.claim(Code::DiskUnusable)?, &volume);
+            let target = (to.claim(Code::DiskUnusable)?, &target);
+            volumes::moves::copy_content(source, target, &config.name, &*may_continue)
+        })
+        .await
+    }
+
+    async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        let config = self.config.clone();
+        blocking(move || pool.begin_mirror(&config, &volume, writes)).await
+    }
+
+    async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        // With the agent's priority, because the guest is paused.
+        let completed = spawn_blocking(move || pool.complete_mirror(&volume)).await;
+        completed.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+    }
+
+    async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
+        let (pool, volume) = (self.backend_of(volume)?, volume.clone());
+        blocking(move || pool.discard_mirror(&volume)).await
+    }
+
+    async fn restore_content(
+        &self,
+        volume: &Volume,
+        (snapshot, slot): (&Snapshot, u32),
+        creator: &VmmId,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let (from, to) = (self.backend_of_snapshot(snapshot)?, self.backend_of(volume)?);
+        let (config, volume) = (self.config.clone(), volume.clone());
+        let (snapshot, creator) = (snapshot.clone(), creator.clone());
+        blocking(move || {
+            let target = RestoreTarget {
+                pool: &*to,
+                volume: &volume,
+                creator: &creator,
+            };
+            from.restore_content(&config, (&snapshot, slot), target, &*may_continue)
+        })
+        .await
+    }
+
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let pool = self.backend_of(&content.volume.clone().unwrap_or_default())?;
+        let (config, content) = (self.config.clone(), content.clone());
+        blocking(move || pool.open_content(&config, &content)).await
+    }
+
+    async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: MayContinue,
+    ) -> Result<PathBuf, ApiError> {
+        let (pool, config, snapshot) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.clone(),
+        );
+        blocking(move || pool.fetch_snapshot(&config, &snapshot, restore, &*may_continue)).await
+    }
+
+    fn uncopied_slots(&self, snapshot: &Snapshot) -> Vec<u32> {
+        let takes = self
+            .backend_of_snapshot(snapshot)
+            .is_ok_and(|pool| pool.takes_snapshots());
+        backend::kept_volumes(snapshot)
+            .filter(|_| takes)
+            .map(|(slot, _)| slot)
+            .collect()
+    }
+
+    async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
+        let (pool, config, snapshot) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.clone(),
+        );
+        blocking(move || pool.create_snapshot(&config, &snapshot)).await
+    }
+
+    async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
+        let (pool, config, id) = (
+            self.backend_of_snapshot(snapshot)?,
+            self.config.clone(),
+            snapshot.id.clone(),
+        );
+        blocking(move || pool.complete_snapshot(&config, &id)).await
+    }
+
+    async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
+        let (config, order) = (self.config.clone(), removal.clone());
+        let pool = self.backend(&order.pool, "the data to remove")?;
+        blocking(move || match order.snapshot.as_str() {
+            "" => pool.remove_content(&order.volume, order.content_id),
+            id => pool.remove_snapshot(&config, id),
+        })
+        .await
+    }
+
+    fn has_image(&self, name: &str) -> bool {
+        self.config.images_dir.join(name).is_file()
+    }
+
+    async fn store_image(
+        &self,
+        first: ImportImageRequest,
+        pieces: mpsc::Receiver<ImportImageRequest>,
+    ) -> Result<bool, ApiError> {
+        remove_leftovers(self.config.clone(), self.images_cleaned.clone()).await;
+        let (config, digests) = (self.config.clone(), self.digests.clone());
+        blocking(move || writer::store(&config.images_dir, &config.name, &digests, &first, pieces)).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<bool, ApiError> {
+        let (config, name) = (self.config.clone(), name.to_owned());
+        blocking(move || writer::remove(&config.images_dir, &name)).await
+    }
+}

@@ -1,0 +1,53 @@
+//! Reads and writes a volume's file piece by piece, for copies to and from pools of another kind.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use drover_proto::ApiError;
+use drover_proto::v1::Volume;
+
+use super::{content_exists, create, data_file, moves, open_content, path, remove_temp_files, unusable};
+use crate::host::copy;
+use crate::storage::backend::{Fill, Sink};
+use crate::storage::content::Content;
+
+/// Gives the volume's data to `sink`.
+pub fn read_content(pool: &Path, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
+    let Some(mut file) = open_content(pool, volume)? else {
+        return Ok(());
+    };
+    moves::check_no_writer(&file, pool, volume)?;
+    file.read_all(u64::MAX, sink)
+        .map_err(|error| unusable(volume, &path(pool, volume), &format!("cannot be copied: {error}")))
+}
+
+/// Creates the volume's file from the data of `fill`, unless it exists.
+pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -> Result<(), ApiError> {
+    let path = path(pool, volume);
+    let failed = |error: io::Error| unusable(volume, &path, &error.to_string());
+    let exists = || content_exists(volume, &path, "the move has no content id");
+    if !exists()? {
+        let fault = Cell::new(None);
+        let temp_name = format!(".{}.{host}.move", data_file(volume.content_id));
+        let created = create(pool, volume, &path, &temp_name, |file| {
+            let filled =
+                fill(&|data, at| copy::check_space(file).and_then(|()| copy::write_nonzero(file, data, at)));
+            filled.map_err(|error| {
+                fault.set(Some(error));
+                copy::stopped()
+            })
+        });
+        // A host that was faster removes this one's temporary file.
+        if !exists()? {
+            let error = created.err().unwrap_or_else(|| io::ErrorKind::NotFound.into());
+            return Err(fault.take().unwrap_or_else(|| failed(error)));
+        }
+    }
+    let folder = pool.join(&volume.name);
+    remove_temp_files(&folder, volume.content_id)
+        .and_then(|()| File::open(&folder)?.sync_all())
+        .and_then(|()| File::open(pool)?.sync_all())
+        .map_err(failed)
+}

@@ -1,0 +1,543 @@
+//! Owns the state of this host's VMMs: collects events, calls [`reconcile`] and runs the actions.
+//!
+//! ```text
+//!   desired state ─┐
+//!   VMM events ────┼─► VmmRecord ──► reconcile ──► actions, one task each ──┐
+//!   grants ────────┘       ▲                                                │
+//!                          └─────────────────── effects ◄───────────────────┘
+//! ```
+//!
+//! Each VMM has at most one action in progress. A failed action finishes only after a pause, and the next call of `reconcile`
+//! returns it again: there is no other retry.
+
+mod act;
+pub mod events;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_proto::v1::{HostDesired, Reason, VmmInfo};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use self::act::execute;
+use crate::cluster::lineage;
+use crate::context::Context;
+use crate::host::background::WRITE_RETRY_INTERVAL;
+use crate::host::machine::Exit;
+use crate::host::store::folder_of;
+use crate::network::plan::Nic;
+use crate::reconcile::action::Action;
+use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
+use crate::reconcile::{content_of, fill_orders, name_of_removal, reconcile};
+use crate::supervisor::events::{Effect, Event, VmmEvent};
+use crate::vmm::handle::VmmHandle;
+use crate::vmm::id::VmmId;
+use crate::vmm::task;
+
+/// Pause after a failed action.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// First pause after a failed attach or resize; doubles each time.
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+/// Longest pause after a failed attach or resize.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// A VMM that still runs this long after it was asked to end is killed.
+const DESTROY_GRACE: Duration = Duration::from_secs(3);
+
+/// What the supervisor knows about one VMM.
+struct VmmRecord {
+    vmm: Arc<VmmHandle>,
+    starting: bool,
+    exit: Option<Exit>,
+    commit_refused: bool,
+    outgoing_started: Option<String>,
+    switch_requested: Option<String>,
+    commit_delivered: bool,
+    end_reported: bool,
+    hotplug: HotplugStatus,
+    /// The last pause after a failure, by volume name or MAC.
+    backoff: BTreeMap<String, Duration>,
+    snapshot_started: Option<String>,
+    snapshot_reported: Option<String>,
+    destroying_since: Option<Instant>,
+}
+
+/// The task that owns the state of this host's VMMs.
+pub struct Supervisor {
+    context: Arc<Context>,
+    events: mpsc::Sender<Event>,
+    inbox: mpsc::Receiver<Event>,
+    vmms: BTreeMap<VmmId, VmmRecord>,
+    desired: Option<(HostDesired, u64)>,
+    reported: BTreeSet<(String, u64)>,
+    in_progress: BTreeSet<String>,
+    /// Forgotten VMMs whose folders are not cleared yet. Their ids must not be started meanwhile.
+    clearing: watch::Sender<BTreeSet<VmmId>>,
+    /// Supervising tasks and actions; dropping the supervisor ends them.
+    tasks: JoinSet<()>,
+}
+
+impl Supervisor {
+    /// Adopts the VMMs in `found`: those whose end has not been reported yet.
+    pub fn new(
+        context: Arc<Context>,
+        found: Vec<VmmId>,
+        events: mpsc::Sender<Event>,
+        inbox: mpsc::Receiver<Event>,
+    ) -> Self {
+        let mut supervisor = Self {
+            context,
+            events,
+            inbox,
+            vmms: BTreeMap::new(),
+            desired: None,
+            reported: BTreeSet::new(),
+            in_progress: BTreeSet::new(),
+            clearing: watch::Sender::default(),
+            tasks: JoinSet::new(),
+        };
+        for id in found {
+            supervisor.adopt(id);
+        }
+        supervisor
+    }
+
+    fn adopt(&mut self, id: VmmId) {
+        let vmm = self.handle_for(&id, false);
+        if let Some(exit) = self.context.processes.adopt(&vmm) {
+            tracing::warn!(vmm = %id, "adopted, has exited: {}", exit.reason.message);
+            vmm.exited.store(true, Ordering::SeqCst);
+            self.add_vmm(vmm, false).exit = Some(exit);
+        } else {
+            tracing::info!(vmm = %id, "adopted, is running");
+            self.context.networks.add_vmm(&id, &vmm.folder);
+            self.add_vmm(vmm.clone(), false);
+            self.supervise(vmm, None);
+        }
+    }
+
+    fn handle_for(&self, id: &VmmId, is_new: bool) -> Arc<VmmHandle> {
+        let folder = folder_of(&self.context.config.data_dir, id);
+        let link = self.context.processes.link(&folder, None);
+        let vmm = match is_new {
+            true => VmmHandle::with_confirmation(id.clone(), folder, link, id.migration().is_none()),
+            false => VmmHandle::new(id.clone(), folder, link),
+        };
+        self.context
+            .vmms
+            .lock()
+            .expect("the lock is never poisoned")
+            .insert(id.clone(), vmm.clone());
+        vmm
+    }
+
+    fn add_vmm(&mut self, vmm: Arc<VmmHandle>, starting: bool) -> &mut VmmRecord {
+        self.vmms.entry(vmm.id.clone()).or_insert(VmmRecord {
+            vmm,
+            starting,
+            exit: None,
+            commit_refused: false,
+            outgoing_started: None,
+            switch_requested: None,
+            commit_delivered: false,
+            end_reported: false,
+            hotplug: HotplugStatus::default(),
+            backoff: BTreeMap::new(),
+            snapshot_started: None,
+            snapshot_reported: None,
+            destroying_since: None,
+        })
+    }
+
+    fn supervise(&mut self, vmm: Arc<VmmHandle>, fresh: Option<drover_proto::v1::VmDesired>) {
+        self.tasks.spawn(task::supervise(
+            self.context.clone(),
+            vmm,
+            fresh,
+            self.events.clone(),
+        ));
+    }
+
+    /// Handles events until the agent ends.
+    pub async fn run(mut self) {
+        let context = self.context.clone();
+        let mut grants = context.grants.subscribe();
+        loop {
+            tokio::select! {
+                event = self.inbox.recv() => match event {
+                    Some(event) => self.on_event(event),
+                    None => return,
+                },
+                Ok(()) = grants.changed() => {}
+                () = context.networks.guest_addresses_changed() => {}
+                Some(ended) = self.tasks.join_next() => {
+                    if let Err(error) = ended {
+                        tracing::error!("a task failed: {error}");
+                    }
+                    continue;
+                }
+            }
+            self.reconcile();
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Desired { desired, received_ns } => {
+                tracing::debug!(
+                    revision = desired.revision,
+                    vms = desired.vms.len(),
+                    "desired state"
+                );
+                self.context.networks.set_peers(&desired.peers);
+                self.context.networks.set_gateways(&desired.gateways);
+                self.context.storage.set_ceph_pools(&desired.ceph_pools);
+                if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
+                    tracing::warn!(%error, "cannot store the desired state");
+                }
+                for record in self.vmms.values() {
+                    let shown = task::run_of(&desired.vms, &record.vmm).map(|vm| vm.unresponsive);
+                    record.vmm.shown_unresponsive.send_replace(shown);
+                    let bandwidth = task::desired_bandwidth(&desired.vms, &record.vmm);
+                    record.vmm.desired_bandwidth.send_replace(bandwidth);
+                }
+                let fills = fill_orders(&desired)
+                    .map(|volume| content_of(volume).content_id)
+                    .collect();
+                *self.context.imports.lock().expect("the lock is never poisoned") = fills;
+                self.desired = Some((desired, received_ns));
+                self.reported.clear();
+            }
+            Event::Vmm { id, event } => {
+                let Some(record) = self.vmms.get_mut(&id) else {
+                    return;
+                };
+                match event {
+                    VmmEvent::Changed => record.starting = false,
+                    VmmEvent::CommitRefused(reason) => {
+                        tracing::info!(vmm = %id, "its migration was aborted: {}", reason.message);
+                        record.commit_refused = true;
+                    }
+                    VmmEvent::Exited(exit) => record.exit = Some(exit),
+                }
+            }
+            Event::BackoffEnded(id, name) => {
+                if let Some(record) = self.vmms.get_mut(&id) {
+                    record.hotplug.backing_off.remove(&name);
+                }
+            }
+            Event::Done {
+                slot,
+                effect,
+                received_ns,
+            } => {
+                self.in_progress.remove(&slot);
+                self.apply_effect(effect.unwrap_or(Effect::Nothing), received_ns);
+            }
+        }
+    }
+
+    fn apply_effect(&mut self, effect: Effect, received_ns: u64) {
+        let record = |vmms: &mut BTreeMap<VmmId, VmmRecord>, id: &VmmId, change: &dyn Fn(&mut VmmRecord)| {
+            if let Some(record) = vmms.get_mut(id) {
+                change(record);
+            }
+        };
+        match effect {
+            Effect::Nothing => {}
+            Effect::OutgoingStarted(id, migration) => {
+                record(&mut self.vmms, &id, &|record| {
+                    record.outgoing_started = Some(migration.clone())
+                });
+            }
+            Effect::SwitchRequested(id, migration) => {
+                record(&mut self.vmms, &id, &|record| {
+                    record.switch_requested = Some(migration.clone())
+                });
+            }
+            Effect::CommitDelivered(id) => {
+                record(&mut self.vmms, &id, &|record| record.commit_delivered = true)
+            }
+            Effect::EndReported(id) => record(&mut self.vmms, &id, &|record| record.end_reported = true),
+            Effect::Attached(id, name, None) => record(&mut self.vmms, &id, &|record| {
+                record.hotplug.failed.remove(&name);
+                record.hotplug.backing_off.remove(&name);
+                record.backoff.remove(&name);
+            }),
+            Effect::Attached(id, name, Some(reason)) => self.back_off(id, name, reason),
+            Effect::DevicesReported(id, devices) => record(&mut self.vmms, &id, &|record| {
+                record.hotplug.reported = Some(devices.clone());
+            }),
+            Effect::SnapshotStarted(id, snapshot) => record(&mut self.vmms, &id, &|record| {
+                record.snapshot_started = Some(snapshot.clone());
+            }),
+            Effect::SnapshotReported(id, snapshot) => record(&mut self.vmms, &id, &|record| {
+                record.snapshot_reported = Some(snapshot.clone());
+            }),
+            Effect::Reported(vm, epoch) => {
+                // A new desired state may require a new report.
+                if self
+                    .desired
+                    .as_ref()
+                    .is_some_and(|(_, current_ns)| *current_ns == received_ns)
+                {
+                    self.reported.insert((vm, epoch));
+                }
+            }
+        }
+    }
+
+    /// Delays the next attempt to attach a device, longer each time: an attempt may create a TAP and rewrite the host's
+    /// firewall rules.
+    fn back_off(&mut self, id: VmmId, name: String, reason: Reason) {
+        let Some(record) = self.vmms.get_mut(&id) else {
+            return;
+        };
+        record.hotplug.failed.insert(name.clone(), reason);
+        record.hotplug.backing_off.insert(name.clone());
+        let last = record.backoff.get(&name).copied();
+        let backoff = last.map_or(BACKOFF_MIN, |last| (last * 2).min(BACKOFF_MAX));
+        record.backoff.insert(name.clone(), backoff);
+        let events = self.events.clone();
+        self.tasks.spawn(async move {
+            sleep(backoff).await;
+            // This fails only if the supervisor has ended.
+            let _ = events.send(Event::BackoffEnded(id, name)).await;
+        });
+    }
+
+    fn observed(&self) -> Observed {
+        let clearing = self.clearing.borrow().clone();
+        let mut epochs = self.context.epochs.borrow().clone();
+        epochs.markers.extend(clearing);
+        let grants = self.context.grants.borrow();
+        let confirmed = self.desired.as_ref().is_some_and(|(desired, received_ns)| {
+            grants.sent_ns >= *received_ns && (grants.confirm(desired) || grants.revision == 0)
+        });
+        let observe = |record: &VmmRecord| {
+            let nics = self.context.networks.nics_of(&record.vmm.id);
+            let addresses = self.context.networks.guest_addresses(&nics);
+            record.observe(nics, addresses)
+        };
+        Observed {
+            host: self.context.config.name.clone(),
+            vmms: self.vmms.values().map(observe).collect(),
+            markers: epochs.markers,
+            highest: epochs.highest,
+            confirmed,
+            reported: self.reported.clone(),
+        }
+    }
+
+    fn reconcile(&mut self) {
+        let Some((desired, received_ns)) = &self.desired else {
+            return;
+        };
+        let received_ns = *received_ns;
+        let observed = self.observed();
+        (self.context.storage).keep_files_for(observed.confirmed.then_some(desired));
+        for action in reconcile(desired, &observed) {
+            match action {
+                // One heartbeat after the desired state arrived is enough. If the revision differs, the watch fetches the new
+                // state.
+                Action::Confirm if self.context.grants.borrow().sent_ns >= received_ns => {}
+                Action::Confirm => self.context.heartbeat_now.notify_one(),
+                Action::StartVmm { id, desired } => {
+                    let vmm = self.handle_for(&id, true);
+                    vmm.shown_unresponsive.send_replace(Some(desired.unresponsive));
+                    self.add_vmm(vmm.clone(), true);
+                    self.supervise(vmm, Some(*desired));
+                }
+                Action::ConfirmEpoch { id } => {
+                    if let Some(record) = self.vmms.get(&id) {
+                        record.vmm.epoch_confirmed.send_replace(true);
+                    }
+                }
+                Action::Forget { id } => self.forget(&id),
+                action => self.start_action(action),
+            }
+        }
+    }
+
+    fn forget(&mut self, id: &VmmId) {
+        let (record, id) = (self.vmms.remove(id), id.clone());
+        let (context, clearing) = (self.context.clone(), self.clearing.clone());
+        context
+            .vmms
+            .lock()
+            .expect("the lock is never poisoned")
+            .remove(&id);
+        clearing.send_if_modified(|ids| ids.insert(id.clone()));
+        self.tasks.spawn(async move {
+            let mut has_failed = false;
+            while let Err(error) = context.change_store(|store| store.end(&id)).await {
+                if !std::mem::replace(&mut has_failed, true) {
+                    tracing::error!(vmm = %id, "cannot clear its folder: {error}; retrying");
+                }
+                sleep(WRITE_RETRY_INTERVAL).await;
+            }
+            tracing::debug!(vmm = %id, "forgotten");
+            clearing.send_if_modified(|ids| ids.remove(&id));
+            // It may hold the VMM's lock.
+            drop(record);
+        });
+    }
+
+    /// Runs an action, unless its slot is occupied.
+    fn start_action(&mut self, action: Action) {
+        let slot = slot_of(&action);
+        if !self.in_progress.insert(slot.clone()) {
+            return;
+        }
+        let mut record = key_of(&action).and_then(|id| self.vmms.get_mut(id));
+        let mut kill = false;
+        if let (Some(why), Some(record)) = (termination_reason(&action), record.as_deref_mut()) {
+            record.vmm.cancelled.store(true, Ordering::SeqCst);
+            if record.destroying_since.is_none() {
+                tracing::info!(vmm = %record.vmm.id, "destroying it: {why}");
+            }
+            kill = record.destroying_since.get_or_insert_with(Instant::now).elapsed() >= DESTROY_GRACE;
+        }
+        let vmm = record.map(|record| record.vmm.clone());
+        let (context, events) = (self.context.clone(), self.events.clone());
+        let received_ns = self.desired.as_ref().map_or(0, |(_, received_ns)| *received_ns);
+        self.tasks.spawn(async move {
+            let effect = match execute(&context, vmm.as_deref(), &action, kill).await {
+                Ok(effect) => Some(effect),
+                Err(fault) => {
+                    // Expected: a VMM that is shutting down may not answer.
+                    if matches!(action, Action::Destroy { .. } | Action::Outcome { .. }) {
+                        tracing::debug!("{action:?}: {fault}");
+                    } else {
+                        tracing::warn!("{action:?}: {fault}; retrying");
+                    }
+                    None
+                }
+            };
+            let again = matches!(
+                action,
+                Action::Destroy { .. }
+                    | Action::Abort { .. }
+                    | Action::Outcome { .. }
+                    | Action::CancelSnapshot { .. }
+            );
+            if effect.is_none() || again {
+                sleep(RETRY_INTERVAL).await;
+            }
+            // This fails only if the supervisor has ended.
+            let _ = events
+                .send(Event::Done {
+                    slot,
+                    effect,
+                    received_ns,
+                })
+                .await;
+        });
+    }
+}
+
+impl VmmRecord {
+    fn observe(&self, nics: Vec<Nic>, addresses: BTreeMap<String, Vec<String>>) -> ObservedVmm {
+        let process = match (&self.exit, self.vmm.newest_info()) {
+            (Some(exit), _) => ProcessState::Exited(exit.reason.clone()),
+            (None, Some(info)) => ProcessState::Responsive(status_of(&info)),
+            (None, None) if self.starting => ProcessState::Starting,
+            (None, None) => ProcessState::Unresponsive,
+        };
+        ObservedVmm {
+            id: self.vmm.id.clone(),
+            process,
+            epoch_confirmed: *self.vmm.epoch_confirmed.borrow(),
+            commit_refused: self.commit_refused,
+            outgoing_started: self.outgoing_started.clone(),
+            switch_requested: self.switch_requested.clone(),
+            commit_delivered: self.commit_delivered,
+            end_reported: self.end_reported,
+            hotplug: self.hotplug.clone(),
+            snapshot_started: self.snapshot_started.clone(),
+            snapshot_reported: self.snapshot_reported.clone(),
+            nics,
+            addresses,
+        }
+    }
+}
+
+fn status_of(info: &VmmInfo) -> VmmStatus {
+    let outgoing = info.migration.as_ref().filter(|migration| migration.outgoing);
+    VmmStatus {
+        state: info.state(),
+        reason: info.reason.clone(),
+        outgoing: outgoing.map(|migration| migration.id.clone()),
+        devices: info.devices.clone(),
+        snapshot: info.snapshot.clone(),
+    }
+}
+
+/// Why the VMM must end after this action; `None` if it continues.
+fn termination_reason(action: &Action) -> Option<&str> {
+    match action {
+        Action::Destroy { reason, .. } => Some(&reason.message),
+        Action::Outcome { committed: true, .. } => Some("its hand-over is committed"),
+        _ => None,
+    }
+}
+
+fn key_of(action: &Action) -> Option<&VmmId> {
+    match action {
+        Action::StartVmm { id, .. }
+        | Action::StartOutgoing { id, .. }
+        | Action::Outcome { id, .. }
+        | Action::ConfirmEpoch { id }
+        | Action::CommitPostCopy { id, .. }
+        | Action::SwitchToPostCopy { id, .. }
+        | Action::Destroy { id, .. }
+        | Action::ReportEnd { id, .. }
+        | Action::Attach { id, .. }
+        | Action::RemoveTap { id, .. }
+        | Action::Detach { id, .. }
+        | Action::ResizeDisk { id, .. }
+        | Action::SetCd { id, .. }
+        | Action::PressPowerButton { id, .. }
+        | Action::SetMemory { id, .. }
+        | Action::ReportDevices { id, .. }
+        | Action::TakeSnapshot { id, .. }
+        | Action::CancelSnapshot { id, .. }
+        | Action::CompleteSnapshot { id, .. }
+        | Action::ReportSnapshot { id, .. }
+        | Action::BeginRestore { id, .. }
+        | Action::Forget { id } => Some(id),
+        Action::ReportMissing { .. }
+        | Action::Abort { .. }
+        | Action::Fill { .. }
+        | Action::Remove { .. }
+        | Action::Confirm => None,
+    }
+}
+
+/// Actions with the same slot run one at a time.
+fn slot_of(action: &Action) -> String {
+    match action {
+        Action::ReportMissing { vm, epoch, .. } => format!("gone {vm} {epoch}"),
+        Action::Abort { migration, .. } => format!("abort {migration}"),
+        Action::Remove { removal } => format!("content {}", name_of_removal(removal)),
+        // Filling and removal of the same content must not overlap.
+        Action::Fill { volume } => format!("content {}", name_of_removal(&content_of(volume))),
+        // Nor must those of a snapshot.
+        Action::TakeSnapshot { snapshot, .. } | Action::CompleteSnapshot { snapshot, .. } => {
+            let (pool, snapshot) = (snapshot.pool.clone(), snapshot.id.clone());
+            let removal = drover_proto::v1::Removal {
+                pool,
+                snapshot,
+                ..Default::default()
+            };
+            format!("content {}", name_of_removal(&removal))
+        }
+        // These have their own slots, so that reports for the VMM do not wait for their retries.
+        Action::Destroy { id, .. } => format!("destroy {id}"),
+        Action::Outcome { id, .. } => format!("outcome {id}"),
+        other => key_of(other).map_or_else(String::new, |id| format!("vmm {id}")),
+    }
+}

@@ -1,0 +1,5 @@
+//! Small parts that depend on nothing else in the agent.
+
+pub mod clock;
+pub(crate) mod error_logger;
+pub(crate) mod pause;

@@ -1,0 +1,139 @@
+//! Access to one VMM: its client, and what the agent knows of it.
+
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use drover_pki::Link;
+use drover_proto::v1::vmm_client::VmmClient;
+use drover_proto::v1::{CommitParts, SetBandwidthRequest, VmmInfo};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Mutex, OnceCell, watch};
+use tokio::time::timeout;
+use tonic::{Response, Status};
+
+use super::id::VmmId;
+use crate::host::store::{is_restored, was_granted};
+
+/// Time limit of a call that a VMM answers from memory.
+pub const VMM_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit of a call that must succeed even on an overloaded host.
+const VMM_SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The state of the last grant that was sent to a VMM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Liveness {
+    /// This agent has sent none.
+    Unknown,
+    Answered,
+    /// Unanswered. The VMM's lease ends by this time at the latest, `CLOCK_BOOTTIME`.
+    Awaited {
+        lease_end_ns: u64,
+    },
+}
+
+/// Access to one VMM, shared by the agent's tasks.
+pub struct VmmHandle {
+    /// The VMM's id.
+    pub id: VmmId,
+    /// Its folder.
+    pub folder: PathBuf,
+    /// Its gRPC client.
+    pub client: VmmClient<Link>,
+    /// Its last info.
+    pub info: watch::Sender<Option<VmmInfo>>,
+    /// Whether the epoch is known to belong to this VMM.
+    pub epoch_confirmed: watch::Sender<bool>,
+    /// The newest revision of the lease policy under which the VMM stops when its lease expires.
+    pub lease_revision: watch::Sender<u64>,
+    /// The VMM is no longer desired: do not start it.
+    pub cancelled: AtomicBool,
+    /// The process has exited.
+    pub exited: AtomicBool,
+    /// Held while the VM's state is reported, so that reports arrive in order.
+    pub reporting: Mutex<()>,
+    /// Set once the file `granted` was written if the VMM needs it, or that was given up.
+    pub(crate) grant_noted: OnceCell<()>,
+    /// The times that the leader measured for the commit of an incoming VMM.
+    pub(crate) commit_parts: OnceLock<CommitParts>,
+    /// The id and start time of an adopted VMM's process, once they were needed.
+    pub(crate) adopted_process: OnceCell<(u32, u64)>,
+    /// Whether the VMM answers its grants.
+    pub(crate) liveness: watch::Sender<Liveness>,
+    /// Whether the cluster shows the VMM as unresponsive; `None` unless its run is desired.
+    pub(crate) shown_unresponsive: watch::Sender<Option<bool>>,
+    /// The bandwidth limit of its outgoing migration in the desired state.
+    pub(crate) desired_bandwidth: watch::Sender<Option<SetBandwidthRequest>>,
+}
+
+impl VmmHandle {
+    /// Access to the VMM in `folder`, whose socket is behind `link`.
+    pub fn new(id: VmmId, folder: PathBuf, link: Link) -> Arc<Self> {
+        let needs_confirmation = id.migration().is_some() || is_restored(&folder);
+        let epoch_confirmed = !needs_confirmation || was_granted(&folder);
+        Self::with_confirmation(id, folder, link, epoch_confirmed)
+    }
+
+    /// Like [`Self::new`], without reading the folder.
+    pub(crate) fn with_confirmation(
+        id: VmmId,
+        folder: PathBuf,
+        link: Link,
+        epoch_confirmed: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            client: VmmClient::new(link),
+            info: watch::Sender::new(None),
+            epoch_confirmed: watch::Sender::new(epoch_confirmed),
+            lease_revision: watch::Sender::new(0),
+            cancelled: AtomicBool::new(false),
+            exited: AtomicBool::new(false),
+            reporting: Mutex::new(()),
+            grant_noted: OnceCell::new(),
+            commit_parts: OnceLock::new(),
+            adopted_process: OnceCell::new(),
+            liveness: watch::Sender::new(Liveness::Unknown),
+            shown_unresponsive: watch::Sender::new(None),
+            desired_bandwidth: watch::Sender::new(None),
+            id,
+            folder,
+        })
+    }
+
+    /// The last info, if the VMM ever answered.
+    pub fn newest_info(&self) -> Option<VmmInfo> {
+        self.info.borrow().clone()
+    }
+}
+
+/// Waits until the info matches `what`.
+pub async fn wait_for_info(vmm: &VmmHandle, what: impl Fn(&VmmInfo) -> bool) -> VmmInfo {
+    let mut info = vmm.info.subscribe();
+    let found = info
+        .wait_for(|info| info.as_ref().is_some_and(&what))
+        .await
+        .ok()
+        .and_then(|info| info.clone());
+    match found {
+        Some(info) => info,
+        None => std::future::pending().await, // The handle was dropped, so this task will end, too.
+    }
+}
+
+/// Makes a call that must succeed even on an overloaded host, or in which the VMM may wait for storage or a TAP.
+pub async fn call_vmm<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {
+    with_timeout(VMM_SLOW_CALL_TIMEOUT, call).await
+}
+
+/// Calls a VMM with a time limit.
+pub async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, ApiError> {
+    match timeout(limit, call).await {
+        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Err(status)) => Err(ApiError::from(&status)),
+        Err(_) => Err(ApiError::new(Code::HostUnreachable, "the VMM does not answer")),
+    }
+}

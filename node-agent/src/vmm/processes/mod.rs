@@ -1,0 +1,3 @@
+//! The installed VMM program and its processes.
+
+pub(crate) mod linux;

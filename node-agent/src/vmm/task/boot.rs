@@ -1,0 +1,112 @@
+//! The part of a VMM's configuration that decides how its VM boots: firmware, boot order and CD-ROM drive.
+
+use std::path::PathBuf;
+
+use drover_proto::v1::{BootDevice, VmSpec};
+use drover_proto::{ApiError, Code, slots};
+use drover_vmm_config::{CdConfig, FirmwareConfig};
+
+use crate::context::Context;
+use crate::host::firmware;
+use crate::images::folder::is_image_name;
+use crate::reconcile::with_slots;
+
+/// The VM's firmware. `boots`: false if the VM is received or restored, and so brings its firmware along.
+pub(super) fn firmware(
+    dirs: &[PathBuf],
+    spec: &VmSpec,
+    boots: bool,
+) -> Result<Option<FirmwareConfig>, ApiError> {
+    let Some(kind) = spec.firmware() else {
+        return Ok(None);
+    };
+    let missing = || {
+        let message = format!(
+            "this host has no {kind} firmware: install the package {}, or add its folder to firmware_dirs in the agent's configuration",
+            kind.package()
+        );
+        ApiError::new(Code::FirmwareUnusable, message).field("boot")
+    };
+    let files = boots.then(|| firmware::find(dirs, kind).ok_or_else(missing));
+    Ok(Some(FirmwareConfig {
+        files: files.transpose()?,
+        boot_slots: boot_slots(spec),
+        uuid: spec.uuid.clone(),
+    }))
+}
+
+fn boot_slots(spec: &VmSpec) -> Vec<u32> {
+    let spec = with_slots(spec);
+    let slots_of = |device| match device {
+        BootDevice::Cdrom => vec![slots::CD_DRIVE],
+        _ => spec.guest_disks().map(|disk| disk.slot).collect(),
+    };
+    spec.next_boot_devices().into_iter().flat_map(slots_of).collect()
+}
+
+/// The VM's CD-ROM drive. Every VMM opens the CD itself, also one that receives or restores its VM.
+pub(super) fn cd_drive(context: &Context, spec: &VmSpec) -> Result<Option<CdConfig>, ApiError> {
+    if !spec.cd_drive {
+        return Ok(None);
+    }
+    Ok(Some(CdConfig {
+        path: cd_path(context, &spec.name, &spec.cdrom)?,
+        revision: spec.cdrom_revision,
+    }))
+}
+
+/// The file of the CD `image` of the VM `vm`; `None` for no CD.
+pub(super) fn cd_path(context: &Context, vm: &str, image: &str) -> Result<Option<PathBuf>, ApiError> {
+    let folder = &context.config.images_dir;
+    if image.is_empty() {
+        return Ok(None);
+    }
+    if is_image_name(image) && context.storage.has_image(image) {
+        return Ok(Some(folder.join(image)));
+    }
+    let message = format!(
+        "the CD's image {image:?} is not in this host's images folder {}: copy it there with `ctl image import`, or remove the CD with `ctl vm eject {vm}`",
+        folder.display()
+    );
+    Err(ApiError::new(Code::ImageNotFound, message).field("cdrom"))
+}
+
+/// Whether the VM has a CD, and it comes first at the next boot.
+pub(super) fn is_cd_first(spec: &VmSpec) -> bool {
+    !spec.cdrom.is_empty() && spec.next_boot_devices().first() == Some(&BootDevice::Cdrom)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{BootMode, VmDisk};
+
+    use super::*;
+
+    #[test]
+    fn the_firmware_tries_the_guests_disks_in_list_order_and_needs_files_only_for_a_boot() {
+        let disk = |slot, uefi_variables| VmDisk {
+            slot,
+            uefi_variables,
+            ..VmDisk::default()
+        };
+        let mut spec = VmSpec {
+            boot: BootMode::Uefi.into(),
+            disks: vec![disk(4, false), disk(1, false), disk(2, true)],
+            ..VmSpec::default()
+        };
+        let slots = |spec: &VmSpec| firmware(&[], spec, false).unwrap().unwrap().boot_slots;
+        assert_eq!(slots(&spec), [4, 1, 26]);
+        spec.push_boot_order(BootDevice::Disk);
+        assert_eq!(slots(&spec), [4, 1]);
+        spec.set_boot_once(BootDevice::Cdrom);
+        assert_eq!(slots(&spec), [26, 4, 1]);
+        spec.boot_order = vec![BootDevice::Cdrom.into()];
+        assert_eq!(slots(&spec), [26, 4, 1]);
+
+        let fault = firmware(&[], &spec, true).unwrap_err();
+        assert!(
+            fault.code == Code::FirmwareUnusable && fault.message.contains("ovmf"),
+            "{fault}"
+        );
+    }
+}

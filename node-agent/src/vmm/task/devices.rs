@@ -1,0 +1,255 @@
+//! Attaches disks and NICs to a running VM, changes its CD, and passes the file descriptors that a sandboxed VMM cannot
+//! open itself.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use drover_proto::v1::{
+    AttachDiskRequest, AttachNicRequest, Network, ResizeDiskRequest, SetCdRequest, VmDisk, VmNic, VmmDevice,
+    VmmInfo, VmmState, Volume,
+};
+use drover_proto::{ApiError, Code};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::boot::cd_path;
+use crate::context::Context;
+use crate::host::machine::Descriptors;
+use crate::util::pause::pause_point;
+use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
+use crate::vmm::id::VmmId;
+
+/// Pause after an NBD server could not be reached.
+const NBD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Most queues of a NIC.
+const NIC_QUEUES_MAX: usize = 8;
+/// Length of a disk's default serial number, which is the start of its volume's name (ASCII).
+const SERIAL_CHARS_MAX: usize = 20;
+/// The serial number of the UEFI variables. A saved VM includes it, and a clone has a volume of another name.
+const VARIABLES_SERIAL: &str = "uefi-variables";
+
+/// The id under which a running VM may create files for unused volumes. Even a VM that migrated here counts as started here.
+fn run_id(vmm: &VmmHandle) -> VmmId {
+    VmmId::start(&vmm.id.vm, vmm.id.epoch)
+}
+
+fn path_text(path: &Path) -> Result<String, ApiError> {
+    let text = path.to_str().map(str::to_owned);
+    text.ok_or_else(|| {
+        ApiError::new(
+            Code::DiskUnusable,
+            format!("{} is not valid UTF-8", path.display()),
+        )
+    })
+}
+
+/// The disk's serial number in the guest.
+pub(super) fn serial_of(disk: &VmDisk) -> String {
+    if disk.uefi_variables {
+        VARIABLES_SERIAL.to_owned()
+    } else if disk.serial.is_empty() {
+        disk.volume.chars().take(SERIAL_CHARS_MAX).collect()
+    } else {
+        disk.serial.clone()
+    }
+}
+
+/// Attaches a disk.
+pub async fn attach_disk(
+    context: &Context,
+    vmm: &VmmHandle,
+    revision: u64,
+    disk: VmDisk,
+    volume: Volume,
+) -> Result<(), ApiError> {
+    let mut request = AttachDiskRequest {
+        revision,
+        slot: disk.slot,
+        read_only: disk.read_only,
+        serial: serial_of(&disk),
+        writer_generation: if disk.read_only {
+            0
+        } else {
+            volume.writer_generation
+        },
+        ..AttachDiskRequest::default()
+    };
+    tracing::info!(vmm = %vmm.id, slot = disk.slot, volume = disk.volume, "attaching a disk");
+    let files = match volume.is_on_export() {
+        true => None,
+        false => Some(
+            context
+                .storage
+                .volume_files(&volume, &run_id(vmm), !disk.read_only)
+                .await?,
+        ),
+    };
+    request.path = files
+        .as_ref()
+        .map_or(Ok(volume.export), |files| path_text(&files.content))?;
+    if let Some(files) = files.filter(|files| !files.is_served()) {
+        request.fence = files
+            .fence
+            .as_deref()
+            .map(path_text)
+            .transpose()?
+            .unwrap_or_default();
+        let (path, read_only) = (request.path.as_str(), request.read_only);
+        context
+            .processes
+            .pass(&vmm.folder, Descriptors::File { path, read_only })
+            .await?;
+        if !request.fence.is_empty() {
+            let (path, read_only) = (request.fence.as_str(), false);
+            context
+                .processes
+                .pass(&vmm.folder, Descriptors::File { path, read_only })
+                .await?;
+        }
+    } else {
+        request.size_bytes = volume.size_bytes;
+        let passed = context
+            .processes
+            .pass(&vmm.folder, Descriptors::Export(&request.path))
+            .await;
+        passed.map_err(|fault| ApiError::new(Code::DiskUnusable, fault.message))?;
+    }
+    let attached = call_vmm(vmm.client.clone().attach_disk(request)).await.map(drop);
+    pause_point("agent.after_attach").await;
+    attached
+}
+
+/// Attaches a NIC. Its TAP is created and recorded before the VMM is asked.
+pub async fn attach_nic(
+    context: &Context,
+    vmm: &VmmHandle,
+    revision: u64,
+    nic: &VmNic,
+    network: &Network,
+) -> Result<(), ApiError> {
+    let queues = vmm.info.borrow().as_ref().map_or(1, nic_queues);
+    let created = context
+        .networks
+        .add(&vmm.id, &vmm.folder, nic, network, queues > 1)
+        .await?;
+    pause_point("agent.after_tap").await;
+    let request = AttachNicRequest {
+        revision,
+        slot: nic.slot,
+        mac: created.mac_text(),
+        mtu: created.mtu,
+        tap: created.tap,
+    };
+    tracing::info!(vmm = %vmm.id, slot = nic.slot, mac = nic.mac, network = nic.network, "attaching a NIC");
+    // Half of them become queues of the TAP, the others are for the resume after a lease expired: see `refill_tun_fds`.
+    context
+        .processes
+        .pass(&vmm.folder, Descriptors::Tun(2 * queues))
+        .await?;
+    let attached = call_vmm(vmm.client.clone().attach_nic(request)).await.map(drop);
+    pause_point("agent.after_attach").await;
+    attached
+}
+
+/// Grows a volume's file and tells the VMM.
+pub async fn resize(
+    context: &Context,
+    vmm: &VmmHandle,
+    slot: u32,
+    volume: Volume,
+    path: String,
+) -> Result<(), ApiError> {
+    let size_bytes = volume.size_bytes;
+    context.storage.volume_files(&volume, &run_id(vmm), false).await?;
+    let request = ResizeDiskRequest {
+        slot,
+        path,
+        size_bytes,
+    };
+    call_vmm(vmm.client.clone().resize_disk(request)).await.map(drop)
+}
+
+/// Inserts the CD `image`, or ejects the CD if that is empty.
+pub async fn set_cd(context: &Context, vmm: &VmmHandle, revision: u64, image: &str) -> Result<(), ApiError> {
+    tracing::info!(vmm = %vmm.id, revision, image, "changing the CD");
+    let mut request = SetCdRequest {
+        revision,
+        path: String::new(),
+    };
+    if let Some(path) = cd_path(context, &vmm.id.vm, image)? {
+        request.path = path_text(&path)?;
+        let (path, read_only) = (request.path.as_str(), true);
+        context
+            .processes
+            .pass(&vmm.folder, Descriptors::File { path, read_only })
+            .await?;
+    }
+    call_vmm(vmm.client.clone().set_cd(request)).await.map(drop)
+}
+
+/// How many TAP queues this VMM uses for a NIC.
+fn nic_queues(info: &VmmInfo) -> usize {
+    let count = info.devices.as_ref().map_or(0, |devices| devices.nic_queues);
+    usize::try_from(count).unwrap_or(1).clamp(1, NIC_QUEUES_MAX)
+}
+
+/// Replaces used TAP descriptors. A VM whose lease expires releases its TAPs, and a sandboxed VMM needs one new descriptor
+/// for each queue when the VM runs again.
+pub(super) async fn refill_tun_fds(context: &Context, vmm: &VmmHandle) {
+    loop {
+        let info = wait_for_info(vmm, |info| info.state() == VmmState::Running).await;
+        let queues = nic_queues(&info);
+        let devices = info.devices.unwrap_or_default().devices;
+        let nics = devices.iter().filter(|device| device.kind == "nic").count();
+        if let Err(fault) = context
+            .processes
+            .pass(&vmm.folder, Descriptors::Tun(nics * queues))
+            .await
+        {
+            tracing::warn!(vmm = %vmm.id, "{fault}");
+        }
+        wait_for_info(vmm, |info| info.state() != VmmState::Running).await;
+    }
+}
+
+/// Reconnects to NBD exports for a sandboxed VMM, which cannot open connections itself: passes one for each request.
+pub(super) async fn reconnect_nbd(context: &Context, vmm: &VmmHandle) {
+    let mut passed: BTreeMap<String, u64> = BTreeMap::new();
+    loop {
+        let is_requested = |device: &VmmDevice| {
+            let request = device.connection_request;
+            request > 0 && passed.get(&device.path) != Some(&request)
+        };
+        let due = |info: &VmmInfo| {
+            let devices = info.devices.iter().flat_map(|devices| &devices.devices);
+            devices
+                .filter(|device| is_requested(device))
+                .cloned()
+                .collect::<Vec<_>>()
+        };
+        let info = wait_for_info(vmm, |info| !due(info).is_empty()).await;
+        // Connect to all at once, so that one unreachable server does not delay the others.
+        let mut attempts = JoinSet::new();
+        for device in due(&info) {
+            let (processes, folder) = (context.processes.clone(), vmm.folder.clone());
+            attempts.spawn(async move {
+                let outcome = processes.pass(&folder, Descriptors::Export(&device.path)).await;
+                (device, outcome)
+            });
+        }
+        let mut failed = false;
+        for (device, outcome) in attempts.join_all().await {
+            match outcome {
+                Ok(()) => drop(passed.insert(device.path, device.connection_request)),
+                Err(fault) => {
+                    tracing::debug!(vmm = %vmm.id, "cannot connect to an NBD export: {fault}");
+                    failed = true;
+                }
+            }
+        }
+        if failed {
+            sleep(NBD_RETRY_INTERVAL).await;
+        }
+    }
+}

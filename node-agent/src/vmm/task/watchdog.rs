@@ -1,0 +1,249 @@
+//! Finds a hung VMM, reports it, and kills it if its VM is highly available.
+//!
+//! A VMM hangs if it does not answer a grant. Every heartbeat brings one, and the VMM needs its main lock for it. Silence is
+//! counted in steps of a second, so a paused or starved agent adds nothing to it.
+//!
+//! A host without a lease sends invalid grants instead. Its VMs may be failing over, and a hung VMM would keep their disks
+//! locked.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use drover_proto::v1::{MigrationPhase, RestartPolicy, VmDesired, VmRole};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::context::Context;
+use crate::util::clock::boottime_ns;
+use crate::vmm::handle::{Liveness, VmmHandle};
+
+const STEP: Duration = Duration::from_secs(1);
+/// A step that takes longer shows that the agent was held up, and perhaps the VMM too.
+const STEP_NS_MAX: u64 = 2_000_000_000;
+/// Silence after which a VMM is reported, seconds.
+const REPORT_S: u32 = 10;
+/// Silence after which it is killed, seconds.
+const KILL_S: u32 = 30;
+/// The same for a VMM that may only be waiting for a processor, a pool that is out, or a page of a post-copy.
+const KILL_EXCUSED_S: u32 = 300;
+/// Undisturbed steps before a kill, in which a VMM can answer after its host has recovered.
+const SETTLE_S: u32 = 5;
+
+/// The circumstances of one step without an answer.
+#[derive(Clone, Copy)]
+enum Step {
+    /// The agent was held up, or had no grant to send.
+    Disturbed,
+    /// The VMM may be waiting for a processor, a pool or a page.
+    Excused,
+    Silent,
+}
+
+/// The steps since a VMM's last answer. Pure.
+#[derive(Default)]
+struct Silence {
+    total_s: u32,
+    since_disturbance_s: u32,
+    since_excuse_s: u32,
+}
+
+impl Silence {
+    fn add(&mut self, step: Step) {
+        if let Step::Disturbed = step {
+            self.since_disturbance_s = 0;
+            return;
+        }
+        self.total_s += 1;
+        self.since_disturbance_s += 1;
+        self.since_excuse_s = if let Step::Excused = step {
+            0
+        } else {
+            self.since_excuse_s + 1
+        };
+    }
+
+    fn is_fatal(&self) -> bool {
+        let limit_s = if self.since_excuse_s >= SETTLE_S {
+            KILL_S
+        } else {
+            KILL_EXCUSED_S
+        };
+        self.total_s >= limit_s && self.since_disturbance_s >= SETTLE_S
+    }
+}
+
+/// The watchdog of one VMM.
+#[derive(Default)]
+pub(super) struct Watchdog {
+    /// Whether the VMM hangs; `None` until that is known.
+    pub(super) hangs: watch::Sender<Option<bool>>,
+    pub(super) has_killed: AtomicBool,
+}
+
+impl Watchdog {
+    /// Never ends.
+    pub(super) async fn run(&self, context: &Context, vmm: &VmmHandle) {
+        let mut liveness = vmm.liveness.subscribe();
+        loop {
+            let now = *liveness.borrow_and_update();
+            let count = async {
+                match now {
+                    Liveness::Unknown => {}
+                    Liveness::Answered => self.set_hangs(vmm, false),
+                    Liveness::Awaited { .. } if drover_failpoints::seeded_bug("hung-vmm-ignored") => {}
+                    Liveness::Awaited { lease_end_ns } => {
+                        self.count_silence(context, vmm, lease_end_ns).await
+                    }
+                }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                _ = liveness.changed() => {}
+                () = count => {}
+            }
+        }
+    }
+
+    fn set_hangs(&self, vmm: &VmmHandle, hangs: bool) {
+        let is_news = self
+            .hangs
+            .send_if_modified(|known| known.replace(hangs) != Some(hangs));
+        if is_news && hangs {
+            tracing::error!(vmm = %vmm.id, "it has not answered for {REPORT_S} s");
+        }
+    }
+
+    /// Returns after it has killed the VMM. A guest may be healthy until `lease_end_ns`, and is never killed before.
+    async fn count_silence(&self, context: &Context, vmm: &VmmHandle, lease_end_ns: u64) {
+        let mut silence = Silence::default();
+        loop {
+            silence.add(next_step(context, vmm).await);
+            if silence.total_s >= REPORT_S {
+                self.set_hangs(vmm, true);
+            }
+            let restarts = |vm: &VmDesired| {
+                vm.spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.restart() == RestartPolicy::OnFailure)
+            };
+            if !silence.is_fatal() || boottime_ns() < lease_end_ns || !is_desired(context, vmm, restarts) {
+                continue;
+            }
+            match context.processes.kill(vmm).await {
+                Ok(pid) => {
+                    self.has_killed.store(true, Ordering::SeqCst);
+                    tracing::error!(vmm = %vmm.id, pid, "killed after {} s without an answer", silence.total_s);
+                    return;
+                }
+                Err(error) => {
+                    tracing::error!(vmm = %vmm.id, "it hangs and cannot be killed: {error}");
+                    silence.add(Step::Disturbed);
+                }
+            }
+        }
+    }
+}
+
+async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
+    let began_ns = boottime_ns();
+    sleep(STEP).await;
+    let now_ns = boottime_ns();
+    let (has_lease, is_granted) = {
+        let grants = context.grants.borrow();
+        let run = (vmm.id.vm.clone(), vmm.id.epoch);
+        (grants.deadline_ns > now_ns, grants.granted.contains_key(&run))
+    };
+    if (has_lease && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
+        return Step::Disturbed;
+    }
+    // Without a lease the VM may be failing over, which needs this VMM's locks.
+    if has_lease && is_desired(context, vmm, may_wait_for_page) {
+        return Step::Excused;
+    }
+    let pools = context.storage.pool_statuses();
+    let is_out = |name: &str| {
+        pools
+            .iter()
+            .any(|pool| pool.name == name && !pool.problem.is_empty())
+    };
+    let lacks_pool = is_desired(context, vmm, |vm| {
+        vm.volumes.iter().any(|volume| is_out(&volume.pool))
+    });
+    match lacks_pool || context.processes.is_runnable(vmm).await {
+        true if has_lease => Step::Excused,
+        // The whole network may be down, and the guest can continue when it is back.
+        true => Step::Disturbed,
+        false => Step::Silent,
+    }
+}
+
+/// Whether pages of a post-copy are missing and can still arrive. A vCPU may wait for one where no signal interrupts it, and
+/// a VMM that began to pause it does not answer until the page is there.
+fn may_wait_for_page(vm: &VmDesired) -> bool {
+    vm.migration
+        .as_ref()
+        .is_some_and(|migration| migration.phase() == MigrationPhase::PostCopy && !migration.source_ended)
+}
+
+/// Whether the VMM's run is in the desired state and meets `condition`.
+fn is_desired(context: &Context, vmm: &VmmHandle, condition: impl Fn(&VmDesired) -> bool) -> bool {
+    let desired = context.desired.lock().expect("the lock is never poisoned");
+    run_of(&desired.vms, vmm).is_some_and(condition)
+}
+
+/// The desired run with the VMM's epoch.
+pub(crate) fn run_of<'a>(vms: &'a [VmDesired], vmm: &VmmHandle) -> Option<&'a VmDesired> {
+    vms.iter()
+        .find(|vm| vm.vm == vmm.id.vm && vm.epoch == vmm.id.epoch && vm.role() == VmRole::Run)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_fatal(steps: &[(Step, u32)]) -> bool {
+        let mut silence = Silence::default();
+        for (step, count) in steps {
+            (0..*count).for_each(|_| silence.add(*step));
+        }
+        silence.is_fatal()
+    }
+
+    #[test]
+    fn a_silent_vmm_is_killed_after_30_s_and_an_excused_one_after_300_s() {
+        for (step, limit_s) in [(Step::Silent, 30), (Step::Excused, 300)] {
+            assert!(!is_fatal(&[(step, limit_s - 1)]));
+            assert!(is_fatal(&[(step, limit_s)]));
+        }
+    }
+
+    #[test]
+    fn only_a_post_copy_whose_source_has_not_ended_excuses_a_vmm() {
+        let vm = |phase: MigrationPhase, source_ended| VmDesired {
+            migration: Some(drover_proto::v1::Migration {
+                phase: phase.into(),
+                source_ended,
+                ..Default::default()
+            }),
+            ..VmDesired::default()
+        };
+        assert!(may_wait_for_page(&vm(MigrationPhase::PostCopy, false)));
+        assert!(!may_wait_for_page(&vm(MigrationPhase::PostCopy, true)));
+        assert!(!may_wait_for_page(&vm(MigrationPhase::Done, false)));
+        assert!(!may_wait_for_page(&VmDesired::default()));
+    }
+
+    #[test]
+    fn a_pause_of_the_agent_does_not_count() {
+        assert!(!is_fatal(&[(Step::Disturbed, 1000), (Step::Silent, 29)]));
+    }
+
+    #[test]
+    fn a_vmm_gets_time_to_answer_after_its_host_has_recovered() {
+        for step in [Step::Disturbed, Step::Excused] {
+            assert!(!is_fatal(&[(Step::Silent, 29), (step, 100), (Step::Silent, 4)]));
+            assert!(is_fatal(&[(Step::Silent, 29), (step, 100), (Step::Silent, 5)]));
+        }
+    }
+}
