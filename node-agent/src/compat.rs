@@ -18,14 +18,15 @@ pub mod root {
         pub use crate::vmm::installed;
     }
 
-    /// Now in `host` and with each subject.
+    /// Now in `checks`, `host`, `storage` and `vmm`.
     pub mod machine {
-        pub use crate::host::machine::{
-            Descriptors, Exit, Hardware, Inspector, Installed, KvmQuery, Machine, MachineError, MayContinue,
-            Processes, Storage,
-        };
+        pub use crate::checks::Inspector;
+        pub use crate::host::hardware::KvmQuery;
+        pub use crate::host::machine::{Hardware, Machine, MachineError};
         pub use crate::host::meter::Meter;
         pub use crate::storage::linux::LinuxStorage;
+        pub use crate::storage::{MayContinue, Storage};
+        pub use crate::vmm::processes::{Descriptors, Exit, Installed, Processes};
     }
 }
 

@@ -8,15 +8,18 @@ use drover_pki::Credentials;
 use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::checks::Inspector;
 use crate::cluster::controllers::{ConnectError, Controllers};
 use crate::cluster::grants::Grants;
 use crate::config::Config;
 use crate::host::background::{BackgroundFile, in_place};
-use crate::host::machine::{Inspector, Machine, Processes, Storage};
+use crate::host::machine::Machine;
 use crate::host::store::{DESIRED_FILE, Epochs, Store, StoreError};
 use crate::network::Networks;
+use crate::storage::Storage;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Processes;
 
 /// Image imports and moves that may run at the same time.
 const CONCURRENT_IMPORTS_MAX: usize = 2;

@@ -19,7 +19,7 @@
 //! its request.
 
 pub mod agent;
-mod checks;
+pub mod checks;
 pub mod cluster;
 mod compat;
 pub mod config;

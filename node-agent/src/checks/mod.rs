@@ -11,23 +11,20 @@ mod probes;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use drover_proto::ApiError;
-use drover_proto::v1::{CheckResult, HostCheck, InspectHostResponse, PoolStatus, ProbeHostRequest};
+use drover_proto::v1::{CheckResult, HostCheck, PoolStatus, ProbeHostRequest};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::cluster::health;
 use crate::config::Config;
-use crate::context::Context;
-use crate::host::machine::{Inspector, KvmQuery};
+use crate::host::hardware::KvmQuery;
 use crate::host::{capabilities, numa};
 use crate::network::firewall::{Firewall, Traffic};
 use crate::network::plan::Names;
-use crate::network::support::NetworkSupport;
 use crate::storage::pools;
 
 /// How long a pool's storage may take to answer.
@@ -38,54 +35,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Checks that may listen for probes, or wait for a pool, at the same time.
 const CONCURRENT_MAX: usize = 32;
 
-/// All checks of this host. It then listens for probes.
-pub async fn inspect(context: &Context) -> InspectHostResponse {
-    let mut checks = context.inspector.inspect(context.storage.pool_statuses()).await;
-    checks.push(health::check(context));
-    context.networks.update_support(true).await;
-    // A cluster on one machine needs none.
-    let lacks_tunnels =
-        context.config.networks.vxlan.is_none() && !context.config.advertise.ip().is_loopback();
-    checks.extend(networks(lacks_tunnels, &context.networks.support()));
-    let probe_port = context.inspector.listen().await.unwrap_or_else(|error| {
-        let ip = context.config.migration_ip;
-        checks.push(match error.kind() {
-            io::ErrorKind::AddrNotAvailable => HostCheck::failed(
-                "ports",
-                format!("migration_ip is {ip}, but the host has no such address"),
-                "correct it in the agent's configuration",
-            ),
-            _ => HostCheck::warning("ports", format!("not checked: {error}"), "check again"),
-        });
-        0
-    });
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    InspectHostResponse {
-        checks,
-        now_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
-        probe_port: probe_port.into(),
-    }
-}
+/// Looks for what is wrong or slow on a machine, and changes nothing.
+#[tonic::async_trait]
+pub trait Inspector: Send + Sync {
+    /// Checks the kernel's settings, the firewall, and how these pools are mounted.
+    async fn inspect(&self, pools: Vec<PoolStatus>) -> Vec<HostCheck>;
 
-/// The texts of the support contain their remedies.
-fn networks(lacks_tunnels: bool, support: &NetworkSupport) -> Vec<HostCheck> {
-    let mut checks = Vec::new();
-    match support.networking.as_str() {
-        "" => {}
-        "ok" => checks.push(HostCheck::ok("networks", "all configured networks work")),
-        problems => checks.push(HostCheck::failed("networks", problems, "")),
-    }
-    match support.nat.as_str() {
-        _ if lacks_tunnels => checks.push(HostCheck::warning(
-            "nat",
-            "it has no tunnels, so it takes no VMs of networks with NAT or VXLAN",
-            "ctl host enable-tunnels",
-        )),
-        "" => {}
-        "ok" => checks.push(HostCheck::ok("nat", "it can be a gateway host")),
-        problem => checks.push(HostCheck::failed("nat", problem, "")),
-    }
-    checks
+    /// Listens for the probes of other hosts for some seconds; returns the TCP port at the migration address.
+    async fn listen(&self) -> io::Result<u16>;
+
+    /// Probes another host.
+    async fn probe(&self, request: &ProbeHostRequest) -> Result<Vec<HostCheck>, ApiError>;
 }
 
 /// The content of a file of the kernel, without the final line end; empty if there is none.
@@ -95,7 +55,7 @@ fn read(path: &str) -> String {
 }
 
 /// [`Inspector`] on Linux.
-pub struct LinuxInspector {
+pub(crate) struct LinuxInspector {
     config: Config,
     kvm_caps: KvmQuery,
     listeners: Arc<Semaphore>,

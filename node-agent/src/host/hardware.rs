@@ -53,6 +53,9 @@ const KVM_CAPS: [(&str, u32); 34] = {
     ]
 };
 
+/// A function that returns KVM's capabilities, such as [`kvm_caps`].
+pub type KvmQuery = fn() -> Result<Vec<String>, kvm_ioctls::Error>;
+
 /// The host's capacity; configured values take precedence over measured ones.
 pub fn capacity(memory_mib: Option<u64>, cpus: Option<u32>) -> io::Result<HostCapacity> {
     let cpus = match cpus {

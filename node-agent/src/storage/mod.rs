@@ -1,6 +1,6 @@
 //! Pools with their volumes and snapshots.
 //!
-//! The agent's tasks, such as the [`jobs`], use storage through one trait, which [`linux`] implements with a [`backend`] for
+//! The agent's tasks, such as the [`jobs`], use storage through [`Storage`], which [`linux`] implements with a [`backend`] for
 //! each pool: a folder ([`pools`], [`volumes`], [`snapshots`]) or [`ceph`].
 
 pub mod backend;
@@ -12,3 +12,128 @@ pub mod pools;
 pub mod qcow2_export;
 pub mod snapshots;
 pub mod volumes;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use drover_proto::ApiError;
+use drover_proto::v1::{
+    HostDesired, HostSpec, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
+    VolumeContent,
+};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use self::content::Content;
+use self::volumes::Files;
+use crate::vmm::id::VmmId;
+
+/// Gets the number of bytes that a copy has processed, and returns false to cancel it.
+pub type MayContinue = Arc<dyn Fn(u64) -> bool + Send + Sync>;
+
+/// The pools with their volumes and snapshots, and the images.
+#[tonic::async_trait]
+pub trait Storage: Send + Sync {
+    /// Enters the images, the firmware and the usable pools. Leaves out pools that have not answered by `complete_by`.
+    async fn describe(&self, spec: &mut HostSpec, complete_by: Instant);
+
+    /// Waits until [`Storage::describe`] would change `spec`.
+    async fn wait_for_change(&self, spec: &HostSpec);
+
+    /// Sets the cluster's pools on Ceph. Storage that cannot use Ceph ignores them.
+    fn set_ceph_pools(&self, _pools: &[drover_proto::v1::CephPool]) {}
+
+    /// Says which snapshots and restores may still need temporary files; `None`: that is uncertain.
+    fn keep_files_for(&self, _desired: Option<&HostDesired>) {}
+
+    /// Awaited before each durable write to the data folder. A simulated disk hangs or fails here.
+    async fn before_data_write(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Makes a durable test write to the data folder.
+    async fn probe_data_folder(&self) -> io::Result<()> {
+        self.before_data_write().await
+    }
+
+    /// The last known state of each pool.
+    fn pool_statuses(&self) -> Vec<PoolStatus>;
+
+    /// Fails if the host has this pool, but its storage is not mounted.
+    async fn check_pool(&self, name: &str) -> Result<(), ApiError>;
+
+    /// The volumes in this pool, and the highest number of a snapshot there.
+    async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
+
+    /// The volume's files; creates or grows them if the VMM `creator` may. See [`volumes::files`].
+    async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError>;
+
+    /// Creates the volume's content from its image, unless it exists; fails with `vm_stopped` if it is cancelled.
+    async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError>;
+
+    /// Creates the content of `target` as a copy of the volume's, unless it exists; fails with `vm_stopped` if it is cancelled.
+    async fn copy_content(
+        &self,
+        volume: &Volume,
+        target: Volume,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError>;
+
+    /// Creates the files into which an incoming VMM receives the volume.
+    async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
+
+    /// Makes the received copy the volume's content, durably; may be repeated.
+    async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Removes the received copy, unless it was completed.
+    async fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
+
+    /// Creates the volume's content from the disk in a slot of a snapshot, unless it exists; fails with `vm_stopped` if it is
+    /// cancelled.
+    async fn restore_content(
+        &self,
+        volume: &Volume,
+        source: (&Snapshot, u32),
+        creator: &VmmId,
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError>;
+
+    /// Opens a volume, or its content in a snapshot, for reading; `None` if the volume was never used.
+    async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError>;
+
+    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        restore: u64,
+        may_continue: MayContinue,
+    ) -> Result<PathBuf, ApiError>;
+
+    /// The slots of the disks whose storage takes their snapshot. The VMM copies the others.
+    fn uncopied_slots(&self, _snapshot: &Snapshot) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// Creates the snapshot's folder unless it exists.
+    async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
+
+    /// Makes the files that a VMM has written a complete snapshot; may be repeated.
+    async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError>;
+
+    /// Removes a volume's content or a snapshot; succeeds if it does not exist.
+    async fn remove(&self, removal: &Removal) -> Result<(), ApiError>;
+
+    /// Whether the images folder contains this file.
+    fn has_image(&self, name: &str) -> bool;
+
+    /// Stores the image that `first` names from its pieces; returns whether the same one existed already.
+    async fn store_image(
+        &self,
+        first: ImportImageRequest,
+        pieces: mpsc::Receiver<ImportImageRequest>,
+    ) -> Result<bool, ApiError>;
+
+    /// Removes an image; returns whether it existed.
+    async fn remove_image(&self, name: &str) -> Result<bool, ApiError>;
+}

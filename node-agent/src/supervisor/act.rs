@@ -14,7 +14,6 @@ use tokio::time::timeout;
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
 use crate::host::background::within;
-use crate::host::machine::Descriptors;
 use crate::host::store::{folder_of, has_host_left};
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
 use crate::reconcile::{content_of, name_of_removal};
@@ -23,6 +22,7 @@ use crate::supervisor::events::Effect;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Descriptors;
 use crate::vmm::task;
 
 /// The socket on which the target of a VMM upgrade listens, in the target's folder.

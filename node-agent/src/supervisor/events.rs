@@ -2,8 +2,8 @@
 
 use drover_proto::v1::{HostDesired, Reason, VmDevices};
 
-use crate::host::machine::Exit;
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Exit;
 
 /// An event for the supervisor.
 pub enum Event {

@@ -27,7 +27,6 @@ use self::act::execute;
 use crate::cluster::lineage;
 use crate::context::Context;
 use crate::host::background::WRITE_RETRY_INTERVAL;
-use crate::host::machine::Exit;
 use crate::host::store::folder_of;
 use crate::network::plan::Nic;
 use crate::reconcile::action::Action;
@@ -36,6 +35,7 @@ use crate::reconcile::{content_of, fill_orders, name_of_removal, reconcile};
 use crate::supervisor::events::{Effect, Event, VmmEvent};
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Exit;
 use crate::vmm::task;
 
 /// Pause after a failed action.

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::host::machine::Storage;
+use crate::storage::Storage;
 
 /// Messages of up to 128 KiB that wait for the storage.
 const QUEUED_MAX: usize = 8;

@@ -1,6 +1,7 @@
 //! The Agent service for controllers: consoles, screens, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
 
 mod image_transfer;
+mod inspection;
 mod volume_export;
 
 use std::pin::Pin;
@@ -24,7 +25,6 @@ use tokio::time::timeout;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::checks;
 use crate::context::Context;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle};
 
@@ -196,7 +196,7 @@ impl Agent for Console {
         request: Request<InspectHostRequest>,
     ) -> Result<Response<InspectHostResponse>, Status> {
         self.only_controllers(&request)?;
-        Ok(Response::new(checks::inspect(&self.context).await))
+        Ok(Response::new(inspection::inspect(&self.context).await))
     }
 
     async fn probe_host(&self, request: Request<ProbeHostRequest>) -> Result<Response<HostChecks>, Status> {

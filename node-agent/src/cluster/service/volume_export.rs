@@ -9,7 +9,7 @@ use futures_util::stream::try_unfold;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use crate::host::machine::Storage;
+use crate::storage::Storage;
 use crate::storage::linux::blocking;
 use crate::storage::pools::explained;
 use crate::storage::qcow2_export::Qcow2Export;

@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
-use crate::host::machine::Descriptors;
 use crate::reconcile::{content_of, progress_of, with_slots};
 use crate::storage::snapshots;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
+use crate::vmm::processes::Descriptors;
 
 /// Time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 use tower::service_fn;
 
+use super::{Descriptors, Exit, Installed, Processes};
 use crate::config::Config;
 use crate::host::background::within;
-use crate::host::machine::{Descriptors, Exit, Installed, Processes};
 use crate::host::meter::Meter;
 use crate::host::numa::{self, Placements, Size};
 use crate::host::process::{self, ExitedVmmLock};

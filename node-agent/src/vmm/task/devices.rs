@@ -15,10 +15,10 @@ use tokio::time::sleep;
 
 use super::boot::cd_path;
 use crate::context::Context;
-use crate::host::machine::Descriptors;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Descriptors;
 
 /// Pause after an NBD server could not be reached.
 const NBD_RETRY_INTERVAL: Duration = Duration::from_millis(500);

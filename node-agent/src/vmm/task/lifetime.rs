@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 use super::setup::{CANCEL_CHECK_INTERVAL, start};
 use crate::context::Context;
-use crate::host::machine::Exit;
 use crate::vmm::handle::VmmHandle;
+use crate::vmm::processes::Exit;
 
 /// How long a cancelled start may take to end by itself.
 const ABANDON_AFTER: Duration = Duration::from_millis(500);

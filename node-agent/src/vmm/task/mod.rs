@@ -54,12 +54,12 @@ use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::cluster::grants::{LeaseTerms, deadline_ns};
 use crate::context::Context;
 use crate::host::background::within;
-use crate::host::machine::Exit;
 use crate::host::store::{is_restored, note_granted};
 use crate::storage::jobs::snapshots;
 use crate::supervisor::events::{Event, VmmEvent};
 use crate::util::clock::boottime_ns;
 use crate::util::pause::pause_point;
+use crate::vmm::processes::Exit;
 
 /// How long a VMM may delay its answer to a watch, ms.
 const WATCH_WAIT_MS: u32 = 10_000;

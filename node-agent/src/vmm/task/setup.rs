@@ -19,7 +19,6 @@ use super::devices::serial_of;
 use super::moving_disks::received_volumes;
 use crate::context::Context;
 use crate::host::background::in_place;
-use crate::host::machine::Installed;
 use crate::host::store::{note_restored, write_private};
 use crate::network::NICS_FILE;
 use crate::network::plan::Nic;
@@ -28,6 +27,7 @@ use crate::storage::jobs::snapshots;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
+use crate::vmm::processes::Installed;
 use crate::vmm::seed::{self, SEED_FILE, SEED_SERIAL};
 
 /// How often a start that waits checks whether the VM is still desired.
