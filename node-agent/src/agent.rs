@@ -19,7 +19,7 @@ use tracing::{Span, error};
 
 use crate::cluster::controllers::ConnectError;
 use crate::cluster::service::Console;
-use crate::cluster::{certificate, health, lineage, load, loops};
+use crate::cluster::{certificate, health, load, loops, runs};
 use crate::config::Config;
 use crate::context::Context;
 use crate::host::hardware::{self, KvmQuery};
@@ -198,7 +198,7 @@ impl Agent {
             host_spec(&config, &machine.hardware, &data.installation),
         );
         // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
-        let before = lineage::load_desired(&config.data_dir);
+        let before = runs::load_desired(&config.data_dir);
         machine.networks.set_gateways(&before.gateways);
         machine.storage.set_ceph_pools(&before.ceph_pools);
         let meter = machine.meter.clone();

@@ -2,9 +2,7 @@
 
 /// Re-exported at the top of the crate.
 pub mod root {
-    pub use crate::cluster::{
-        contact, controllers, grants, lineage, lineage_link, loops, service as console,
-    };
+    pub use crate::cluster::{contact, controllers, grants, lineage_link, loops, service as console};
     pub use crate::storage::jobs::snapshots;
     pub use crate::supervisor::events;
     pub use crate::util::clock;
@@ -16,6 +14,14 @@ pub mod root {
         pub use crate::host::hardware::{boot_id, capacity, cpu_features, kvm_caps};
         pub use crate::images::{digests, disk as image_disk, folder as images, kind as image_kind};
         pub use crate::vmm::installed;
+    }
+
+    /// Now in `cluster`.
+    pub mod lineage {
+        pub use crate::cluster::lineage::{Registration, load, save};
+        pub use crate::cluster::runs::{
+            has_or_starts_runs, has_runs, load_desired, remember_desired, report,
+        };
     }
 
     /// Now in `checks`, `host`, `storage` and `vmm`.

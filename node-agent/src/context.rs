@@ -44,7 +44,7 @@ pub struct Context {
     pub(crate) desired_file: BackgroundFile,
     /// The VMMs of this host.
     pub vmms: Mutex<BTreeMap<VmmId, Arc<VmmHandle>>>,
-    /// The newest desired state, for a cluster that is restored: see [`crate::cluster::lineage`].
+    /// The newest desired state, for a cluster that is restored: see [`crate::cluster::runs`].
     pub desired: Mutex<HostDesired>,
     /// The cluster's settings, once registered.
     pub settings: watch::Sender<Option<Settings>>,

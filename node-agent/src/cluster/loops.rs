@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::contact::{Contact, RETRY_INTERVAL, retry_interval};
 use super::grants::Grants;
 use super::lineage::{self, Registration};
+use super::runs;
 use crate::context::Context;
 use crate::host::background::in_place;
 use crate::supervisor::events::Event;
@@ -136,7 +137,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
     let mut request = RegisterHostRequest {
         spec: Some(spec.clone()),
         lineage: Some(context.controllers.registration().lineage()),
-        has_runs: lineage::has_runs(context),
+        has_runs: runs::has_runs(context),
         runs: None,
         known_boot_id: Some(String::new()),
     };
@@ -150,7 +151,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
             if answer.get_ref().lineage.is_some() {
                 join_cluster(context, &answer)?;
             }
-            request.runs = Some(lineage::report(context, &spec.pools).await);
+            request.runs = Some(runs::report(context, &spec.pools).await);
         } else {
             break answer;
         }
@@ -173,7 +174,7 @@ fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse
     }
     let registration = Registration::new(answer.lineage.unwrap_or(known.lineage()), has_formation);
     // The controllers check this, too, but a VM may have started since the request was made.
-    if known.is_left_for(registration) && lineage::has_or_starts_runs(context) {
+    if known.is_left_for(registration) && runs::has_or_starts_runs(context) {
         let message =
             "the controllers belong to another cluster with this id, and VMs have just started here";
         return Err(ApiError::new(Code::Denied, message).field(LINEAGE_FIELD));

@@ -12,4 +12,5 @@ pub mod lineage_link;
 pub(crate) mod load;
 pub mod loops;
 pub(crate) mod revocations;
+pub mod runs;
 pub mod service;

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use self::act::execute;
-use crate::cluster::lineage;
+use crate::cluster::runs;
 use crate::context::Context;
 use crate::host::background::WRITE_RETRY_INTERVAL;
 use crate::host::store::folder_of;
@@ -195,7 +195,7 @@ impl Supervisor {
                 self.context.networks.set_peers(&desired.peers);
                 self.context.networks.set_gateways(&desired.gateways);
                 self.context.storage.set_ceph_pools(&desired.ceph_pools);
-                if let Err(error) = lineage::remember_desired(&self.context, desired.clone()) {
+                if let Err(error) = runs::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }
                 for record in self.vmms.values() {

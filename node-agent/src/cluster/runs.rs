@@ -1,0 +1,230 @@
+//! Remembers the newest desired state in `desired.pb`, with the specifications of the VMs that run here, and reports these
+//! runs. From them and a backup, a cluster that lost all controllers can be restored.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_proto::v1::{
+    HostDesired, HostRuns, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
+};
+use prost::Message;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::context::Context;
+use crate::host::store::DESIRED_FILE;
+use crate::vmm::handle::VmmHandle;
+use crate::vmm::id::VmmId;
+
+/// Epochs below this are not reported: a restored cluster starts every VM with a higher one (`drover_state::limits::RESTORE_GAP`).
+const REPORTED_EPOCHS_MIN: u64 = 1_000;
+/// Largest size of the reported runs in a registration, bytes.
+const RUNS_BYTES_MAX: usize = 3 << 20;
+/// A pool that takes longer to list is left to other hosts: the VMs here wait for the report.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Remembers the newest desired state, and stores it in the background. A VM that has left it is kept while its VMM exists:
+/// the controllers may be lost before that VMM is ended.
+pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Result<()> {
+    let running = running(context);
+    let mut remembered = context.desired.lock().expect("the lock is never poisoned");
+    let mut leaving = remembered.vms.clone();
+    leaving.retain(|old| {
+        running.iter().any(|id| id.vm == old.vm) && desired.vms.iter().all(|new| new.vm != old.vm)
+    });
+    desired.vms.extend(leaving);
+    // The peers change far more often than the rest, and a report of the host's runs does not need them.
+    (desired.revision, desired.peers, desired.peer_revisions) = Default::default();
+    if *remembered == desired {
+        return Ok(());
+    }
+    *remembered = desired;
+    context.desired_file.replace(remembered.encode_to_vec())
+}
+
+/// The stored desired state; empty if it cannot be read.
+pub fn load_desired(data_dir: &Path) -> HostDesired {
+    let desired = fs::read(data_dir.join(DESIRED_FILE)).unwrap_or_default();
+    HostDesired::decode(desired.as_slice()).unwrap_or_default()
+}
+
+/// The VMMs that own their epoch and still have a guest. The end of the others may have been reported to lost controllers,
+/// and is not reported again.
+fn running(context: &Context) -> Vec<VmmId> {
+    let vmms = context.vmms.lock().expect("the lock is never poisoned");
+    let has_ended = |info: VmmInfo| matches!(info.state(), VmmState::Failed | VmmState::Exited);
+    let runs = vmms.values().filter(|vmm| {
+        *vmm.epoch_confirmed.borrow()
+            && !vmm.exited.load(Ordering::SeqCst)
+            && !vmm.newest_info().is_some_and(has_ended)
+    });
+    runs.map(|vmm| vmm.id.clone()).collect()
+}
+
+/// Whether any VM runs here.
+pub fn has_runs(context: &Context) -> bool {
+    !running(context).is_empty()
+}
+
+/// Whether any VM runs here, or a VMM is being started.
+pub fn has_or_starts_runs(context: &Context) -> bool {
+    let is_starting =
+        |vmm: &Arc<VmmHandle>| !vmm.exited.load(Ordering::SeqCst) && vmm.newest_info().is_none();
+    let starts = context
+        .vmms
+        .lock()
+        .expect("the lock is never poisoned")
+        .values()
+        .any(is_starting);
+    starts || has_runs(context)
+}
+
+/// What a restored cluster must learn from this host: the VMs that run here, and what these pools hold.
+pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
+    let (mut volumes, mut last_snapshot) = (Vec::new(), 0);
+    for pool in pools {
+        match timeout(LIST_TIMEOUT, context.storage.list_pool(pool)).await {
+            Ok(Ok((found, last))) => {
+                volumes.extend(found);
+                last_snapshot = last.max(last_snapshot);
+            }
+            Ok(Err(error)) => warn!(pool, "cannot report the pool's volumes: {error}"),
+            Err(_) => warn!(
+                pool,
+                "cannot report the pool's volumes: its storage does not answer"
+            ),
+        }
+    }
+    let mut runs = runs(context);
+    runs.vms.retain(|run| !has_lost_variables(run, &volumes));
+    let (found, mut bytes) = (volumes.len(), runs.encoded_len());
+    volumes.retain(|volume| {
+        // With its tag and length.
+        bytes += volume.encoded_len() + 4;
+        bytes <= RUNS_BYTES_MAX
+    });
+    if volumes.len() < found {
+        warn!("only {} of {found} volumes fit into the report", volumes.len());
+    }
+    HostRuns {
+        volumes,
+        last_snapshot,
+        ..runs
+    }
+}
+
+/// All VMs that run here.
+fn runs(context: &Context) -> HostRuns {
+    let desired = context
+        .desired
+        .lock()
+        .expect("the lock is never poisoned")
+        .clone();
+    let highest = context.epochs.borrow().highest.clone();
+    let epoch_of = |(vm, epoch): (&String, &u64)| VmRef {
+        vm: vm.clone(),
+        epoch: *epoch,
+        ..VmRef::default()
+    };
+    let mut runs = HostRuns {
+        vms: running(context).iter().map(|id| run_of(id, &desired)).collect(),
+        highest: highest
+            .iter()
+            .filter(|(_, epoch)| **epoch >= REPORTED_EPOCHS_MIN)
+            .map(epoch_of)
+            .collect(),
+        ..HostRuns::default()
+    };
+    if runs.encoded_len() > RUNS_BYTES_MAX {
+        // Leave out the cloud-init data, which the backup has for the VMs that it knows.
+        let desired_vms = runs.vms.iter_mut().filter_map(|run| run.desired.as_mut());
+        desired_vms.for_each(|desired| desired.seed = None);
+    }
+    runs
+}
+
+fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
+    let is_it =
+        |desired_vm: &&VmDesired| desired_vm.vm == id.vm && desired_vm.role() != VmRole::PostCopySource;
+    let mut known = desired.vms.iter().filter(is_it);
+    let of_epoch = known.clone().find(|desired_vm| desired_vm.epoch == id.epoch);
+    VmRun {
+        vm: id.vm.clone(),
+        epoch: id.epoch,
+        started_by_migration: id.migration().unwrap_or_default().to_owned(),
+        desired: of_epoch.or_else(|| known.next()).cloned(),
+    }
+}
+
+/// Whether the pools show that the run's UEFI variables were deleted. The lost controllers did that only after they had given
+/// the run up, and its VM could never start again.
+fn has_lost_variables(run: &VmRun, found: &[PoolVolume]) -> bool {
+    let variables = run.desired.as_ref().and_then(|desired| {
+        let name = desired.spec.as_ref()?.variables_volume()?;
+        let is_settled = run.started_by_migration.is_empty() || desired.role() == VmRole::Run;
+        desired
+            .volumes
+            .iter()
+            .find(|volume| volume.name == name && volume.initialized && is_settled)
+    });
+    variables.is_some_and(|volume| is_deleted(volume, found))
+}
+
+/// Whether the volume's folder exists, but no pool has a file of it.
+fn is_deleted(volume: &Volume, found: &[PoolVolume]) -> bool {
+    let folders = || found.iter().filter(|folder| folder.name == volume.name);
+    folders().any(|folder| folder.pool == volume.pool) && folders().all(|folder| folder.files.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_is_told_with_what_it_was_started_from() {
+        let told = |vm: &str, epoch, role: VmRole| VmDesired {
+            vm: vm.into(),
+            epoch,
+            role: role.into(),
+            ..VmDesired::default()
+        };
+        let desired = HostDesired {
+            vms: vec![
+                told("vm1", 2, VmRole::PostCopySource),
+                told("vm1", 3, VmRole::Incoming),
+            ],
+            ..HostDesired::default()
+        };
+        let run = run_of(&VmmId::start("vm1", 3), &desired);
+        assert_eq!((run.epoch, run.desired.unwrap().epoch), (3, 3));
+        assert_eq!(run_of(&VmmId::start("vm2", 1), &desired).desired, None);
+    }
+
+    #[test]
+    fn a_volume_counts_as_deleted_only_if_its_pool_was_listed_and_no_pool_has_it() {
+        let volume = Volume {
+            name: "vars".into(),
+            pool: "a".into(),
+            ..Volume::default()
+        };
+        let folder = |pool: &str, files| PoolVolume {
+            name: "vars".into(),
+            pool: pool.into(),
+            files: vec![Default::default(); files],
+            ..PoolVolume::default()
+        };
+        assert!(is_deleted(&volume, &[folder("a", 0)]));
+        for found in [
+            vec![],
+            vec![folder("b", 0)],
+            vec![folder("a", 1)],
+            vec![folder("a", 0), folder("b", 1)],
+        ] {
+            assert!(!is_deleted(&volume, &found), "{found:?}");
+        }
+    }
+}
