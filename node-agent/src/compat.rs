@@ -39,8 +39,16 @@ pub mod root {
 /// Re-exported in `host`.
 pub mod host {
     pub use crate::images::{convert, raw_disk, reader as image, writer as image_store};
-    pub use crate::storage::{backend, ceph, content, pools, qcow2_export, snapshots, volumes};
+    pub use crate::storage::{ceph, content, pools, qcow2_export, snapshots, volumes};
     pub use crate::vmm::seed;
+
+    /// Now in `storage`.
+    pub mod backend {
+        pub use crate::storage::backend::{
+            Backend, RestoreTarget, copy_content, kept_volumes, restore_by_copy,
+        };
+        pub use crate::storage::content::{Fill, Sink};
+    }
 }
 
 /// Re-exported in `vmm`.

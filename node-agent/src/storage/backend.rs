@@ -8,18 +8,13 @@ use std::path::{Path, PathBuf};
 use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 
-use super::content::Content;
+use super::content::{Content, Fill, Sink};
 use super::pools::{self, Pool};
 use super::snapshots;
 use super::volumes::{self, Files, mirrors, stream};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
 use crate::vmm::id::VmmId;
-
-/// Takes a piece of a volume's data, with its offset. Pieces that it never gets are zero.
-pub type Sink<'a> = &'a dyn Fn(&[u8], u64) -> io::Result<()>;
-/// Writes all data of a volume to a sink.
-pub type Fill<'a> = &'a dyn Fn(Sink<'_>) -> Result<(), ApiError>;
 
 /// The storage of a pool.
 pub trait Backend: Send + Sync {

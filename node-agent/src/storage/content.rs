@@ -4,11 +4,17 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::backend::Sink;
+use drover_proto::ApiError;
+
 use crate::host::copy;
 
 /// Length of a piece, bytes: one object of an RBD image.
 pub const PIECE_BYTES: u64 = 4 << 20;
+
+/// Takes a piece of a volume's data, with its offset. Pieces that it never gets are zero.
+pub type Sink<'a> = &'a dyn Fn(&[u8], u64) -> io::Result<()>;
+/// Writes all data of a volume to a sink.
+pub type Fill<'a> = &'a dyn Fn(Sink<'_>) -> Result<(), ApiError>;
 
 /// Open data that does not change.
 pub trait Content: Send {

@@ -6,8 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use drover_rbd::{Pool, Reader};
 
-use crate::storage::backend::Sink;
-use crate::storage::content::{Content, PIECE_BYTES};
+use crate::storage::content::{Content, PIECE_BYTES, Sink};
 
 /// The range whose extents are listed at once, bytes; it bounds their memory and the time of a call.
 const EXTENTS_RANGE_BYTES: u64 = 256 << 20;

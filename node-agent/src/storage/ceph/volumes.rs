@@ -18,10 +18,8 @@ use super::images::{self, ImageContent};
 use crate::config::Config;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
-use crate::storage::backend::{
-    Backend, Fill, RestoreTarget, Sink, copy_content, kept_volumes, restore_by_copy,
-};
-use crate::storage::content::Content;
+use crate::storage::backend::{Backend, RestoreTarget, copy_content, kept_volumes, restore_by_copy};
+use crate::storage::content::{Content, Fill, Sink};
 use crate::storage::snapshots;
 use crate::storage::volumes::{self, Files, stream};
 use crate::vmm::id::VmmId;

@@ -10,8 +10,7 @@ use drover_proto::v1::Volume;
 
 use super::{content_exists, create, data_file, moves, open_content, path, remove_temp_files, unusable};
 use crate::host::copy;
-use crate::storage::backend::{Fill, Sink};
-use crate::storage::content::Content;
+use crate::storage::content::{Content, Fill, Sink};
 
 /// Gives the volume's data to `sink`.
 pub fn read_content(pool: &Path, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
