@@ -3,7 +3,6 @@
 /// Re-exported at the top of the crate.
 pub mod root {
     pub use crate::cluster::{contact, controllers, grants, lineage_link, loops, service as console};
-    pub use crate::storage::jobs::snapshots;
     pub use crate::supervisor::events;
     pub use crate::util::clock;
     pub use crate::vmm::{handle as vmm_handle, id as vmm_id, reports, sandbox};
@@ -33,6 +32,14 @@ pub mod root {
         pub use crate::storage::linux::LinuxStorage;
         pub use crate::storage::{MayContinue, Storage};
         pub use crate::vmm::processes::{Descriptors, Exit, Installed, Processes};
+    }
+
+    /// Now in `storage::jobs`.
+    pub mod snapshots {
+        pub use crate::storage::jobs::snapshots::{
+            begin, cancel, complete, fetch, remove, report, report_progress, restore_disks, take,
+        };
+        pub use crate::storage::jobs::volumes::fill;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::host::background::within;
 use crate::host::store::{folder_of, has_host_left};
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
 use crate::reconcile::{content_of, name_of_removal};
-use crate::storage::jobs::snapshots;
+use crate::storage::jobs::{snapshots, volumes};
 use crate::supervisor::events::Effect;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
@@ -193,7 +193,7 @@ pub(super) async fn execute(
             Ok(Effect::Reported(name_of_removal(&removal), 0))
         }
         (Action::Fill { volume }, _) => {
-            snapshots::fill(context, &volume).await?;
+            volumes::fill(context, &volume).await?;
             Ok(Effect::Reported(name_of_removal(&content_of(&volume)), 0))
         }
         (Action::ReportEnd { id, state, reason }, Some(vmm)) => {
