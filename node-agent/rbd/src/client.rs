@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use drover_failpoints::seeded_bug;
 use serde::{Deserialize, Serialize};
+use tracing::info;
 
 pub use self::snapshots::Reader;
 pub(crate) use self::transfer::Transfer;
-use crate::fencing::{self, BLOCKLIST_DURATION};
 use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
+/// Longer than any host is paused.
+const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Time limit for reaching a monitor, seconds: shorter than that of the VMM's handshake, so that it learns the reason.
 const CONNECT_TIMEOUT_S: &str = "4";
 /// Layering, exclusive lock, object map, fast diff and deep flatten. Fencing needs the lock, whatever the site's default is.
@@ -189,6 +191,24 @@ impl Pool {
         Ok(())
     }
 
+    /// Fences the owner of the image's lock if Ceph has lost it. If it is still a VM's writer, its VMM connects again.
+    fn fence_lost_owner(&self, name: &str) -> io::Result<()> {
+        let Some(image) = self.open(name, true)? else {
+            return Ok(());
+        };
+        let Some(owner) = image.lock_owner()? else {
+            return Ok(());
+        };
+        // A client that has released the lock and ended in between is no watcher either.
+        if image.watchers()?.contains(&owner) || image.lock_owner()?.as_ref() != Some(&owner) {
+            return Ok(());
+        }
+        let fencing = self.connect_for_fencing()?;
+        fencing
+            .open(name, true)?
+            .map_or(Ok(()), |image| image.fence(name, &owner))
+    }
+
     /// Makes the OSDs refuse the client at `address` for this long, and waits for the map that says so.
     pub(crate) fn blocklist(&self, address: &str, duration: Duration) -> io::Result<()> {
         let command = serde_json::json!({
@@ -285,7 +305,7 @@ impl Pool {
         // Two removals of one image at once can fail with `ESTALE`, and leave objects that no name leads to.
         static REMOVING: Mutex<()> = Mutex::new(());
         let _removing = REMOVING.lock().unwrap_or_else(PoisonError::into_inner);
-        fencing::fence_lost_owner(self, name)?;
+        self.fence_lost_owner(name)?;
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
         unless_missing(check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) }))
@@ -516,6 +536,19 @@ impl Image<'_> {
     pub(crate) fn unlock(&self) -> io::Result<()> {
         // SAFETY: the handle is valid.
         check(unsafe { (self.pool.ceph.rbd_lock_release)(self.handle) }).map(drop)
+    }
+
+    /// Blocklists the owner of the lock, and breaks the lock.
+    pub(crate) fn fence(&self, name: &str, owner: &str) -> io::Result<()> {
+        info!(image = name, owner, "fencing the previous writer");
+        if !seeded_bug("no-blocklist") {
+            self.pool.blocklist(owner, BLOCKLIST_DURATION).map_err(|error| {
+                io::Error::other(format!(
+                    "cannot blocklist {owner}: {error}; the Ceph user needs mon 'profile rbd'"
+                ))
+            })?;
+        }
+        self.break_lock(owner)
     }
 
     /// Succeeds if nobody has the lock, and fails if another client than `owner` has it.

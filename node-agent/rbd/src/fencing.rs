@@ -12,13 +12,8 @@ use std::io::{self, ErrorKind};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use drover_failpoints::seeded_bug;
-use tracing::info;
-
 use crate::client::{Image, Pool};
 
-/// Longer than any host is paused.
-pub const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How long an owner gets to release the lock, as the source of a migration does; and the polling interval.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -112,41 +107,10 @@ pub fn take_over(image: &Image<'_>, name: &str, claim: Claim) -> io::Result<()> 
     let owner = remaining_owner(image)?;
     check_claim()?;
     if let Some(owner) = owner {
-        fence(image, name, &owner)?;
+        image.fence(name, &owner)?;
     }
     image.lock()?;
     check_claim()
-}
-
-/// Blocklists the owner of the lock, and breaks the lock.
-fn fence(image: &Image<'_>, name: &str, owner: &str) -> io::Result<()> {
-    info!(image = name, owner, "fencing the previous writer");
-    if !seeded_bug("no-blocklist") {
-        image.pool.blocklist(owner, BLOCKLIST_DURATION).map_err(|error| {
-            io::Error::other(format!(
-                "cannot blocklist {owner}: {error}; the Ceph user needs mon 'profile rbd'"
-            ))
-        })?;
-    }
-    image.break_lock(owner)
-}
-
-/// Fences the owner of the image's lock if Ceph has lost it. If it is still a VM's writer, its VMM connects again.
-pub fn fence_lost_owner(pool: &Pool, name: &str) -> io::Result<()> {
-    let Some(image) = pool.open(name, true)? else {
-        return Ok(());
-    };
-    let Some(owner) = image.lock_owner()? else {
-        return Ok(());
-    };
-    // A client that has released the lock and ended in between is no watcher either.
-    if image.watchers()?.contains(&owner) || image.lock_owner()?.as_ref() != Some(&owner) {
-        return Ok(());
-    }
-    let fencing = pool.connect_for_fencing()?;
-    fencing
-        .open(name, true)?
-        .map_or(Ok(()), |image| fence(&image, name, &owner))
 }
 
 /// The owner of the lock, if it does not release it in time.

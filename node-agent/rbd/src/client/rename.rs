@@ -8,7 +8,6 @@ use std::io::{self, ErrorKind};
 use std::ptr::null_mut;
 
 use super::{Pool, VALUE_BYTES_MAX, check, unless_missing};
-use crate::fencing::fence_lost_owner;
 
 fn id_object(image: &str) -> String {
     format!("rbd_id.{image}")
@@ -23,7 +22,7 @@ impl Pool {
     /// Renames an image; fails with `AlreadyExists` if the name is taken.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         // librbd may take the lock for it.
-        fence_lost_owner(self, from)?;
+        self.fence_lost_owner(from)?;
         let (old, new) = (CString::new(from)?, CString::new(to)?);
         // SAFETY: the handle is valid, and the strings are terminated.
         check(unsafe { (self.ceph.rbd_rename)(self.io, old.as_ptr(), new.as_ptr()) }).map(drop)

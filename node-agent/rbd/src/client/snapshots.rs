@@ -6,7 +6,6 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null, null_mut};
 
 use super::{FEATURES, Image, Pool, check, ignore_progress, text, unless_missing};
-use crate::fencing;
 use crate::library::{Handle, SnapshotInfo};
 
 /// `RBD_SNAP_CREATE_SKIP_QUIESCE`: other clients are not asked to pause. They do not write, and a lost one would fail the call.
@@ -38,7 +37,7 @@ impl Pool {
 
     /// Removes a snapshot; succeeds if it does not exist. If the image has a writer, librbd asks that to do it.
     pub fn remove_snapshot(&self, image: &str, snapshot: &str) -> io::Result<()> {
-        fencing::fence_lost_owner(self, image)?;
+        self.fence_lost_owner(image)?;
         let (Some(image), snapshot) = (self.open(image, true)?, CString::new(snapshot)?) else {
             return Ok(());
         };
