@@ -496,7 +496,7 @@ pub const SUITES: &[Suite] = &[
             "guest/",
             "node-agent/src/host/hardware.rs",
             "node-agent/src/vmm/installed.rs",
-            "controller/state/src/cpu",
+            "controller/state/src/vms/cpu",
             "chaos-tests/intel/",
             "chaos-tests/firmware/guests/modules.sh",
         ],

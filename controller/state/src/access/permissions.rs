@@ -4,8 +4,8 @@ use drover_proto::ApiError;
 use drover_proto::v1::{Role, RoleBinding};
 
 use crate::fields::invalid;
-use crate::labels::check_label;
 use crate::limits::ROLES_MAX;
+use crate::requests::labels::check_label;
 
 /// What a caller may do. With a token, both its user's roles and its own must allow it.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,13 +9,13 @@ use super::targets::{
     Target, cd, disk, groups, initrd, migration, moved_volumes, network, new_vm, of_snapshot, readers,
     restored_devices, snapshot, vm, volume,
 };
-use crate::affinity::rules_of_clone;
-use crate::labels::{changed_labels, labels_of};
 use crate::levels::CHECKED_CALLERS;
 use crate::limits::{DISKS_MAX, NICS_MAX};
-use crate::snapshots::labels_of_snapshot;
+use crate::requests::labels::{changed_labels, labels_of};
+use crate::scheduling::affinity::rules_of_clone;
 use crate::state::State;
-use crate::volume_content::exported_snapshot;
+use crate::storage::snapshots::labels_of_snapshot;
+use crate::storage::volume_content::exported_snapshot;
 
 /// What a request is about.
 pub enum Scope<'a> {

@@ -3,9 +3,9 @@
 use drover_proto::v1::User;
 use drover_proto::{ApiError, Code};
 
-use crate::State;
-use crate::digest::digest;
 use crate::limits::NAME_BYTES_MAX;
+use crate::state::State;
+use crate::state::digest::digest;
 
 /// The subject of the person with this id at the provider: the one that a user already has, else that of today's issuer.
 pub fn subject_of(state: &State, issuer: &str, former_issuers: &[String], id: &str) -> String {

@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, VmNic, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
-use crate::affinity::group_members;
-use crate::dependents::snapshot_reads;
-use crate::images::{image_on, is_download};
-use crate::labels::labels_of;
 use crate::levels::SAFE_RESTORES;
-use crate::snapshots::labels_of_snapshot;
+use crate::requests::labels::labels_of;
+use crate::scheduling::affinity::group_members;
+use crate::state::dependents::snapshot_reads;
 use crate::state::{State, host_of};
+use crate::storage::images::{image_on, is_download};
+use crate::storage::snapshots::labels_of_snapshot;
 
 /// A VM, or something that VMs have.
 pub struct Target<'a> {

@@ -20,10 +20,10 @@ use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
 };
-use crate::run_cpu;
+use crate::requests::validate;
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
-use crate::vm_uuid::uuid_of;
-use crate::{cpu, validate};
+use crate::vms::uuid::uuid_of;
+use crate::vms::{cpu, run_cpu};
 
 impl Tx<'_> {
     pub(super) fn adopt_host(&mut self, report: &AdoptHost) -> Applied {

@@ -8,7 +8,7 @@ use super::{Applied, Effect, Tx, bounded};
 use crate::fields::truncate;
 use crate::levels::ACCESS;
 use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
-use crate::subjects::action_and_subject;
+use crate::requests::subjects::action_and_subject;
 
 /// What the names of people and their programs begin with. Reconcilers, hosts and controllers have other ones.
 const USER: &str = "user/";

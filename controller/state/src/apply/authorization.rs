@@ -9,8 +9,8 @@ use drover_proto::{ApiError, rpc};
 
 use super::Tx;
 use crate::access::{Principal, Scope, Scoped, permissions_of};
-use crate::snapshots::labels_of_snapshot;
 use crate::state::State;
+use crate::storage::snapshots::labels_of_snapshot;
 
 impl<'a> Tx<'a> {
     /// Refuses the command if its caller has lost the access that it needs. Otherwise sets `principal`.

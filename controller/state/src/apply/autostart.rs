@@ -5,7 +5,7 @@ use drover_proto::v1::{Reason, VmState};
 
 use super::{Tx, is_permanent, may_restart};
 use crate::levels::AUTOSTART;
-use crate::vm_checks::{has_autostart, is_highly_available};
+use crate::vms::checks::{has_autostart, is_highly_available};
 
 impl Tx<'_> {
     /// Ends a run that its host no longer has. `why` is the cause.

@@ -8,12 +8,12 @@ use drover_proto::v1::{FailOverVm, Reason, RestartPolicy, SetVmAvailabilityReque
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded, reason};
-use crate::fencing::awaits_power_cut;
 use crate::fields;
+use crate::hosts::fencing::awaits_power_cut;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
 use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
-use crate::vm_checks::{
+use crate::vms::checks::{
     check_not_deleting, fails_over, has_autostart, has_reason, is_highly_available, stale_epoch,
     wrong_vm_state,
 };

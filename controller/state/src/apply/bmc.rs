@@ -17,14 +17,14 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded};
-use crate::fencing::{is_needed, power_cut};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
-use crate::labels::changed_labels;
+use crate::hosts::fencing::{is_needed, power_cut};
 use crate::levels::{SELECTIVE_FENCING, SWITCH_ONS};
 use crate::limits::TEXT_BYTES_MAX;
+use crate::requests::labels::changed_labels;
 use crate::state::State;
-use crate::vm_checks::is_highly_available;
+use crate::vms::checks::is_highly_available;
 
 /// The name under which a BMC confirms that a host is off.
 const BMC: &str = "its BMC";

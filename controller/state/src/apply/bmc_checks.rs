@@ -5,8 +5,8 @@ use drover_proto::v1::{BmcLogin, NoteBmcCheck};
 use prost::Message;
 
 use super::{Applied, Tx, bounded};
-use crate::digest::digest;
 use crate::state::State;
+use crate::state::digest::digest;
 
 /// The way to a host's BMC.
 #[derive(Clone, Debug, PartialEq)]

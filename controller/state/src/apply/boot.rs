@@ -17,15 +17,16 @@ use drover_proto::{ApiError, Code, slots};
 
 use super::devices::{assign_slots, check_changeable};
 use super::{Tx, reason};
-use crate::affinity::has_labels;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
-use crate::local_pools::is_local;
-use crate::purpose::Purpose;
+use crate::scheduling::affinity::has_labels;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
-use crate::volumes::check_pool_of;
-use crate::{boot, placement};
+use crate::storage::local_pools::is_local;
+use crate::storage::volumes::check_pool_of;
+use crate::vms::boot;
 
 /// The kinds of firmware with which a failed run could boot, the preferred one first.
 fn firmware_needed(why: &Reason) -> &'static [Firmware] {

@@ -10,14 +10,16 @@ use super::availability::check_availability;
 use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasible};
 use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
-use crate::affinity::check_rules;
-use crate::fields::quoted;
-use crate::labels::changed_labels;
-use crate::migration_policy::changed_policy;
-use crate::snapshots::start_purpose;
+use crate::fields::{self, quoted};
+use crate::migrations::migration_policy::changed_policy;
+use crate::requests::labels::changed_labels;
+use crate::requests::validate;
+use crate::scheduling::affinity::check_rules;
 use crate::state::{occupies, spec_of};
-use crate::vm_checks::check_not_deleting;
-use crate::{boot, cloud, fields, images, validate};
+use crate::storage::images;
+use crate::storage::snapshots::start_purpose;
+use crate::vms::checks::check_not_deleting;
+use crate::vms::{boot, cloud};
 
 impl Tx<'_> {
     pub(super) fn update_vm(&mut self, asked: &UpdateVmRequest) -> Applied {

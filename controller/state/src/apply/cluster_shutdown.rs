@@ -1,4 +1,4 @@
-//! The commands of a cluster shutdown. [`crate::cluster_shutdown`] explains the steps.
+//! The commands of a cluster shutdown. [`crate::hosts::cluster_shutdown`] explains the steps.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -10,11 +10,11 @@ use drover_proto::{ApiError, Code};
 use super::grace_period::applied;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, reason};
-use crate::cluster_shutdown::{Step, check_not_shut_down, next_step};
 use crate::fields::invalid;
+use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step};
 use crate::hosts::{drain_phase, host_name};
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
-use crate::vm_checks::{awaits_first_report, has_reason};
+use crate::vms::checks::{awaits_first_report, has_reason};
 
 impl Tx<'_> {
     /// Refuses commands that would begin a run or keep a host busy. Migrations are refused by their preflight.

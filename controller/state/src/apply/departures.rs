@@ -11,7 +11,7 @@ use drover_proto::v1::{DrainPhase, Host, StopLeasedVms, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
-use crate::cluster_shutdown::VMS_AT_ONCE_MAX;
+use crate::hosts::cluster_shutdown::VMS_AT_ONCE_MAX;
 use crate::hosts::drain_phase;
 use crate::levels::DEPARTURES;
 use crate::state::{State, host_of, occupies, spec_of};

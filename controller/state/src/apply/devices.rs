@@ -26,10 +26,14 @@ use super::{Applied, Tx, bounded};
 use crate::fields::quoted;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
-use crate::purpose::Purpose;
+use crate::networks::{self, addresses};
+use crate::requests::validate;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
-use crate::vm_checks::{check_no_restore, check_no_snapshot, check_not_deleting};
-use crate::{addresses, networks, placement, serials, validate, volumes};
+use crate::storage::volumes;
+use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
+use crate::vms::serials;
 
 /// The slots of all disks and NICs, in the order in which unnumbered ones are assigned.
 fn slots_mut(spec: &mut VmSpec) -> impl Iterator<Item = &mut u32> {
@@ -254,7 +258,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
         }
         if let Some(volume) = self.state.volume(volume) {
-            crate::volume_moves::check_not_moving("volume", volume)?;
+            crate::storage::volume_moves::check_not_moving("volume", volume)?;
         }
         self.keep_volumes(name, |disk| disk.volume == *volume);
         self.request_detach(name, &format!("volume {volume}"), |spec, revision| {

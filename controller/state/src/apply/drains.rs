@@ -19,12 +19,12 @@ use drover_proto::{ApiError, Code};
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
-use crate::drain::{default_limit_ms, leave_order};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
-use crate::index::By;
 use crate::levels::{DEPARTURES, DRAINS_YIELD};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
+use crate::scheduling::drain::{default_limit_ms, leave_order};
+use crate::state::index::By;
 use crate::state::{host_of, is_committed, is_ended, occupies};
 
 /// The command does not fit the phase of the host's drain.

@@ -15,7 +15,7 @@ use super::{Applied, Tx, bounded, reason};
 use crate::levels::HOST_PROBLEMS;
 use crate::limits::{FAILED_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{epoch_of, host_of};
-use crate::vm_checks::{awaits_first_report, has_reason, stale_epoch, wrong_vm_state};
+use crate::vms::checks::{awaits_first_report, has_reason, stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     pub(super) fn note_host_problem(&mut self, note: &NoteHostProblem) -> Applied {

@@ -14,9 +14,9 @@ use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, HostState, MassLoss, Vm, VmState};
 
 use super::{Applied, Tx, reason};
-use crate::fencing::explain_wait;
+use crate::hosts::fencing::explain_wait;
 use crate::state::{State, host_of};
-use crate::vm_checks::fails_over;
+use crate::vms::checks::fails_over;
 
 impl State {
     /// The id of the current grace period, if there is one.

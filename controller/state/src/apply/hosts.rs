@@ -13,13 +13,14 @@ use drover_proto::{ApiError, Code};
 use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
-use crate::fencing::explain_wait;
+use crate::fields;
+use crate::hosts::fencing::explain_wait;
+use crate::hosts::identity::{check_host_ids, check_takeover};
 use crate::hosts::{check_not_switching_off, id_changed};
-use crate::identity::{check_host_ids, check_takeover};
 use crate::levels::{AUTOSTART, GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
+use crate::requests::validate;
 use crate::state::{epoch_of, spec_of};
-use crate::{fields, validate};
 
 impl Tx<'_> {
     pub(super) fn init_cluster(&mut self, init: &InitCluster) -> Applied {

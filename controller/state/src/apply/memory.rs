@@ -13,7 +13,7 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx};
 use crate::limits::MEMORY_MIB_MIN;
 use crate::state::spec_of;
-use crate::vm_checks::{check_no_restore, check_not_deleting};
+use crate::vms::checks::{check_no_restore, check_not_deleting};
 
 impl Tx<'_> {
     pub(super) fn set_vm_memory(&mut self, set: &SetVmMemory) -> Applied {

@@ -20,19 +20,19 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, LOCAL_ADDR};
 
 use super::{Applied, Effect, Tx, bounded, reason};
-use crate::cloud::without_secrets;
-use crate::cpu;
 use crate::fields::quoted;
-use crate::index::VmBy;
 use crate::levels::{
     CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES, POST_COPY_REASONS,
 };
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
-use crate::moving_disks::Selection;
-use crate::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
+use crate::migrations::moving_disks::Selection;
+use crate::migrations::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
+use crate::requests::validate;
+use crate::state::index::VmBy;
 use crate::state::{epoch_of, forbids_return, host_of, is_committed, is_ended, migration_number};
-use crate::validate;
-use crate::vm_uuid::uuid_of;
+use crate::vms::cloud::without_secrets;
+use crate::vms::cpu;
+use crate::vms::uuid::uuid_of;
 
 impl Tx<'_> {
     pub(super) fn plan_migration(&mut self, plan: &PlanMigration) -> Applied {

@@ -65,15 +65,15 @@ use drover_proto::{ApiError, Code};
 use prost::Message;
 
 use crate::access::Principal;
-use crate::cloud::without_secrets;
-use crate::digest::digest;
+use crate::desired::touched::{Topic, touched};
 use crate::fields;
 use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
-use crate::revision::check_revision;
+use crate::requests::revision::check_revision;
+use crate::requests::subjects::action_and_subject;
 use crate::state::State;
-use crate::subjects::action_and_subject;
-use crate::touched::{Topic, touched};
-use crate::vm_uuid::uuid_of;
+use crate::state::digest::digest;
+use crate::vms::cloud::without_secrets;
+use crate::vms::uuid::uuid_of;
 
 /// What a command means outside the state, for logs and caches. A replica may ignore it.
 #[derive(Clone, Debug, PartialEq)]

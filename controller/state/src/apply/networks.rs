@@ -9,10 +9,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
-use crate::dependents::check_network_unused;
 use crate::fields::quoted;
 use crate::limits::NETWORKS_MAX;
-use crate::{gateways, networks};
+use crate::networks::{self, gateways};
+use crate::state::dependents::check_network_unused;
 
 /// More than any cluster has, even during a replacement.
 const CONTROLLERS_MAX: usize = 64;

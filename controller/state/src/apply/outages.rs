@@ -5,12 +5,12 @@ use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Vm, VmState};
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
-use crate::fencing::relies_on_bmc;
-use crate::outages::{is_outage, may_end_run};
-use crate::placement::select_host;
-use crate::snapshots::start_purpose;
+use crate::hosts::fencing::relies_on_bmc;
+use crate::hosts::outages::{is_outage, may_end_run};
+use crate::scheduling::placement::select_host;
 use crate::state::{epoch_of, host_of, spec_of};
-use crate::vm_checks::{stale_epoch, wrong_vm_state};
+use crate::storage::snapshots::start_purpose;
+use crate::vms::checks::{stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     pub(super) fn note_outage(&mut self, note: &NoteOutage) -> Applied {

@@ -7,12 +7,12 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
-use crate::admission;
-use crate::dependents::check_host_unused;
 use crate::fields::check_range;
-use crate::host_bandwidth::LIMIT_EVENT;
-use crate::labels::changed_labels;
 use crate::limits::{BANDWIDTH_MIB_S_MAX, REMOVED_HOSTS_MAX};
+use crate::migrations::host_bandwidth::LIMIT_EVENT;
+use crate::requests::labels::changed_labels;
+use crate::scheduling::admission;
+use crate::state::dependents::check_host_unused;
 
 impl Tx<'_> {
     pub(super) fn set_host_labels(&mut self, asked: &SetHostLabelsRequest) -> Applied {

@@ -13,8 +13,8 @@ use super::Tx;
 use super::conflicts::is_unconfirmed;
 use crate::fields;
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
-use crate::local_pools::is_local;
 use crate::state::{State, spec_of};
+use crate::storage::local_pools::is_local;
 
 /// Content ids from this one on are the volume's creation time in microseconds; lower ones number snapshot restores.
 const CREATION_IDS_MIN: u64 = 1_000_000_000_000;

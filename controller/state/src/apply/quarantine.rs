@@ -8,7 +8,7 @@ use super::{Applied, Tx, reason};
 use crate::levels::{FAILOVER, GRACE_PERIODS};
 use crate::limits::{HOST_LOSSES_MAX, LOSSES_WITHIN_MS, SUSPECT_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{State, host_of};
-use crate::vm_checks::fails_over;
+use crate::vms::checks::fails_over;
 
 impl State {
     /// Whether any host is up and neither cordoned nor in quarantine.

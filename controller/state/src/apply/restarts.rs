@@ -14,9 +14,9 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
-use crate::placement::check_next_run;
+use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};
-use crate::vm_checks::{check_no_restore, check_not_deleting};
+use crate::vms::checks::{check_no_restore, check_not_deleting};
 
 impl Tx<'_> {
     pub(super) fn restart_vm(&mut self, asked: &RestartVmRequest) -> Applied {

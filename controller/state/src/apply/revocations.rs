@@ -16,11 +16,11 @@ use drover_proto::v1::{
 use prost::Message;
 
 use super::{Applied, Tx};
-use crate::digest::digest;
 use crate::fields::{self, invalid, quoted};
 use crate::levels::REVOCATIONS;
 use crate::limits::{REVOCATION_KEPT_MS, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX};
 use crate::state::State;
+use crate::state::digest::digest;
 
 /// Hosts that a refusal names.
 const NAMED_MAX: usize = 5;

@@ -13,7 +13,7 @@ use super::grace_period::applied;
 use super::{Applied, Tx};
 use crate::fields::{check_range, invalid};
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
-use crate::migration_policy::changed_policy;
+use crate::migrations::migration_policy::changed_policy;
 use crate::state::State;
 
 /// Heartbeats within the shortest lease, so that one may be lost. Agents learn the interval only when they register.

@@ -1,4 +1,4 @@
-//! Taking, deleting and restoring snapshots. `crate::snapshots` describes the phases and the rules of a restore.
+//! Taking, deleting and restoring snapshots. `crate::storage::snapshots` describes the phases and the rules of a restore.
 
 use drover_proto::v1::{
     BeginRestoreRequest, CommandResponse, CreateSnapshot, DeleteSnapshot, Reason, Removal,
@@ -10,19 +10,22 @@ use drover_proto::{ApiError, Code};
 use super::boot::new_variables_name;
 use super::devices::assign_slots;
 use super::{Applied, Tx, bounded, reason};
-use crate::affinity::rules_of_clone;
-use crate::dependents::check_snapshot_unused;
-use crate::fields::quoted;
+use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool};
 use crate::levels::SAFE_RESTORES;
 use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
     VOLUMES_MAX,
 };
-use crate::snapshots::{is_unchanged, snapshot_number, snapshot_spec};
+use crate::networks::addresses;
+use crate::scheduling::affinity::rules_of_clone;
+use crate::scheduling::placement;
+use crate::state::dependents::check_snapshot_unused;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
-use crate::vm_checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
-use crate::{addresses, cloud, cpu, fields, placement, snapshots, volumes};
+use crate::storage::snapshots::{self, is_unchanged, snapshot_number, snapshot_spec};
+use crate::storage::volumes;
+use crate::vms::checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
+use crate::vms::{cloud, cpu};
 
 impl Tx<'_> {
     pub(super) fn create_snapshot(&mut self, create: &CreateSnapshot) -> Applied {
@@ -625,7 +628,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     }
     let host = host_of(vm);
     let without_default = state.host(host).filter(|host| !has_pool(host, POOL_DEFAULT));
-    let default = without_default.and_then(crate::local_pools::local_pool);
+    let default = without_default.and_then(crate::storage::local_pools::local_pool);
     // Only volumes in the snapshot's own pool can have snapshots that copy no data.
     let on_ceph = writes
         .iter()

@@ -10,7 +10,7 @@ use drover_proto::v1::VmState;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, reason};
 use crate::state::host_of;
-use crate::vm_checks::{is_highly_available, is_unresponsive};
+use crate::vms::checks::{is_highly_available, is_unresponsive};
 
 impl Tx<'_> {
     /// The agent has reported whether the VMM of the current run answers.

@@ -6,7 +6,7 @@ use drover_proto::v1::Vm;
 
 use super::Tx;
 use crate::levels::IDENTITIES;
-use crate::vm_uuid::{self, uuid_of};
+use crate::vms::uuid::{self, uuid_of};
 
 impl Tx<'_> {
     /// The UUID for a VM that this command creates; empty below [`IDENTITIES`].
@@ -14,13 +14,13 @@ impl Tx<'_> {
         if self.state.feature_level < IDENTITIES {
             return String::new();
         }
-        vm_uuid::for_new_vm(self.state, name, self.now_ms)
+        uuid::for_new_vm(self.state, name, self.now_ms)
     }
 
     /// Whether a host has reported a valid UUID that no VM has.
     pub(super) fn is_unknown_uuid(&self, uuid: &str) -> bool {
         self.state.feature_level >= IDENTITIES
-            && vm_uuid::is_valid(uuid)
+            && uuid::is_valid(uuid)
             && self.state.vms().all(|vm| uuid_of(vm) != uuid)
     }
 
@@ -33,7 +33,7 @@ impl Tx<'_> {
         }
         let lacking = state.vms.iter().filter(|(_, vm)| uuid_of(vm).is_empty());
         let uuids: BTreeMap<String, String> = lacking
-            .map(|(name, vm)| (name.clone(), vm_uuid::for_existing_vm(state, name, vm)))
+            .map(|(name, vm)| (name.clone(), uuid::for_existing_vm(state, name, vm)))
             .collect();
         let vms = &state.vms;
         let assign = |uuid: &mut String, name: &str, is_own: &dyn Fn(&Vm) -> bool| {

@@ -24,16 +24,20 @@ use super::boot::{add_variables, asks_for_firmware, check_feasible};
 use super::leases::{host_lost_message, is_left_alone};
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
-use crate::cluster_shutdown::check_not_shut_down;
-use crate::dependents::left_behind;
-use crate::fields::{listed, quoted};
+use crate::fields::{self, listed, quoted};
+use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::is_drained;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
-use crate::purpose::Purpose;
-use crate::snapshots::{snapshot_number, start_purpose};
+use crate::networks::addresses;
+use crate::requests::validate;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
+use crate::state::dependents::left_behind;
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
-use crate::vm_checks::{check_not_deleting, stale_epoch, wrong_vm_state};
-use crate::{addresses, boot, cloud, cpu, fields, images, placement, serials, validate, volumes};
+use crate::storage::snapshots::{snapshot_number, start_purpose};
+use crate::storage::{images, volumes};
+use crate::vms::checks::{check_not_deleting, stale_epoch, wrong_vm_state};
+use crate::vms::{boot, cloud, cpu, serials};
 
 impl Tx<'_> {
     pub(super) fn create_vm(&mut self, create: &CreateVm) -> Applied {

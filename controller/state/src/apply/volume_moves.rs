@@ -20,9 +20,9 @@ use drover_proto::{ApiError, Code};
 
 use super::volumes::{answer, unknown_news};
 use super::{Applied, Tx, bounded, reason};
-use crate::moving_disks::Selection;
+use crate::migrations::moving_disks::Selection;
 use crate::state::{host_of, spec_of};
-use crate::volume_moves::check_move;
+use crate::storage::volume_moves::check_move;
 
 impl Tx<'_> {
     pub(super) fn move_volume(&mut self, request: &MoveVolumeRequest) -> Applied {

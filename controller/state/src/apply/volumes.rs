@@ -7,16 +7,16 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, bounded, reason};
-use crate::dependents::{check_volume_resizable, check_volume_unused};
-use crate::fields::quoted;
+use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
-use crate::local_pools::{has_local_disks, instead_of_default, local_pool};
+use crate::requests::validate;
+use crate::state::dependents::{check_volume_resizable, check_volume_unused};
 use crate::state::{spec_of, specs_of};
-use crate::vm_checks::{check_no_restore, check_no_snapshot};
-use crate::volume_moves::check_not_moving;
-use crate::volumes::check_ready;
-use crate::{fields, validate, volumes};
+use crate::storage::local_pools::{has_local_disks, instead_of_default, local_pool};
+use crate::storage::volume_moves::check_not_moving;
+use crate::storage::volumes::{self, check_ready};
+use crate::vms::checks::{check_no_restore, check_no_snapshot};
 
 /// The feature level from which on events give sizes in MiB. Events are replicated state.
 const EVENT_SIZES_IN_MIB: u32 = 1;

@@ -1,0 +1,188 @@
+//! The desired state of a host, and what may run on it. Both are derived from the state alone.
+//!
+//! [`without_peers`] lists the VMMs that should exist. [`grants`] is narrower and lists the run permissions: an incoming VMM
+//! is desired, but gets no grant before its epoch is committed, and a restored one none before the restore has begun. A
+//! stopping or failed VM is in neither, so its agent destroys the VMM, or its lease expires. It stays in `stopping`
+//! until the agent reports its end.
+
+pub(crate) mod host_view;
+pub(crate) mod touched;
+
+use drover_proto::v1::{
+    CloudSeed, HostDesired, Migration, Network, Vm, VmDesired, VmRef, VmRole, VmSpec, VmState, Volume,
+};
+
+use crate::migrations::host_bandwidth::with_current_limit;
+use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
+use crate::storage::snapshots;
+use crate::vms::checks::is_unresponsive;
+use crate::vms::cloud;
+
+/// The VMMs that should exist on the host, the VMs that are stopping there, and its tasks. `host_view` adds peers and revisions.
+pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
+    let mut vms = Vec::new();
+    let device_model = state.device_model();
+    let involved = state.vms_involving(host);
+    for &vm in &involved {
+        let name = &spec_of(vm).name;
+        if host_of(vm) == host && is_active(vm) && state.agent_has_run(vm) {
+            vms.push(VmDesired {
+                vm: name.clone(),
+                epoch: epoch_of(vm),
+                spec: Some(spec_for_agent(state, vm, host)),
+                seed: seed_of(vm),
+                role: VmRole::Run.into(),
+                migration: migration_of_run(state, vm).map(|migration| with_current_limit(state, migration)),
+                started_by_migration: arrival_migration(vm).to_owned(),
+                volumes: volumes_of(state, vm),
+                networks: networks_of(state, vm),
+                shutdown: vm.shutdown,
+                unresponsive: is_unresponsive(vm),
+                snapshot: state.active_snapshot(vm).map(cloud::snapshot_for_agent),
+                restore: snapshots::restore_for_agent(state, vm),
+                device_model,
+                optional_cpu_features: vm.optional_cpu_features.clone(),
+                run_cpu: vm.run_cpu.as_ref().map(crate::vms::run_cpu::tsc_only),
+            });
+        }
+        if let Some(migration) = incoming(state, vm, host) {
+            vms.push(VmDesired {
+                vm: name.clone(),
+                epoch: migration.epoch,
+                spec: Some(spec_for_agent(state, vm, host)),
+                seed: seed_of(vm),
+                role: VmRole::Incoming.into(),
+                migration: Some(migration.clone()),
+                started_by_migration: String::new(),
+                volumes: volumes_of(state, vm).into_iter().map(after_move).collect(),
+                networks: networks_of(state, vm),
+                device_model,
+                optional_cpu_features: vm.optional_cpu_features.clone(),
+                run_cpu: vm.run_cpu.as_ref().map(crate::vms::run_cpu::tsc_only),
+                ..VmDesired::default()
+            });
+        }
+        if let Some(migration) = post_copy_source(state, vm, host) {
+            vms.push(VmDesired {
+                vm: name.clone(),
+                epoch: migration.epoch.saturating_sub(1),
+                spec: Some(spec_for_agent(state, vm, host)),
+                seed: seed_of(vm),
+                role: VmRole::PostCopySource.into(),
+                migration: Some(with_current_limit(state, migration)),
+                started_by_migration: String::new(),
+                volumes: volumes_of(state, vm),
+                networks: networks_of(state, vm),
+                ..VmDesired::default()
+            });
+        }
+    }
+    let is_stopping =
+        |vm: &Vm| host_of(vm) == host && vm.state() == VmState::Stopping && state.agent_has_run(vm);
+    let stopping = involved.into_iter().filter(|vm| is_stopping(vm));
+    let stopping = stopping
+        .map(|vm| VmRef {
+            vm: spec_of(vm).name.clone(),
+            epoch: epoch_of(vm),
+            ..VmRef::default()
+        })
+        .collect();
+    HostDesired {
+        vms,
+        stopping,
+        ceph_pools: state.ceph_pools.values().cloned().collect(),
+        removals: state.removals_for(host),
+        image_imports: state.imports_for(host),
+        volume_moves: state.moves_for(host),
+        gateways: state.gateways_on(host),
+        ..HostDesired::default()
+    }
+}
+
+/// The `(vm, epoch)` pairs that may run on the host.
+pub fn grants(state: &State, host: &str) -> Vec<VmRef> {
+    // During a recovery another host may still report a later run.
+    if !state.host_is_up(host) || state.recovery().is_some() {
+        return Vec::new();
+    }
+    // A restored VM may not run before the log confirms the restore.
+    let granted =
+        |vm: &Vm| host_of(vm) == host && is_active(vm) && vm.restore.is_none() && state.agent_has_run(vm);
+    state
+        .vms_on(host)
+        .filter(|vm| granted(vm))
+        .map(|vm| VmRef {
+            vm: spec_of(vm).name.clone(),
+            epoch: epoch_of(vm),
+            without_lease: vm.without_lease && vm.left_alone,
+            lease_revision: vm.lease_revision,
+        })
+        .collect()
+}
+
+/// Whether the VM has an active run: started, and neither ended nor stopping.
+fn is_active(vm: &Vm) -> bool {
+    matches!(
+        vm.state(),
+        VmState::Starting | VmState::Running | VmState::Paused | VmState::Unknown
+    )
+}
+
+/// The specification without the cloud-init options; the host gets the generated seed files instead. Its
+/// `boot_once` is that of this run: one that was set later is for the next run.
+fn spec_for_agent(state: &State, vm: &Vm, host: &str) -> VmSpec {
+    VmSpec {
+        cpu_profile: crate::vms::cpu::profile_for_agent(state, host, &spec_of(vm).cpu_profile).to_owned(),
+        cloud_init: None,
+        boot_once: vm.run_boot_once,
+        ..spec_of(vm).clone()
+    }
+}
+
+/// The files of the run's seed disk.
+fn seed_of(vm: &Vm) -> Option<CloudSeed> {
+    let cloud = spec_of(vm).cloud_init.as_ref()?;
+    Some(CloudSeed {
+        user_data: cloud.user_data.clone(),
+        ..vm.seed.clone()?
+    })
+}
+
+/// The volumes of the VM's disks, in order.
+fn volumes_of(state: &State, vm: &Vm) -> Vec<Volume> {
+    let disks = &spec_of(vm).disks;
+    disks
+        .iter()
+        .filter_map(|disk| snapshots::volume_for_run(state, vm, &disk.volume))
+        .collect()
+}
+
+/// The volume as the target of a migration gets it.
+fn after_move(volume: Volume) -> Volume {
+    volume.move_target().unwrap_or(volume)
+}
+
+/// The networks of the VM's NICs, in order.
+fn networks_of(state: &State, vm: &Vm) -> Vec<Network> {
+    let nics = &spec_of(vm).nics;
+    nics.iter()
+        .filter_map(|nic| state.network(&nic.network))
+        .map(|network| state.with_name_servers(network))
+        .collect()
+}
+
+/// The migration that brought the current run, or empty if the VM booted.
+fn arrival_migration(vm: &Vm) -> &str {
+    vm.placement
+        .as_ref()
+        .map_or("", |placement| placement.started_by_migration.as_str())
+}
+
+/// The VM's newest migration, if the current run is its source or its target.
+fn migration_of_run<'a>(state: &'a State, vm: &Vm) -> Option<&'a Migration> {
+    let migration = state.migration(&vm.last_migration)?;
+    let (host, epoch) = (host_of(vm), epoch_of(vm));
+    let leaves = migration.from == host && migration.epoch == epoch + 1 && !is_committed(migration);
+    let arrived = migration.to == host && migration.epoch == epoch && is_committed(migration);
+    (leaves || arrived).then_some(migration)
+}

@@ -1,0 +1,265 @@
+//! Finds who is concerned by a log entry, from the rows that it changed. Only these hosts and background tasks wake up.
+//!
+//! A topic too many costs a little time. A missing one leaves a host with an outdated desired state, so everything that
+//! `desired` reads must be followed here. The tests compare with a recomputation after each command.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{MigrationPhase, Snapshot, Vm, VmState, Volume};
+
+use crate::migrations::host_bandwidth::sources_sharing;
+use crate::networks::peers::second_host;
+use crate::state::index::{By, VmBy, footprint};
+use crate::state::{State, host_of, spec_of, specs_of};
+use crate::storage::snapshots::awaits_removal;
+use crate::storage::volumes::is_importing;
+
+/// A part of the state that somebody waits for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    /// Includes all other topics.
+    Everything,
+    /// Hosts, the policy, a grace period, a recovery or a cluster shutdown.
+    Cluster,
+    /// VMs wait for a host, and something has changed that they may depend on.
+    Starts,
+    /// A migration.
+    Migrations,
+    /// A VM whose guest was asked to shut down.
+    Shutdowns,
+    /// A host has a drain, and something has changed that it may depend on.
+    Drains,
+    /// The desired state of this host, without its peers.
+    Host(String),
+    /// The hosts in this network.
+    Peers(String),
+}
+
+/// The keys of the changed rows.
+struct Changes {
+    hosts: BTreeSet<String>,
+    vms: BTreeSet<String>,
+    volumes: BTreeSet<String>,
+    networks: BTreeSet<String>,
+    migrations: BTreeSet<u64>,
+    snapshots: BTreeSet<u64>,
+    removals: BTreeSet<(String, u64)>,
+}
+
+/// The topics in which `after` may differ from `before`, its copy from the start of the entry.
+pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
+    let changes = Changes {
+        hosts: after.hosts.take_changes(&before.hosts),
+        vms: after.vms.take_changes(&before.vms),
+        volumes: after.volumes.take_changes(&before.volumes),
+        networks: after.networks.take_changes(&before.networks),
+        migrations: after.migrations.take_changes(&before.migrations),
+        snapshots: after.snapshots.take_changes(&before.snapshots),
+        removals: after.removals.take_changes(&before.removals),
+    };
+    let common = |state: &State| {
+        (
+            state.lineage,
+            state.recovery.is_some(),
+            state.feature_level,
+            state.settings,
+            state.device_model(),
+        )
+    };
+    if common(before) != common(after) || before.ceph_pools != after.ceph_pools {
+        return [Topic::Everything].into();
+    }
+    let mut topics = tasks(before, after, &changes);
+    for (state, other) in [(before, &*after), (&*after, before)] {
+        Dependents {
+            state,
+            topics: &mut topics,
+        }
+        .follow(&changes, other);
+    }
+    topics
+}
+
+fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
+    let cluster = !changes.hosts.is_empty()
+        || (before.policy, before.mass_loss) != (after.policy, after.mass_loss)
+        || !before.recovery.is_shared_with(&after.recovery)
+        || !before.shutdown.is_shared_with(&after.shutdown)
+        || !before.bmc_logins.is_shared_with(&after.bmc_logins);
+    let objects = changes
+        .vms
+        .iter()
+        .any(|name| concerns_planning(before.vm(name), after.vm(name)))
+        || !changes.volumes.is_empty()
+        || !changes.networks.is_empty()
+        || !changes.migrations.is_empty()
+        || !changes.snapshots.is_empty();
+    let has_vms = |by| !after.vms.tagged(by, "").is_empty();
+    let mut vms = changes.vms.iter().filter_map(|name| after.vm(name));
+    let topics = [
+        cluster.then_some(Topic::Cluster),
+        (objects && (has_vms(VmBy::Waiting) || has_vms(VmBy::Lost))).then_some(Topic::Starts),
+        (objects && !after.hosts.tagged(By::Task, "").is_empty()).then_some(Topic::Drains),
+        (!changes.migrations.is_empty()).then_some(Topic::Migrations),
+        vms.any(|vm| vm.shutdown != 0).then_some(Topic::Shutdowns),
+    ];
+    topics.into_iter().flatten().collect()
+}
+
+/// Whether a change of a VM can give a start or a drain something to do. Their periodic runs cover the rare other cases.
+fn concerns_planning(old: Option<&Vm>, new: Option<&Vm>) -> bool {
+    let Some((old, new)) = old.zip(new) else {
+        return true;
+    };
+    [old.state(), new.state()] != [VmState::Running; 2] || spec_of(old).rules != spec_of(new).rules
+}
+
+fn networks_of(vm: &Vm) -> Vec<&String> {
+    specs_of(vm)
+        .flat_map(|spec| &spec.nics)
+        .map(|nic| &nic.network)
+        .collect()
+}
+
+/// Collects the desired states that depend on rows of one state.
+struct Dependents<'a> {
+    state: &'a State,
+    topics: &'a mut BTreeSet<Topic>,
+}
+
+impl Dependents<'_> {
+    fn follow(&mut self, changes: &Changes, other: &State) {
+        let state = self.state;
+        for (name, vm) in changes
+            .vms
+            .iter()
+            .filter_map(|name| state.vms.get_key_value(name))
+        {
+            self.changed_vm(vm, other.vm(name));
+        }
+        for (number, migration) in changes
+            .migrations
+            .iter()
+            .filter_map(|number| state.migrations.get_key_value(number))
+        {
+            self.hosts([&*migration.from, &migration.to]);
+            self.hosts(sources_sharing(state, &migration.to));
+            if second_host(migration) != other.migrations.get(number).and_then(second_host) {
+                self.peers_of(state.vm(&migration.vm));
+            }
+        }
+        for volume in changes.volumes.iter().filter_map(|name| state.volume(name)) {
+            self.hosts_of(state.vms_with_volume(&volume.name));
+            self.filler_of(volume);
+        }
+        for snapshot in changes
+            .snapshots
+            .iter()
+            .filter_map(|number| state.snapshots.get(number))
+        {
+            self.hosts([&*snapshot.host]);
+            self.hosts_of(state.vms.find(VmBy::Restore, &snapshot.id));
+            self.remover_of(snapshot);
+        }
+        for pool in changes.removals.iter().filter_map(|key| state.removals.get(key)) {
+            self.hosts(state.removal_host(pool, ""));
+        }
+        changes.networks.iter().for_each(|name| self.network(name));
+        changes
+            .hosts
+            .iter()
+            .for_each(|name| self.changed_host(name, other));
+        if !changes.hosts.is_empty() {
+            // Any task may have passed to another host.
+            state
+                .volumes
+                .find(By::Task, "")
+                .for_each(|volume| self.filler_of(volume));
+            state
+                .snapshots
+                .find(By::Task, "")
+                .for_each(|snapshot| self.remover_of(snapshot));
+            self.hosts(
+                state
+                    .removals
+                    .totals()
+                    .keys()
+                    .filter_map(|pool| state.removal_host(pool, "")),
+            );
+        }
+    }
+
+    fn changed_vm(&mut self, vm: &Vm, other: Option<&Vm>) {
+        let (state, networks) = (self.state, networks_of(vm));
+        self.hosts_of([vm]);
+        let has_second_host = state.migration(&vm.migration).and_then(second_host).is_some();
+        if has_second_host || footprint(vm) != other.and_then(footprint) {
+            self.peers_of([vm]);
+        }
+        if other.is_none_or(|other| networks_of(other) != networks) {
+            let networks = networks.into_iter().filter_map(|name| state.network(name));
+            self.hosts(networks.map(|network| &*network.gateway_host));
+        }
+    }
+
+    fn changed_host(&mut self, name: &str, other: &State) {
+        let state = self.state;
+        self.hosts([name]);
+        self.hosts(sources_sharing(state, name));
+        // A drain changes the limits of the host's post-copies, and with them the shares on their targets.
+        let active = state.migrations.find(By::Host, name);
+        for migration in active.filter(|migration| migration.phase() == MigrationPhase::PostCopy) {
+            self.hosts([&*migration.to]);
+            self.hosts(sources_sharing(state, &migration.to));
+        }
+        let [own, other] = [state, other].map(|state| {
+            let host = state.host(name)?;
+            host.spec
+                .as_ref()
+                .map(|spec| (&host.tunnel, &spec.vxlan, &spec.name_servers))
+        });
+        if own != other {
+            self.peers_of(state.vms_involving(name));
+            state
+                .networks
+                .find(By::Host, name)
+                .for_each(|network| self.network(&network.name));
+        }
+    }
+
+    fn network(&mut self, name: &str) {
+        self.topics.insert(Topic::Peers(name.to_owned()));
+        self.hosts(self.state.network(name).map(|network| &*network.gateway_host));
+        self.hosts_of(self.state.vms_in_network(name));
+    }
+
+    fn filler_of(&mut self, volume: &Volume) {
+        if is_importing(volume) {
+            self.hosts(self.state.import_host(volume));
+        }
+        self.hosts(self.state.move_host(volume));
+    }
+
+    fn remover_of(&mut self, snapshot: &Snapshot) {
+        if awaits_removal(snapshot) {
+            self.hosts(self.state.removal_host(&snapshot.pool, &snapshot.host));
+        }
+    }
+
+    fn hosts_of<'v>(&mut self, vms: impl IntoIterator<Item = &'v Vm>) {
+        for vm in vms {
+            self.hosts([host_of(vm)]);
+            self.hosts(self.state.migration(&vm.migration).and_then(second_host));
+        }
+    }
+
+    fn peers_of<'v>(&mut self, vms: impl IntoIterator<Item = &'v Vm>) {
+        self.topics
+            .extend(vms.into_iter().flat_map(networks_of).cloned().map(Topic::Peers));
+    }
+
+    fn hosts<'h>(&mut self, names: impl IntoIterator<Item = &'h str>) {
+        let names = names.into_iter().filter(|name| !name.is_empty());
+        self.topics.extend(names.map(|name| Topic::Host(name.to_owned())));
+    }
+}

@@ -1,0 +1,137 @@
+//! Which VMs of a lost host need its power cut, and how soon.
+//!
+//! | VM | after the host is declared down | waits for the BMC |
+//! | --- | --- | --- |
+//! | with a lease, writes only to Ceph or to nothing | is frozen; its next run blocklists the old writer | no |
+//! | with a lease, writes to a folder or to NBD | is frozen, but the host may still complete a write | yes |
+//! | without a lease | may be healthy: perhaps only the agent is silent | yes |
+//!
+//! A power cut ends all guests of the host. So it is prompt only if a VM of the second kind gains by it, and there is none
+//! of the third.
+
+use drover_proto::v1::{HostState, Vm, VmDisk};
+use drover_proto::{ApiError, Code};
+
+use crate::levels::SELECTIVE_FENCING;
+use crate::scheduling::placement::select_host;
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::storage::snapshots::start_purpose;
+use crate::vms::checks::is_highly_available;
+
+/// How long a lost host has to return before a [`PowerCut::Delayed`], ms. Enough for a slow restart of its agent.
+pub const POWER_CUT_DELAY_MS: u64 = 60_000;
+
+/// When a lost host must be switched off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PowerCut {
+    /// At once.
+    Prompt,
+    /// After [`POWER_CUT_DELAY_MS`].
+    Delayed,
+}
+
+/// When the switch-off that was scheduled at `since_ms` is due.
+///
+/// # Errors
+/// - `host_up`: it is not scheduled any more.
+/// - `host_down`: it waits for the end of a grace period or of a cluster shutdown.
+/// - `cancelled`: no VM needs it any more.
+/// - `bmc_failed`: most hosts are down, so the controllers are probably the ones that are cut off.
+pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, ApiError> {
+    let refused = |code, message: String| Err(ApiError::new(code, message).field("host"));
+    let host = state.host(name).filter(|host| host.state() == HostState::Down);
+    let bmc = host.and_then(|host| host.bmc.as_ref());
+    let Some(bmc) = bmc.filter(|bmc| since_ms > 0 && bmc.switching_off_ms == since_ms) else {
+        return refused(Code::HostUp, format!("{name} need not be switched off any more"));
+    };
+    if bmc.ordered {
+        return Ok(PowerCut::Prompt);
+    }
+    if state.grace_period().is_some() {
+        let message = format!("most hosts were lost together: {name} may return during the grace period");
+        return refused(Code::HostDown, message);
+    }
+    if state.shutdown().is_some() {
+        return refused(
+            Code::HostDown,
+            format!("{name} is not switched off during a cluster shutdown"),
+        );
+    }
+    if !is_needed(state, name) {
+        return refused(Code::Cancelled, format!("no VM needs {name} to be switched off"));
+    }
+    let (lost, all) = (state.hosts_down(), state.hosts.len());
+    if lost * 2 > all {
+        let message = format!(
+            "{lost} of {all} hosts are lost: this may be a network failure, and their VMs may still be running"
+        );
+        return refused(Code::BmcFailed, message);
+    }
+    // A user who has stopped the VM waits for the power state "off".
+    let gains = |vm: &Vm| {
+        !occupies(vm)
+            || is_highly_available(vm) && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok()
+    };
+    let is_prompt = !may_run_guests(state, name)
+        && state
+            .vms_on(name)
+            .any(|vm| awaits_power_cut(state, vm) && gains(vm));
+    Ok(if is_prompt {
+        PowerCut::Prompt
+    } else {
+        PowerCut::Delayed
+    })
+}
+
+/// Whether a VM still depends on the host. That includes one that fits no other: the host may hang until it is restarted.
+pub(crate) fn is_needed(state: &State, host: &str) -> bool {
+    state.feature_level < SELECTIVE_FENCING
+        || state
+            .vms_on(host)
+            .any(|vm| occupies(vm) || awaits_power_cut(state, vm))
+}
+
+fn may_run_guests(state: &State, host: &str) -> bool {
+    state.vms_on(host).any(|vm| occupies(vm) && vm.without_lease)
+}
+
+/// The reason of a lost VM with a lease, if it waits for the BMC.
+pub(crate) fn explain_wait(state: &State, vm: &Vm) -> Option<String> {
+    if state.feature_level < SELECTIVE_FENCING || !is_highly_available(vm) || !awaits_power_cut(state, vm) {
+        return None;
+    }
+    let host = host_of(vm);
+    let delay = match may_run_guests(state, host) {
+        true => format!(
+            ", which waits {} s because guests without a lease may still run there",
+            POWER_CUT_DELAY_MS / 1_000
+        ),
+        false => String::new(),
+    };
+    Some(format!(
+        "{host} is down, and could still write to the VM's disks: the VM waits for its BMC to switch it off{delay}"
+    ))
+}
+
+/// Whether the VM's lost run counts as over only when the BMC has answered. That includes a run that was stopped after the
+/// loss.
+pub fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
+    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+    let since_ms = bmc.map_or(0, |bmc| bmc.switching_off_ms);
+    since_ms != 0 && (occupies(vm) || vm.changed_ms >= since_ms) && !is_fenced_by_storage(state, vm)
+}
+
+/// Whether the administrator relies on a BMC to keep the VM's host from writing late. The end of the lease is not enough then.
+pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
+    state.host(host_of(vm)).is_some_and(|host| host.bmc.is_some()) && !is_fenced_by_storage(state, vm)
+}
+
+/// Only Ceph counts. Whether a folder fences depends on its file system and on settings that the cluster cannot see, and an
+/// NBD server does not fence at all.
+fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {
+    let is_fenced = |disk: &VmDisk| {
+        let volume = state.volume(&disk.volume);
+        disk.read_only || volume.is_some_and(|volume| state.ceph_pools.contains_key(&volume.pool))
+    };
+    state.feature_level >= SELECTIVE_FENCING && !vm.without_lease && spec_of(vm).disks.iter().all(is_fenced)
+}

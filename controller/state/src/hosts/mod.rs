@@ -1,0 +1,70 @@
+//! What a host offers, as far as its agent has reported it, and its condition.
+
+pub mod cluster_shutdown;
+pub mod fencing;
+pub(crate) mod identity;
+pub(crate) mod outages;
+
+use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::quoted;
+
+/// The host's name.
+pub(crate) fn host_name(host: &Host) -> &str {
+    host.spec.as_ref().map_or("", |spec| spec.name.as_str())
+}
+
+/// Whether the host has the pool.
+pub(crate) fn has_pool(host: &Host, pool: &str) -> bool {
+    let pools = host.spec.as_ref().map(|spec| spec.pools.as_slice());
+    pools.unwrap_or_default().iter().any(|has| has == pool)
+}
+
+/// [`has_pool`] for a volume that is still to be created. The message continues after the host's name.
+pub(crate) fn check_pool(host: &Host, pool: &str) -> Result<(), ApiError> {
+    if has_pool(host, pool) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::PoolNotFound,
+        format!("pool {} missing", quoted(pool)),
+    ))
+}
+
+/// Whether the host offers the network.
+pub(crate) fn offers(host: Option<&HostSpec>, network: &Network) -> bool {
+    let Some(host) = host else { return false };
+    match network.kind() {
+        _ if !network.trunk.is_empty() => host.vlans && host.networks.contains(&network.trunk),
+        NetworkKind::Vxlan => !host.vxlan.is_empty(),
+        _ => host.networks.contains(&network.name),
+    }
+}
+
+/// Whether two ids (of a boot or an installation) differ. An empty id matches any.
+pub fn id_changed(known: &str, now: &str) -> bool {
+    !known.is_empty() && !now.is_empty() && known != now
+}
+
+/// The phase of the host's drain; unspecified if there is none.
+pub fn drain_phase(host: &Host) -> DrainPhase {
+    host.drain.as_ref().map_or(DrainPhase::Unspecified, Drain::phase)
+}
+
+/// Whether the host must run no VMs, not even those it has.
+pub(crate) fn is_drained(host: &Host) -> bool {
+    matches!(drain_phase(host), DrainPhase::Moving | DrainPhase::Empty)
+}
+
+/// A host stays down while its BMC switches it off.
+///
+/// # Errors
+/// `host_down`
+pub fn check_not_switching_off(host: &Host) -> Result<(), ApiError> {
+    if host.bmc.as_ref().is_some_and(|bmc| bmc.ordered) {
+        let message = "the host was lost and its BMC is switching it off";
+        return Err(ApiError::new(Code::HostDown, message).field("host"));
+    }
+    Ok(())
+}

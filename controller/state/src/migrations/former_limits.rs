@@ -1,0 +1,45 @@
+//! Finds the migrations that may have run under a host's bandwidth limit that no longer applies. Their durations predict
+//! nothing.
+//!
+//! Shares are not stored, so the events tell when a limit changed. A change is forgotten with its event.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::Migration;
+
+use crate::migrations::host_bandwidth::{LIMIT_EVENT, host_limit};
+use crate::state::State;
+
+/// For each host, the period in which it had other limits than now, in Unix ms.
+#[derive(Debug)]
+pub struct FormerLimits<'a>(BTreeMap<&'a str, (u64, u64)>);
+
+impl<'a> FormerLimits<'a> {
+    /// Reads all events once.
+    pub fn of(state: &'a State) -> Self {
+        let mut changes: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        for event in state.events.values().filter(|event| event.kind == LIMIT_EVENT) {
+            if let Some(host) = event.subject.strip_prefix("host/") {
+                changes.entry(host).or_default().push(event.time_ms);
+            }
+        }
+        let periods = changes.into_iter().filter_map(|(host, times)| {
+            let period = match times[..] {
+                [first_ms, .., last_ms] => (first_ms, last_ms),
+                // The event that set the limit is gone.
+                [removed_ms] if host_limit(state, host).is_none() => (0, removed_ms),
+                [set_ms] => (set_ms, set_ms),
+                [] => return None,
+            };
+            Some((host, period))
+        });
+        Self(periods.collect())
+    }
+
+    /// Whether the migration overlapped such a period of its source or its target.
+    pub fn affected(&self, migration: &Migration) -> bool {
+        let hosts = [migration.from.as_str(), migration.to.as_str()];
+        let mut periods = hosts.into_iter().filter_map(|host| self.0.get(host));
+        periods.any(|&(from_ms, until_ms)| migration.created_ms < until_ms && from_ms < migration.changed_ms)
+    }
+}

@@ -1,0 +1,8 @@
+//! Whether a migration may begin, and with which options. `apply::migrations` has its log entries.
+
+pub mod former_limits;
+pub mod host_bandwidth;
+pub mod migration_policy;
+pub(crate) mod moving_disks;
+pub mod preflight;
+pub(crate) mod recent_times;

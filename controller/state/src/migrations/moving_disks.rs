@@ -1,0 +1,138 @@
+//! Which disks move with a running VM, and into which pool. Derived from the state alone; the migration's entries move them.
+
+use drover_proto::v1::{Host, MovedDisk, RestartPolicy, VmDisk, VmSpec, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::apply::assign_slots;
+use crate::fields::quoted;
+use crate::hosts::{check_pool, has_pool, host_name};
+use crate::limits::POOL_DEFAULT;
+use crate::state::State;
+use crate::storage::local_pools::{is_local, local_pool};
+use crate::storage::volume_moves::{
+    check_no_snapshots, check_no_vm_stranded, check_not_moving, check_unused_by_others, supports_moves,
+};
+use crate::storage::volumes::{check_pool_of, check_pools};
+
+/// The disks that a migration may move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Selection<'a> {
+    /// Those in the source's local pool. Any other pool may be missing on the target only for a while.
+    Local,
+    /// Those that the target cannot reach.
+    Unreachable,
+    /// All, into this pool. Volumes that other VMs read too stay if the target reaches them.
+    Into(&'a str),
+    /// One volume, into this pool.
+    Volume(&'a str, &'a str),
+}
+
+/// The disks that move if the VM migrates from `from` to `to`. Messages continue after the target's name.
+///
+/// # Errors
+/// A volume that is not selected or cannot move is out of the target's reach.
+pub(crate) fn moving_disks(
+    state: &State,
+    spec: &VmSpec,
+    (from, to): (&str, &Host),
+    selection: Selection<'_>,
+) -> Result<Vec<MovedDisk>, ApiError> {
+    let is_requested = matches!(selection, Selection::Into(_) | Selection::Volume(..));
+    let can_move = state.host(from).is_some_and(supports_moves) && supports_moves(to);
+    match check_pools(state, spec, to) {
+        Ok(()) if !is_requested => return Ok(Vec::new()),
+        Err(fault) if !is_requested && !can_move => return Err(fault),
+        _ if !can_move => {
+            let message = format!(
+                "the agents of {from} and {} must support moving disks; upgrade them",
+                host_name(to)
+            );
+            return Err(ApiError::new(Code::ProtocolVersion, message));
+        }
+        _ => {}
+    }
+    if let Selection::Into(pool) | Selection::Volume(_, pool) = selection {
+        check_pool(to, pool).map_err(|fault| {
+            let message = format!(
+                "{}; choose one that it has, or migrate to a host of that pool",
+                fault.message
+            );
+            ApiError::new(fault.code, message)
+        })?;
+    }
+    let mut spec = spec.clone();
+    assign_slots(&mut spec);
+    let mut moved = Vec::new();
+    for disk in &spec.disks {
+        let Some(volume) = state.volume(&disk.volume) else {
+            continue;
+        };
+        let reached = check_pool_of(volume, to);
+        let pool = match selection {
+            _ if volume.is_on_export() => None,
+            Selection::Volume(name, pool) => (name == volume.name).then_some(pool),
+            Selection::Into(pool) => {
+                (state.vms_with_volume(&volume.name).nth(1).is_none() || reached.is_err()).then_some(pool)
+            }
+            // Every host has a pool on Ceph, except for a while.
+            _ if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
+            Selection::Local if !is_local(state, &volume.pool) => None,
+            Selection::Local | Selection::Unreachable => default_pool(to),
+        };
+        let Some(pool) = pool.filter(|pool| *pool != volume.pool) else {
+            reached?;
+            continue;
+        };
+        if !is_requested {
+            check_stays_available(state, &spec, volume, pool)?;
+        }
+        check_movable(state, &spec.name, disk, volume)?;
+        check_no_vm_stranded(state, &volume.name, pool, &spec.name)?;
+        moved.push(MovedDisk {
+            volume: volume.name.clone(),
+            slot: disk.slot,
+            from_pool: volume.pool.clone(),
+            to_pool: pool.to_owned(),
+            size_bytes: volume.size_bytes,
+        });
+    }
+    Ok(moved)
+}
+
+/// Where a host puts the disks that come to it: its own pool, else the default one, else its only one.
+fn default_pool(host: &Host) -> Option<&str> {
+    let only = match host.spec.as_ref().map(|spec| spec.pools.as_slice()) {
+        Some([only]) => Some(only.as_str()),
+        _ => None,
+    };
+    let default = has_pool(host, POOL_DEFAULT).then_some(POOL_DEFAULT);
+    local_pool(host).or(default).or(only)
+}
+
+/// A highly available VM leaves shared storage only on request.
+fn check_stays_available(state: &State, spec: &VmSpec, volume: &Volume, pool: &str) -> Result<(), ApiError> {
+    let is_shared = |pool: &str| state.hosts().filter(|host| has_pool(host, pool)).nth(1).is_some();
+    if spec.restart() != RestartPolicy::OnFailure || !is_shared(&volume.pool) || is_shared(pool) {
+        return Ok(());
+    }
+    let message = format!(
+        "pool {} missing, which contains volume {}; to move it although {} then cannot fail over, add `--pool {pool}`",
+        quoted(&volume.pool),
+        volume.name,
+        spec.name
+    );
+    Err(ApiError::new(Code::PoolNotFound, message))
+}
+
+fn check_movable(state: &State, vm: &str, disk: &VmDisk, volume: &Volume) -> Result<(), ApiError> {
+    check_not_moving("name", volume)?;
+    if disk.detach_revision > 0 || !volume.initialized {
+        let message = format!(
+            "volume {} is being attached to or detached from {vm}; wait until this is complete",
+            volume.name
+        );
+        return Err(ApiError::new(Code::DeviceBusy, message).field("name"));
+    }
+    check_unused_by_others(state, &volume.name, vm)?;
+    check_no_snapshots(state, volume)
+}

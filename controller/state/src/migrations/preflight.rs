@@ -1,0 +1,377 @@
+//! Preflight checks of a migration. Planning and the dry run share them, so a migration that passes the dry run is
+//! accepted, unless something changes in between.
+//!
+//! A plan is refused with the first failed check; the dry run lists all. Problems that the two VMMs find later are not
+//! covered.
+
+use drover_proto::v1::{Host, MigrationOptions, MovedDisk, PlanMigration, Vm, VmState};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::quoted;
+use crate::hosts::cluster_shutdown::check_not_shut_down;
+use crate::hosts::has_pool;
+use crate::levels::{KVM_CPUS, QUARANTINED_TARGETS};
+use crate::migrations::migration_policy::{options_of, requested_policy};
+use crate::migrations::moving_disks::{Selection, moving_disks};
+use crate::migrations::recent_times::set_times;
+use crate::networks;
+use crate::requests::validate;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
+use crate::state::{State, host_of, spec_of};
+use crate::vms::checks::{check_no_snapshot, wrong_vm_state};
+
+/// The only check that refuses nothing: without post-copy support the migration uses only pre-copy.
+const POST_COPY: &str = "post_copy";
+
+/// The result of one check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreflightCheck {
+    /// Its stable name: `options`, `migration`, `state`, `target`, `other_host`, `host_up`, `memory`, `vcpus`,
+    /// `images`, `cpu`, `device_model`, `post_copy`; `pools` if the VM has disks, `cdrom` if it has a CD, `networks`
+    /// if it has NICs, `snapshot` if one is being taken; for upgrades also `installed` and `running`.
+    pub check: &'static str,
+    /// What was found, or why the migration is refused.
+    pub outcome: Result<String, ApiError>,
+}
+
+/// All results, in the order in which a plan is refused.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Preflight {
+    /// The VM's current host; empty if it never started.
+    pub from: String,
+    /// The target: the requested one or the best one; empty if there is none.
+    pub to: String,
+    /// The options with the policies of the VM and the cluster; unchanged if they are invalid.
+    pub options: MigrationOptions,
+    /// The disks that move with the VM.
+    pub disks: Vec<MovedDisk>,
+    /// The checks.
+    pub checks: Vec<PreflightCheck>,
+    /// How long the guest has no network after the migration, because of a bridge with a spanning tree, seconds.
+    pub network_delay_s: u32,
+}
+
+impl Preflight {
+    /// The first failed check that refuses the migration.
+    pub fn refusal(&self) -> Option<&ApiError> {
+        self.checks
+            .iter()
+            .filter(|finding| finding.check != POST_COPY)
+            .find_map(|finding| finding.outcome.as_ref().err())
+    }
+
+    /// Why post-copy is not possible, although it is allowed.
+    pub fn post_copy_refusal(&self) -> Option<&ApiError> {
+        self.checks.iter().find_map(|finding| {
+            finding
+                .outcome
+                .as_ref()
+                .err()
+                .filter(|_| finding.check == POST_COPY)
+        })
+    }
+
+    /// Adds the times that the stop rule expects at `now_ms` to the options. No check depends on them.
+    #[must_use]
+    pub fn with_recent_times(mut self, state: &State, now_ms: u64) -> Self {
+        set_times(state, &self.from, &self.to, now_ms, &mut self.options);
+        self
+    }
+
+    fn add(&mut self, check: &'static str, outcome: Result<String, ApiError>) {
+        self.checks.push(PreflightCheck { check, outcome });
+    }
+}
+
+/// Runs all checks for `plan`.
+///
+/// # Errors
+/// `vm_not_found`
+pub fn preflight(state: &State, plan: &PlanMigration) -> Result<Preflight, ApiError> {
+    preflight_with(state, plan, selection_of(plan))
+}
+
+/// The disks that the plan allows to move.
+pub(crate) fn selection_of(plan: &PlanMigration) -> Selection<'_> {
+    match plan.pool.as_str() {
+        "" if plan.move_disks && !plan.to.is_empty() => Selection::Unreachable,
+        "" => Selection::Local,
+        pool => Selection::Into(pool),
+    }
+}
+
+/// [`preflight`] with these disks instead of the plan's.
+pub(crate) fn preflight_with(
+    state: &State,
+    plan: &PlanMigration,
+    disks: Selection<'_>,
+) -> Result<Preflight, ApiError> {
+    let vm = state.vm(&plan.vm).ok_or_else(|| {
+        ApiError::new(Code::VmNotFound, format!("VM {} not found", quoted(&plan.vm))).field("vm")
+    })?;
+    let validated = if plan.upgrade {
+        validate::upgrade_options
+    } else {
+        validate::options
+    };
+    let options = validated(Some(&options_of(state, plan)), &state.settings);
+    let mut found = Preflight {
+        from: host_of(vm).to_owned(),
+        to: plan.to.clone(),
+        options: match &options {
+            Ok(options) => *options,
+            Err(_) => plan.options.unwrap_or_default(),
+        },
+        disks: Vec::new(),
+        checks: Vec::new(),
+        network_delay_s: 0,
+    };
+    let within = "valid".to_owned();
+    found.add("options", options.map(|_| within));
+    found.add("migration", check_not_migrating(vm, &plan.vm));
+    if let Err(taken) = check_no_snapshot("vm", vm) {
+        found.add("snapshot", Err(taken));
+    }
+    found.add(
+        "state",
+        check_not_shut_down(state).and_then(|()| check_running(vm, &plan.vm)),
+    );
+    if let Selection::Into(pool) = disks
+        && !state.hosts().any(|host| has_pool(host, pool))
+    {
+        let message = format!("no host has a pool {}; see `ctl pool list`", quoted(pool));
+        found.add(
+            "pools",
+            Err(ApiError::new(Code::PoolNotFound, message).field("pool")),
+        );
+    } else if plan.upgrade {
+        check_upgrade(state, vm, &plan.vm, &mut found);
+        check_disks_of_upgrade(state, vm, disks, &mut found);
+    } else if plan.to.is_empty() {
+        select_target(state, vm, disks, &mut found);
+    } else {
+        check_target(state, vm, &plan.vm, disks, &mut found);
+    }
+    check_post_copy(state, plan, &mut found);
+    if !plan.upgrade {
+        found.network_delay_s = networks::forward_delay_s(state, spec_of(vm), &found.to);
+    }
+    Ok(found)
+}
+
+/// Whether the target supports post-copy, if that is allowed. If only a policy allows it, a target without it is no
+/// problem: the migration then goes as if it was not allowed.
+fn check_post_copy(state: &State, plan: &PlanMigration, found: &mut Preflight) {
+    let Some(host) = state.host(&found.to).filter(|_| found.options.allow_postcopy) else {
+        return;
+    };
+    let to = &found.to;
+    let outcome = match post_copy_obstacle(host) {
+        None => Ok(format!("{to} supports post-copy")),
+        Some(why) if requested_policy(plan).allow_postcopy.is_none() => {
+            found.options.allow_postcopy = false;
+            Ok(format!("{to} gets the VM by pre-copy only: {why}"))
+        }
+        Some(why) => Err(ApiError::new(
+            Code::PostCopyUnavailable,
+            format!("{to} does not support post-copy, so the migration uses only pre-copy: {why}"),
+        )
+        .field("to")),
+    };
+    found.add(POST_COPY, outcome);
+}
+
+/// Why the host does not support post-copy, as far as it has reported; an older agent finds out during the migration.
+pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
+    let status = host.spec.as_ref().map_or("", |spec| spec.post_copy.as_str());
+    Some(status).filter(|status| !matches!(*status, "" | "ok"))
+}
+
+fn check_not_migrating(vm: &Vm, name: &str) -> Result<String, ApiError> {
+    if vm.migration.is_empty() {
+        return Ok(format!("{name} is not being migrated"));
+    }
+    let message = format!("{name} is already being migrated by {}", vm.migration);
+    Err(ApiError::new(Code::MigrationActive, message).field("vm"))
+}
+
+fn check_running(vm: &Vm, name: &str) -> Result<String, ApiError> {
+    if vm.state() == VmState::Running && vm.desired_running && !vm.deleting {
+        return Ok(format!("{name} is running on {}", host_of(vm)));
+    }
+    Err(wrong_vm_state(name, vm, "only a running VM can be migrated"))
+}
+
+/// No target was given: selects the best one.
+fn select_target(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
+    let from = found.from.clone();
+    let has_wanted_pool = |name: &str| match disks {
+        Selection::Into(pool) => state.host(name).is_some_and(|host| has_pool(host, pool)),
+        _ => true,
+    };
+    let purpose = Purpose::Migrate { from: &from };
+    let selected =
+        placement::select_host_among(state, spec_of(vm), purpose, has_wanted_pool).and_then(|to| {
+            let message = "no suitable host has the requested pool; see `ctl pool list`, or name a host";
+            to.ok_or_else(|| ApiError::new(Code::NoHostFits, message))
+        });
+    match selected {
+        Ok(to) => {
+            found.add("target", Ok(format!("{to} is the best suitable host")));
+            if let Some(host) = state.host(&to) {
+                for (check, outcome) in target_checks(state, vm, host, disks, found) {
+                    found.add(check, outcome.map(|good| format!("{to}: {good}")));
+                }
+            }
+            found.to = to;
+        }
+        Err(fault) => found.add("target", Err(fault.field("to"))),
+    }
+}
+
+/// [`placement::target_checks`]; notes the disks that move.
+fn target_checks(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    disks: Selection<'_>,
+    found: &mut Preflight,
+) -> Vec<(&'static str, Result<String, ApiError>)> {
+    let route = (host_of(vm), host);
+    let disks = moving_disks(state, spec_of(vm), route, disks);
+    let checks = placement::target_checks(state, spec_of(vm), route, &disks);
+    found.disks = disks.unwrap_or_default();
+    checks
+}
+
+/// An upgrade moves disks only on request.
+fn check_disks_of_upgrade(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
+    let (from, is_requested) = (
+        host_of(vm),
+        matches!(disks, Selection::Into(_) | Selection::Volume(..)),
+    );
+    let Some(host) = state.host(from).filter(|_| is_requested) else {
+        return;
+    };
+    match moving_disks(state, spec_of(vm), (from, host), disks) {
+        Ok(disks) => found.disks = disks,
+        Err(fault) => {
+            let message = format!("{} runs on {from}: {}", spec_of(vm).name, fault.message);
+            found.add("pools", Err(ApiError::new(fault.code, message).field("pool")));
+        }
+    }
+}
+
+/// An upgrade: the target is the VM's own host with its installed VMM. Capacity is not checked, because the two VMMs
+/// share the memory and never run at the same time.
+fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
+    let (from, to) = (found.from.clone(), found.to.clone());
+    let refused = |code, field, message: String| Err(ApiError::new(code, message).field(field));
+    if to != from {
+        let message = format!(
+            "to is {}, but an upgrade keeps {name} on its host {from:?}",
+            quoted(&to)
+        );
+        return found.add("target", refused(Code::InvalidArgument, "to", message));
+    }
+    let Some(host) = state.host(&from) else {
+        let message = format!("{name} has no VMM to upgrade, because it never ran");
+        return found.add("target", refused(Code::VmState, "vm", message));
+    };
+    found.add("target", Ok(format!("{name} stays on {from}")));
+    found.add(
+        "host_up",
+        if state.host_is_up(&from) {
+            Ok(format!("{from} is up"))
+        } else {
+            let message = format!("{name} is on {from}, which is down");
+            refused(Code::HostDown, "vm", message)
+        },
+    );
+    let installed = host.spec.as_ref().and_then(|spec| spec.vmm.as_ref());
+    found.add(
+        "installed",
+        match installed {
+            Some(build) => Ok(format!("{from} has VMM {build} installed")),
+            None => {
+                let message = format!(
+                    "the agent on {from} reports no installed VMM: the VMM does not support --version, or the agent is too old"
+                );
+                refused(Code::VmmStartFailed, "vm", message)
+            }
+        },
+    );
+    found.add(
+        "running",
+        match &vm.vmm {
+            Some(build) if Some(build) == installed => {
+                Ok(format!("{name} already runs in the installed VMM {build}"))
+            }
+            Some(build) => Ok(format!("{name} runs in VMM {build}, which can be upgraded")),
+            None => {
+                let message =
+                    format!("the VMM of {name} is too old for an upgrade; migrate the VM to another host");
+                refused(Code::ProtocolVersion, "vm", message)
+            }
+        },
+    );
+    // The installed VMM may be older than the running one.
+    if state.feature_level() >= KVM_CPUS
+        && let Err(fault) =
+            placement::check_device_model(state, spec_of(vm), Purpose::Migrate { from: &from }, host)
+    {
+        let message = format!(
+            "the VMM installed on {from} cannot take {name}: {}",
+            fault.message
+        );
+        found.add("device_model", refused(fault.code, "vm", message));
+    }
+}
+
+/// A target was given: checks everything about it.
+fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found: &mut Preflight) {
+    let (from, to) = (found.from.clone(), found.to.clone());
+    let refused = |code, message: String| Err(ApiError::new(code, message).field("to"));
+    let Some(host) = state.host(&to) else {
+        let message = format!("host {} not found", quoted(&to));
+        return found.add("target", refused(Code::HostNotFound, message));
+    };
+    found.add("target", Ok(format!("{to} is registered")));
+    if to == from {
+        let message = format!(
+            "{name} is already on {to}; to replace its VMM there, use `ctl vm upgrade {name}`; for another pool, `ctl volume move`"
+        );
+        return found.add("other_host", refused(Code::SameHost, message));
+    }
+    found.add("other_host", Ok(format!("{to} is not {from}")));
+    found.add(
+        "host_up",
+        if state.host_is_up(&to) {
+            Ok(format!("{to} is up"))
+        } else {
+            refused(Code::HostDown, format!("{to} is down"))
+        },
+    );
+    if let Some(cordon) = &host.cordon {
+        let message = format!("{to}: {}", placement::cordon_message(&to, cordon));
+        found.add("host_up", refused(Code::NoHostFits, message));
+    }
+    if let Err(fault) = placement::check_data_folder(host) {
+        found.add("host_up", refused(fault.code, format!("{to}: {}", fault.message)));
+    }
+    if host.quarantined_ms != 0 && state.feature_level() >= QUARANTINED_TARGETS {
+        let message = format!("{to}: {}", placement::quarantine_message(&to));
+        found.add("host_up", refused(Code::NoHostFits, message));
+    }
+    for (check, outcome) in target_checks(state, vm, host, disks, found) {
+        let outcome = match outcome {
+            Ok(good) => Ok(format!("{to}: {good}")),
+            Err(fault) => refused(
+                Code::NoHostFits,
+                format!("{to} cannot take {name}: {}", fault.message),
+            ),
+        };
+        found.add(check, outcome);
+    }
+}

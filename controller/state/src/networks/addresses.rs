@@ -1,0 +1,498 @@
+//! Addresses of NICs: which ones a network has, which are free, and which one a NIC gets.
+//!
+//! An allocation is not stored separately: an address is taken as long as a VM's specification names it, so deleting
+//! the VM or detaching the NIC frees it. A MAC is derived from cluster, VM and slot: VMs of two clusters on one segment
+//! differ, and a VM that is created again keeps its MAC. If it is in use, the next free one is taken. An IP address is
+//! the first free one in the network's range, and never that of a host or controller.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use drover_proto::v1::{Host, Network, NetworkKind, VmSpec};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{invalid, name, quoted};
+use crate::levels::NETWORKS;
+use crate::limits::{NICS_MAX, SUBNET_PREFIXES};
+use crate::state::digest::digest;
+use crate::state::index::VmBy;
+use crate::state::{State, spec_of};
+
+/// First bytes of an allocated MAC: locally administered, unicast (IEEE 802, 8.2).
+const MAC_PREFIX: [u8; 2] = [0x52, 0x54];
+
+/// An IPv4 network: its first address and the length of its prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subnet {
+    first: u32,
+    prefix: u32,
+}
+
+impl Subnet {
+    /// Reads "10.1.0.0/24". The prefix has 8 to 30 bits; host bits must be 0.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (first, prefix) = text.split_once('/')?;
+        let first = u32::from(first.parse::<Ipv4Addr>().ok()?);
+        let digits = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit());
+        let prefix: u32 = prefix.parse().ok().filter(|_| digits)?;
+        let subnet = Self { first, prefix };
+        (SUBNET_PREFIXES.contains(&prefix) && first & subnet.mask() == 0).then_some(subnet)
+    }
+
+    /// The host bits.
+    fn mask(self) -> u32 {
+        u32::MAX >> self.prefix
+    }
+
+    /// All addresses except the network address and the broadcast address (RFC 1122, 3.2.1.3).
+    fn hosts(self) -> std::ops::Range<u32> {
+        self.first + 1..self.first + self.mask()
+    }
+
+    pub(crate) fn contains(self, address: Ipv4Addr) -> bool {
+        self.hosts().contains(&u32::from(address))
+    }
+
+    /// Whether the two subnets share an address.
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        let shared = !(self.mask() | other.mask());
+        self.first & shared == other.first & shared
+    }
+
+    pub(crate) fn first_host(self) -> Ipv4Addr {
+        self.hosts().start.into()
+    }
+}
+
+/// An inclusive range of IPv4 addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Range {
+    first: u32,
+    last: u32,
+}
+
+impl Range {
+    /// Reads "10.1.0.7", "10.1.0.100-10.1.0.199" or "10.1.0.64/26".
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let address = |text: &str| text.trim().parse::<Ipv4Addr>().ok().map(u32::from);
+        if let Some((first, prefix)) = text.split_once('/') {
+            let (first, prefix) = (address(first)?, prefix.trim().parse::<u32>().ok()?);
+            let others = u32::MAX.checked_shr(prefix).unwrap_or(0);
+            return (prefix <= 32 && first & others == 0).then_some(Self {
+                first,
+                last: first | others,
+            });
+        }
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let range = Self {
+            first: address(first)?,
+            last: address(last)?,
+        };
+        (range.first <= range.last).then_some(range)
+    }
+
+    /// The host addresses of a subnet.
+    fn from_subnet(subnet: Subnet) -> Self {
+        let hosts = subnet.hosts();
+        Self {
+            first: hosts.start,
+            last: hosts.end - 1,
+        }
+    }
+
+    fn contains(self, address: u32) -> bool {
+        (self.first..=self.last).contains(&address)
+    }
+
+    /// The usable host addresses in the range, or `None` if part of it is outside the subnet.
+    pub(crate) fn within(self, subnet: Subnet) -> Option<Self> {
+        let all = Self::from_subnet(subnet);
+        // The range may include the network address and the broadcast address, for example as a CIDR block.
+        let is_within = all.first - 1 <= self.first && self.last <= all.last + 1;
+        let range = Self {
+            first: self.first.max(all.first),
+            last: self.last.min(all.last),
+        };
+        (is_within && range.first <= range.last).then_some(range)
+    }
+
+    /// The canonical form.
+    pub(crate) fn text(self) -> String {
+        let [first, last] = [self.first, self.last].map(Ipv4Addr::from);
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first}-{last}")
+        }
+    }
+}
+
+/// The addresses that a network assigns.
+struct AddressPool {
+    subnet: Subnet,
+    range: Range,
+    excluded: Vec<Range>,
+}
+
+impl AddressPool {
+    fn new(network: &Network) -> Option<Self> {
+        let subnet = Subnet::parse(&network.subnet)?;
+        Some(Self {
+            subnet,
+            range: Range::parse(&network.range).unwrap_or(Range::from_subnet(subnet)),
+            excluded: network
+                .excluded
+                .iter()
+                .filter_map(|text| Range::parse(text))
+                .collect(),
+        })
+    }
+
+    fn excludes(&self, address: u32) -> Option<Range> {
+        self.excluded
+            .iter()
+            .find(|range| range.contains(address))
+            .copied()
+    }
+
+    /// The first address that is neither excluded nor `is_taken`.
+    fn first_free(&self, is_taken: impl Fn(Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
+        let mut address = self.range.first;
+        loop {
+            if !self.range.contains(address) {
+                return None;
+            }
+            let next = match self.excludes(address) {
+                Some(range) => range.last,
+                None if is_taken(address.into()) => address,
+                None => return Some(address.into()),
+            };
+            address = next.checked_add(1)?;
+        }
+    }
+}
+
+/// The IPv4 addresses of all hosts and controllers.
+pub(crate) fn machine_addresses(state: &State) -> Vec<Ipv4Addr> {
+    let controllers = state.controllers.iter().filter_map(|ip| ip.parse().ok());
+    let all = host_addresses(state).into_keys().chain(controllers);
+    all.filter(|_| state.feature_level() >= NETWORKS).collect()
+}
+
+/// The host or controller that has this address.
+fn machine_at(state: &State, ip: Ipv4Addr) -> Option<String> {
+    // Older controllers skip this check.
+    if state.feature_level() < NETWORKS {
+        return None;
+    }
+    let facts = state.hosts.totals();
+    let host = facts.addresses.get_or_init(|| host_addresses(state)).get(&ip);
+    let is_controller = state.controllers.iter().any(|text| text.parse() == Ok(ip));
+    host.cloned().or(is_controller.then(|| "a controller".to_owned()))
+}
+
+fn host_addresses(state: &State) -> BTreeMap<Ipv4Addr, String> {
+    let of_host = |host: &Host| {
+        let spec = host.spec.as_ref()?;
+        let agent = spec.agent_addr.parse::<SocketAddr>().map(|address| address.ip());
+        let others = [&spec.migration_ip, &spec.vxlan, &host.tunnel].map(|ip| ip.parse::<IpAddr>());
+        Some([agent].into_iter().chain(others).flatten().collect::<Vec<_>>())
+    };
+    let hosts = state.hosts.iter().flat_map(|(name, host)| {
+        let addresses = of_host(host).unwrap_or_default();
+        addresses.into_iter().map(move |ip| (ip, name.clone()))
+    });
+    let of_ipv4 = |(ip, name)| match ip {
+        IpAddr::V4(ip) => Some((ip, name)),
+        IpAddr::V6(_) => None,
+    };
+    hosts.filter_map(of_ipv4).collect()
+}
+
+/// The prefix length of a network's subnet, if it has one.
+pub(crate) fn prefix(network: &Network) -> Option<u32> {
+    Subnet::parse(&network.subnet).map(|subnet| subnet.prefix)
+}
+
+/// Checks the format of a spec's NICs and normalizes MACs and IP addresses. References are checked elsewhere.
+///
+/// # Errors
+/// `invalid_argument`, by field.
+pub(crate) fn check_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
+    let plugged = spec.nics.iter().filter(|nic| !nic.unplugged).count();
+    if plugged > NICS_MAX {
+        let message = format!("spec.nics has {plugged} NICs, at most {NICS_MAX} are allowed");
+        return Err(invalid("spec.nics", message));
+    }
+    for nic in &mut spec.nics {
+        name("spec.nics.network", &nic.network)?;
+        if !nic.mac.is_empty() {
+            nic.mac = normalize_mac("spec.nics.mac", &nic.mac)?;
+        }
+        if !nic.ip.is_empty() {
+            let ip = nic.ip.parse::<Ipv4Addr>().map_err(|_| {
+                let message = format!("spec.nics.ip must be an IPv4 address, got {}", quoted(&nic.ip));
+                invalid("spec.nics.ip", message)
+            })?;
+            nic.ip = ip.to_string();
+        }
+    }
+    Ok(())
+}
+
+/// Normalizes a MAC.
+///
+/// # Errors
+/// `invalid_argument`.
+pub(crate) fn normalize_mac(field: &str, text: &str) -> Result<String, ApiError> {
+    parse_mac(text).map(mac_text).ok_or_else(|| {
+        let message = format!(
+            "invalid MAC {} in {field}: expected a unicast address such as 52:54:00:12:34:56 (first byte even)",
+            quoted(text)
+        );
+        invalid(field, message)
+    })
+}
+
+/// Parses the MAC of an interface: unicast, not all zeros.
+fn parse_mac(text: &str) -> Option<[u8; 6]> {
+    let mut mac = [0; 6];
+    let mut parts = text.split(':');
+    for byte in &mut mac {
+        let part = parts.next()?;
+        let is_byte = part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
+        *byte = u8::from_str_radix(part, 16).ok().filter(|_| is_byte)?;
+    }
+    (parts.next().is_none() && mac[0] & 1 == 0 && mac != [0; 6]).then_some(mac)
+}
+
+fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// Assigns the missing MACs and IP addresses of a VM's NICs.
+///
+/// # Errors
+/// `network_not_found`; `invalid_argument` for an address outside the network; `address_in_use` for one that another
+/// NIC has, or if none is free.
+pub(crate) fn assign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), ApiError> {
+    assign_addresses_from(state, spec, false)
+}
+
+/// Like [`assign_addresses`]. With `of_snapshot` the addresses come from a snapshot: its guest keeps using them, even
+/// if the network excludes them by now.
+pub(crate) fn assign_addresses_from(
+    state: &State,
+    spec: &mut VmSpec,
+    of_snapshot: bool,
+) -> Result<(), ApiError> {
+    if spec.nics.is_empty() {
+        return Ok(());
+    }
+    let vm = spec.name.clone();
+    let user_of = |mac: &str| {
+        let mut users = state
+            .vms
+            .find(VmBy::Mac, mac)
+            .map(|user| spec_of(user).name.as_str());
+        users.rfind(|user| *user != vm)
+    };
+    // The addresses of other VMs by network, sorted.
+    let taken_in = |network: &String| {
+        let all = state.vms.tagged(VmBy::Address, network);
+        (
+            network.clone(),
+            all.keys()
+                .filter(|(_, user)| *user != vm)
+                .map(|(ip, _)| *ip)
+                .collect(),
+        )
+    };
+    let taken: BTreeMap<String, Vec<u64>> = spec.nics.iter().map(|nic| taken_in(&nic.network)).collect();
+    let is_taken = |network: &str, ip: Ipv4Addr| {
+        taken
+            .get(network)
+            .is_some_and(|ips| ips.binary_search(&ip.to_bits().into()).is_ok())
+    };
+    let mut ips: BTreeSet<(&str, Ipv4Addr)> = BTreeSet::new();
+    // Requested addresses are reserved before any is chosen.
+    let remembered = spec.nics.iter().filter(|nic| nic.unplugged);
+    let mut given: BTreeSet<String> = remembered.map(|nic| nic.mac.clone()).collect();
+    for nic in spec
+        .nics
+        .iter()
+        .filter(|nic| !nic.mac.is_empty() && !nic.unplugged)
+    {
+        let other = user_of(&nic.mac);
+        if let Some(other) = other.or((!given.insert(nic.mac.clone())).then_some(spec.name.as_str())) {
+            let message = format!("MAC {} is used by VM {other}; omit it to get a free one", nic.mac);
+            return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.mac"));
+        }
+    }
+    let mut pools = Vec::new();
+    // A VM keeps the addresses it has, even if a host or the network's rules claim them later.
+    let had: BTreeSet<(&str, &str)> = state
+        .vm(&spec.name)
+        .into_iter()
+        .flat_map(|vm| &spec_of(vm).nics)
+        .map(|nic| (nic.network.as_str(), nic.ip.as_str()))
+        .collect();
+    for nic in &spec.nics {
+        let Some(network) = state.network(&nic.network) else {
+            let message = format!("network {} not found; create it first", quoted(&nic.network));
+            return Err(ApiError::new(Code::NetworkNotFound, message).field("spec.nics.network"));
+        };
+        let pool = AddressPool::new(network);
+        let gateway = network.gateway.parse().ok();
+        if let Ok(ip) = nic.ip.parse::<Ipv4Addr>() {
+            let within = pool.as_ref().is_some_and(|pool| pool.subnet.contains(ip));
+            if !within || Some(ip) == gateway {
+                let message = if network.subnet.is_empty() {
+                    format!(
+                        "spec.nics.ip is {ip}, but network {} has no subnet; omit the address",
+                        network.name
+                    )
+                } else {
+                    format!(
+                        "spec.nics.ip is {ip}, expected an address in {} except the first, the last and the gateway {}",
+                        network.subnet, network.gateway
+                    )
+                };
+                return Err(invalid("spec.nics.ip", message));
+            }
+            let excluded = pool.as_ref().and_then(|pool| pool.excludes(ip.into()));
+            let whose = excluded.map(|range| format!("network {} excludes {}", network.name, range.text()));
+            let machine = machine_at(state, ip).map(|name| format!("it is the address of {name}"));
+            // Hosts and controllers are not in a VXLAN network.
+            let machine = machine.filter(|_| network.kind() != NetworkKind::Vxlan);
+            let is_new =
+                !of_snapshot && !nic.unplugged && !had.contains(&(nic.network.as_str(), nic.ip.as_str()));
+            if let Some(whose) = whose.or(machine).filter(|_| is_new) {
+                let message = format!("spec.nics.ip is {ip}, but {whose}; omit it to get a free address");
+                return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.ip"));
+            }
+            if is_taken(&network.name, ip) || !ips.insert((&network.name, ip)) {
+                let message = format!(
+                    "spec.nics.ip is {ip}, which another NIC in {} uses; omit it to get a free address",
+                    network.name
+                );
+                return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.ip"));
+            }
+        }
+        ips.extend(gateway.map(|gateway| (network.name.as_str(), gateway)));
+        pools.push(pool);
+    }
+    for (at, (nic, pool)) in spec.nics.iter_mut().zip(pools).enumerate() {
+        if nic.unplugged {
+            continue;
+        }
+        if nic.mac.is_empty() {
+            nic.mac = free_mac(&state.cluster_id, &vm, at, |mac| {
+                user_of(mac).is_some() || given.contains(mac)
+            });
+            given.insert(nic.mac.clone());
+        }
+        let Some(pool) = pool.filter(|_| nic.ip.is_empty()) else {
+            continue;
+        };
+        let network = state.network(&nic.network).map_or("", |network| &network.name);
+        let is_bridged = state
+            .network(network)
+            .is_some_and(|network| network.kind() != NetworkKind::Vxlan);
+        let is_machine = |ip| is_bridged && machine_at(state, ip).is_some();
+        let free =
+            pool.first_free(|ip| is_taken(network, ip) || ips.contains(&(network, ip)) || is_machine(ip));
+        let Some(ip) = free else {
+            let message = format!(
+                "network {network} has no free address: delete a VM, extend the range (`ctl network set`), or use another network"
+            );
+            return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.network"));
+        };
+        ips.insert((network, ip));
+        nic.ip = ip.to_string();
+    }
+    Ok(())
+}
+
+/// The MAC of a VM's NIC: the first free one, starting from a hash of its name.
+fn free_mac(cluster: &str, vm: &str, at: usize, is_taken: impl Fn(&str) -> bool) -> String {
+    let seed = digest(format!("{cluster}/{vm}/{at}").as_bytes());
+    let [_, _, _, _, seed @ ..] = (seed ^ (seed >> 32)).to_be_bytes();
+    let mut number = u32::from_be_bytes(seed);
+    loop {
+        let [a, b, c, d] = number.to_be_bytes();
+        let mac = mac_text([MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d]);
+        // There are four billion MACs, and a cluster has some ten thousand NICs.
+        if !is_taken(&mac) {
+            return mac;
+        }
+        number = number.wrapping_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subnet_is_read_in_one_spelling_only() {
+        let subnet = Subnet::parse("10.1.2.0/24").unwrap();
+        assert_eq!(subnet.first_host(), Ipv4Addr::new(10, 1, 2, 1));
+        for (ip, within) in [
+            ([10, 1, 2, 0], false),
+            ([10, 1, 2, 1], true),
+            ([10, 1, 2, 254], true),
+            ([10, 1, 2, 255], false),
+            ([10, 1, 3, 1], false),
+        ] {
+            assert_eq!(subnet.contains(ip.into()), within, "{ip:?}");
+        }
+        assert_eq!(Subnet::parse("10.0.0.4/30").unwrap().hosts().len(), 2);
+        assert_eq!(Subnet::parse("255.0.0.0/8").unwrap().hosts().len(), (1 << 24) - 2);
+        for bad in [
+            "",
+            "10.1.2.0",
+            "10.1.2.1/24",
+            "10.1.2.0/31",
+            "10.0.0.0/7",
+            "10.1.2.0/+24",
+            "10.1.2/24",
+            "::/64",
+            "10.1.2.0/",
+        ] {
+            assert_eq!(Subnet::parse(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_mac_is_six_bytes_of_one_interface() {
+        assert_eq!(
+            parse_mac("52:54:00:AB:0c:01").map(mac_text).unwrap(),
+            "52:54:00:ab:0c:01"
+        );
+        for bad in [
+            "",
+            "52:54:00:ab:0c",
+            "52:54:00:ab:0c:01:02",
+            "53:54:00:ab:0c:01",
+            "00:00:00:00:00:00",
+            "ff:ff:ff:ff:ff:ff",
+            "52:54:0:ab:0c:01",
+            "52-54-00-ab-0c-01",
+            "52:54:00:ab:0c:+1",
+        ] {
+            assert_eq!(parse_mac(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_next_mac_is_taken_where_one_is_in_use_and_an_allocated_one_is_local_and_unicast() {
+        let first = free_mac("c", "vm1", 0, |_| false);
+        let second = free_mac("c", "vm1", 0, |mac| mac == first);
+        assert_ne!(first, second);
+        assert_eq!(first, free_mac("c", "vm1", 0, |_| false));
+        assert_ne!(first, free_mac("d", "vm1", 0, |_| false), "clusters differ");
+        assert_ne!(first, free_mac("c", "vm1", 1, |_| false), "slots differ");
+        assert_eq!(parse_mac(&first).unwrap()[0] & 3, 2);
+    }
+}

@@ -1,0 +1,696 @@
+//! Validates the format of requests. Every error names the field, its value and what is allowed.
+
+use std::net::{IpAddr, SocketAddr};
+
+use drover_proto::cpu::CLUSTER_PROFILE;
+use drover_proto::nbd::Export;
+use drover_proto::v1::{
+    Balloon, BootMode, Compression, HostSpec, Image, MigrationOptions, RestartPolicy, Settings, VmSpec,
+    VmmBuild, Volume,
+};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{self, image_name, invalid, memory_mib, name, priority, quoted, vcpus, volume_bytes};
+use crate::levels::CLUSTER_CPUS;
+use crate::limits::{
+    BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, CPU_EXTENSIONS_MAX, DEADLINE_MS_MAX, DISKS_MAX,
+    HOST_FIRMWARE_MAX, HOST_LIST_MAX, HOST_POOLS_MAX, IMAGE_NAME_BYTES_MAX, LEVEL_FEATURES_MAX,
+    MAX_DOWNTIME_MS_MAX, NAME_BYTES_MAX, OPTIONAL_CPU_FEATURES_MAX, OTHER_FEATURES_MAX, POOL_DEFAULT,
+    POST_COPY_CHARS_MAX, SECTOR_BYTES, SERIAL_BYTES_MAX, STREAMS_MAX, TEXT_BYTES_MAX, THROTTLE_PERCENT_MAX,
+    VOLUME_BYTES_MAX, assignable_slots,
+};
+use crate::migrations::migration_policy::check_policy;
+use crate::networks::{self, addresses};
+use crate::requests::labels;
+use crate::scheduling::affinity;
+use crate::state::default_settings;
+use crate::vms::{boot, cloud};
+
+/// CPU profiles by name; the first that a cluster knows is its default.
+const CPU_PROFILES: [&str; 5] = [CLUSTER_PROFILE, "baseline", "x86-64-v2", "x86-64-v3", "host"];
+
+/// The CPU profile of this name at a feature level; the default if `name` is empty.
+pub(crate) fn cpu_profile(level: u32, field: &str, name: &str) -> Result<String, ApiError> {
+    let known = &CPU_PROFILES[usize::from(level < CLUSTER_CPUS)..];
+    let found = known.iter().find(|known| name.is_empty() || **known == name);
+    found.map(|name| (*name).to_owned()).ok_or_else(|| {
+        let known = known.join(", ");
+        invalid(
+            field,
+            format!("unknown {field} {}, expected one of {known}", quoted(name)),
+        )
+    })
+}
+
+/// Validates a VM's spec and fills in its defaults.
+pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiError> {
+    let Some(spec) = spec else {
+        return Err(invalid("spec", "spec is missing".to_owned()));
+    };
+    let mut spec = spec.clone();
+    name("spec.name", &spec.name)?;
+    vcpus("spec.vcpus", spec.vcpus)?;
+    memory_mib("spec.memory_mib", spec.memory_mib)?;
+    boot::check_kernel_options(&spec)?;
+    images(&spec)?;
+    if spec.cmdline.contains('\0') {
+        let message = "spec.cmdline contains a NUL character; remove it";
+        return Err(invalid("spec.cmdline", message.to_owned()));
+    }
+    if spec.cmdline.len() > CMDLINE_BYTES_MAX {
+        return Err(invalid(
+            "spec.cmdline",
+            format!(
+                "spec.cmdline has {} bytes, at most {CMDLINE_BYTES_MAX} are allowed",
+                spec.cmdline.len()
+            ),
+        ));
+    }
+    spec.cpu_profile = cpu_profile(level, "spec.cpu_profile", &spec.cpu_profile)?;
+    match RestartPolicy::try_from(spec.restart) {
+        Ok(RestartPolicy::Unspecified) => spec.set_restart(RestartPolicy::Never),
+        Ok(_) => {}
+        Err(_) => {
+            return Err(invalid(
+                "spec.restart",
+                format!(
+                    "spec.restart must be 1 (never) or 2 (on failure), got {}",
+                    spec.restart
+                ),
+            ));
+        }
+    }
+    priority("spec.priority", spec.priority)?;
+    check_policy("spec.migration_policy", spec.migration_policy)?;
+    if Balloon::try_from(spec.balloon).is_err() {
+        let message = format!("spec.balloon must be 1 (off) or 2 (on), got {}", spec.balloon);
+        return Err(invalid("spec.balloon", message));
+    }
+    if !spec.host.is_empty() {
+        name("spec.host", &spec.host)?;
+    }
+    affinity::check_rules("spec.rules", &mut spec.rules)?;
+    labels::check_labels("spec.labels", &mut spec.labels)?;
+    // Set by the cluster.
+    spec.rng = false;
+    spec.uuid.clear();
+    disks(&spec)?;
+    addresses::check_nics(&mut spec)?;
+    check_slots(&spec)?;
+    cloud::check(&spec)?;
+    spec.devices_revision = 0;
+    (spec.memory_target_mib, spec.memory_revision) = (0, 0);
+    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+    if let Some(cloud) = &mut spec.cloud_init {
+        cloud.user_data_bytes = 0;
+    }
+    for disk in &mut spec.disks {
+        (disk.slot, disk.attach_revision, disk.detach_revision) = (0, 0, 0);
+    }
+    for nic in &mut spec.nics {
+        (nic.slot, nic.attach_revision, nic.detach_revision) = (0, 0, 0);
+        nic.unplugged = false;
+    }
+    Ok(spec)
+}
+
+/// Checks the names of the boot images. A VM needs a kernel or a disk to boot from, unless it has firmware or may get one
+/// for its CD.
+fn images(spec: &VmSpec) -> Result<(), ApiError> {
+    let needs_no_disk = spec.firmware().is_some() || spec.boot() == BootMode::Auto && !spec.cdrom.is_empty();
+    if !spec.kernel.is_empty() {
+        image_name("spec.kernel", &spec.kernel)?;
+    } else if spec.guest_disks().next().is_none() && !needs_no_disk {
+        let message = "spec.kernel is empty and there is no disk; a VM needs a kernel or a disk to boot from";
+        return Err(invalid("spec.kernel", message.to_owned()));
+    } else if !spec.initrd.is_empty() {
+        let message = format!(
+            "spec.initrd is {}, but without spec.kernel the VM boots from its disk and uses the initrd there",
+            quoted(&spec.initrd)
+        );
+        return Err(invalid("spec.initrd", message));
+    }
+    if spec.initrd.is_empty() {
+        return Ok(());
+    }
+    image_name("spec.initrd", &spec.initrd)
+}
+
+/// Whether the VM has a slot for every disk and NIC.
+pub(crate) fn has_free_slots(spec: &VmSpec) -> bool {
+    let wanted = spec.disks.len() + spec.nics.len();
+    u32::try_from(wanted).is_ok_and(|wanted| wanted <= assignable_slots(spec))
+}
+
+/// Refuses more disks and NICs than the VM has slots.
+fn check_slots(spec: &VmSpec) -> Result<(), ApiError> {
+    let (disks, nics, given) = (spec.disks.len(), spec.nics.len(), assignable_slots(spec));
+    if has_free_slots(spec) {
+        return Ok(());
+    }
+    let message = format!(
+        "spec has {disks} disks and {nics} NICs, at most {given} together are allowed with these devices"
+    );
+    Err(invalid(
+        if spec.cd_drive { "spec.disks" } else { "spec.vsock" },
+        message,
+    ))
+}
+
+/// Checks the format of a spec's disks. References are checked elsewhere.
+pub(crate) fn disks(spec: &VmSpec) -> Result<(), ApiError> {
+    const FIELD: &str = "spec.disks";
+    if spec.disks.len() > DISKS_MAX {
+        let message = format!(
+            "{FIELD} has {} disks, at most {DISKS_MAX} are allowed",
+            spec.disks.len()
+        );
+        return Err(invalid(FIELD, message));
+    }
+    for (at, disk) in spec.disks.iter().enumerate() {
+        name("spec.disks.volume", &disk.volume)?;
+        if spec.disks[..at].iter().any(|other| other.volume == disk.volume) {
+            let message = format!("{FIELD} contains volume {} twice", disk.volume);
+            return Err(invalid("spec.disks.volume", message));
+        }
+        let printable = disk.serial.bytes().all(|byte| byte.is_ascii_graphic());
+        if disk.serial.len() > SERIAL_BYTES_MAX || !printable {
+            let message = format!(
+                "invalid serial number {1} of volume {0}: at most {SERIAL_BYTES_MAX} printable ASCII characters without spaces are allowed",
+                disk.volume,
+                quoted(&disk.serial)
+            );
+            return Err(invalid("spec.disks.serial", message));
+        }
+    }
+    Ok(())
+}
+
+/// Validates a new volume and fills in its pool. The cluster sets all other fields.
+pub(crate) fn volume(asked: Option<&Volume>) -> Result<Volume, ApiError> {
+    let asked = asked.cloned().unwrap_or_default();
+    name("volume.name", &asked.name)?;
+    if asked.is_on_export() {
+        return volume_on_export(asked);
+    }
+    let pool = if asked.pool.is_empty() {
+        POOL_DEFAULT.to_owned()
+    } else {
+        asked.pool
+    };
+    name("volume.pool", &pool)?;
+    if !asked.image.is_empty() {
+        image_name("volume.image", &asked.image)?;
+    }
+    // A volume from an image defaults to the image's size.
+    if asked.image.is_empty() || asked.size_bytes > 0 {
+        volume_bytes("volume.size_bytes", asked.size_bytes)?;
+    }
+    Ok(Volume {
+        name: asked.name,
+        pool,
+        size_bytes: asked.size_bytes,
+        image: asked.image,
+        ..Volume::default()
+    })
+}
+
+/// A volume on an NBD export, whose size was already probed.
+fn volume_on_export(asked: Volume) -> Result<Volume, ApiError> {
+    let export = export("volume.export", &asked.export)?;
+    for (field, value) in [("volume.pool", &asked.pool), ("volume.image", &asked.image)] {
+        if !value.is_empty() {
+            let message = format!(
+                "{field} is {}, but a volume on an NBD export has none",
+                quoted(value)
+            );
+            return Err(invalid(field, message));
+        }
+    }
+    let whole = asked.size_bytes.is_multiple_of(SECTOR_BYTES);
+    if !whole || !(SECTOR_BYTES..=VOLUME_BYTES_MAX).contains(&asked.size_bytes) {
+        let message = format!(
+            "the export {export} has {} bytes; a volume needs whole sectors of {SECTOR_BYTES} bytes, at most {VOLUME_BYTES_MAX} (64 TiB)",
+            asked.size_bytes
+        );
+        return Err(invalid("volume.export", message));
+    }
+    Ok(Volume {
+        name: asked.name,
+        export: export.to_string(),
+        size_bytes: asked.size_bytes,
+        read_only: asked.read_only,
+        ..Volume::default()
+    })
+}
+
+/// Parses the URI of an NBD export.
+///
+/// # Errors
+/// `invalid_argument`, of `field`.
+pub fn export(field: &str, uri: &str) -> Result<Export, ApiError> {
+    uri.parse()
+        .map_err(|why| invalid(field, format!("{field} {why}")))
+}
+
+/// Validates and sorts what a host reports about itself.
+pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
+    let mut spec = spec.clone();
+    name("spec.name", &spec.name)?;
+    if spec.agent_addr.parse::<SocketAddr>().is_err() {
+        return Err(invalid(
+            "spec.agent_addr",
+            format!(
+                "spec.agent_addr must be an ip:port, got {}",
+                quoted(&spec.agent_addr)
+            ),
+        ));
+    }
+    if spec.migration_ip.parse::<IpAddr>().is_err() {
+        return Err(invalid(
+            "spec.migration_ip",
+            format!(
+                "spec.migration_ip must be an IP address, got {}",
+                quoted(&spec.migration_ip)
+            ),
+        ));
+    }
+    let capacity = spec.capacity.unwrap_or_default();
+    if capacity.cpus == 0 || capacity.memory_mib == 0 {
+        return Err(invalid(
+            "spec.capacity",
+            format!(
+                "spec.capacity is {} CPUs and {} MiB, both must be at least 1",
+                capacity.cpus, capacity.memory_mib
+            ),
+        ));
+    }
+    host_lists(&spec)?;
+    let own = drover_proto::pool_mark::local_pool_name(&spec.name);
+    if !spec.local_pool.is_empty() && spec.local_pool != own {
+        let message = format!(
+            "spec.local_pool must be {own} or empty, got {}",
+            quoted(&spec.local_pool)
+        );
+        return Err(invalid("spec.local_pool", message));
+    }
+    networks::check_host(&mut spec)?;
+    spec.vmm = spec.vmm.as_ref().map(vmm_build);
+    spec.post_copy = spec.post_copy.chars().take(POST_COPY_CHARS_MAX).collect();
+    spec.sandbox = spec.sandbox.chars().take(POST_COPY_CHARS_MAX).collect();
+    spec.exports = spec.exports.chars().take(POST_COPY_CHARS_MAX).collect();
+    spec.cpu_features.sort_unstable();
+    spec.cpu_features.dedup();
+    spec.optional_cpu_features = sorted_names(
+        "spec.optional_cpu_features",
+        &spec.optional_cpu_features,
+        OPTIONAL_CPU_FEATURES_MAX,
+    )?;
+    spec.cpu_extensions = sorted_names("spec.cpu_extensions", &spec.cpu_extensions, CPU_EXTENSIONS_MAX)?;
+    if let Some(cpu) = &mut spec.kvm_cpu {
+        cpu.level_features = sorted_names(
+            "spec.kvm_cpu.level_features",
+            &cpu.level_features,
+            LEVEL_FEATURES_MAX,
+        )?;
+        cpu.other_features = sorted_names(
+            "spec.kvm_cpu.other_features",
+            &cpu.other_features,
+            OTHER_FEATURES_MAX,
+        )?;
+    }
+    spec.firmware = sorted_names("spec.firmware", &spec.firmware, HOST_FIRMWARE_MAX)?;
+    spec.kvm_caps.sort_unstable();
+    spec.kvm_caps.dedup();
+    spec.pools.sort_unstable();
+    spec.pools.dedup();
+    spec.images.sort_by(|a, b| a.name.cmp(&b.name));
+    spec.images.dedup_by(|a, b| a.name == b.name);
+    Ok(spec)
+}
+
+/// A short list of names, sorted. Each VM may have a copy of those of optional CPU features: see [`crate::vms::cpu`].
+pub(crate) fn sorted_names(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
+    if names.len() > most || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+        let message = format!(
+            "{field} has {} names, at most {most} of {NAME_BYTES_MAX} bytes are allowed",
+            names.len()
+        );
+        return Err(invalid(field, message));
+    }
+    let mut names = names.to_vec();
+    names.sort_unstable();
+    names.dedup();
+    Ok(names)
+}
+
+/// Limits the length of a VMM's version, which is only shown and compared.
+pub(crate) fn vmm_build(build: &VmmBuild) -> VmmBuild {
+    let short = |text: &str| text.chars().take(BUILD_CHARS_MAX).collect();
+    VmmBuild {
+        version: short(&build.version),
+        build: short(&build.build),
+    }
+}
+
+/// Limits the lists and texts in a host's report.
+fn host_lists(spec: &HostSpec) -> Result<(), ApiError> {
+    for (field, text) in [
+        ("spec.version", &spec.version),
+        ("spec.boot_id", &spec.boot_id),
+        ("spec.installation", &spec.installation),
+    ] {
+        fields::text(field, text)?;
+    }
+    for (field, list) in [
+        ("spec.cpu_features", &spec.cpu_features),
+        ("spec.kvm_caps", &spec.kvm_caps),
+    ] {
+        if list.len() > HOST_LIST_MAX || list.iter().any(|text| text.len() > IMAGE_NAME_BYTES_MAX) {
+            return Err(invalid(
+                field,
+                format!(
+                    "{field} has {} names, at most {HOST_LIST_MAX} of {IMAGE_NAME_BYTES_MAX} bytes are allowed",
+                    list.len()
+                ),
+            ));
+        }
+    }
+    if spec.pools.len() > HOST_POOLS_MAX {
+        let message = format!(
+            "spec.pools has {} pools, at most {HOST_POOLS_MAX} are allowed",
+            spec.pools.len()
+        );
+        return Err(invalid("spec.pools", message));
+    }
+    spec.pools.iter().try_for_each(|pool| name("spec.pools", pool))?;
+    let too_long = |text: &str| text.len() > TEXT_BYTES_MAX;
+    if spec.images.len() > HOST_LIST_MAX
+        || spec.images.iter().any(|image| {
+            let Image {
+                name,
+                kind,
+                blake3,
+                problem,
+                remedy,
+                ..
+            } = image;
+            let texts = [name, kind, blake3, problem, remedy];
+            texts.into_iter().any(|text| too_long(text))
+        })
+    {
+        return Err(invalid(
+            "spec.images",
+            format!(
+                "spec.images has {} images, at most {HOST_LIST_MAX} with texts of up to {TEXT_BYTES_MAX} bytes are allowed",
+                spec.images.len()
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Validates a migration's options and fills in the cluster's defaults.
+pub(crate) fn options(
+    options: Option<&MigrationOptions>,
+    settings: &Settings,
+) -> Result<MigrationOptions, ApiError> {
+    let mut options = options.copied().unwrap_or_default();
+    if options.max_downtime_ms == 0 {
+        options.max_downtime_ms = settings.max_downtime_ms;
+    }
+    let bounded = [
+        (
+            "options.max_downtime_ms",
+            u64::from(options.max_downtime_ms),
+            u64::from(MAX_DOWNTIME_MS_MAX),
+        ),
+        ("options.deadline_ms", options.deadline_ms, DEADLINE_MS_MAX),
+        (
+            "options.bandwidth_mib_s",
+            options.bandwidth_mib_s,
+            BANDWIDTH_MIB_S_MAX,
+        ),
+        (
+            "options.streams",
+            u64::from(options.streams),
+            u64::from(STREAMS_MAX),
+        ),
+        (
+            "options.max_throttle_percent",
+            u64::from(options.max_throttle_percent),
+            u64::from(THROTTLE_PERCENT_MAX),
+        ),
+    ];
+    for (field, value, max) in bounded {
+        if value > max {
+            return Err(invalid(
+                field,
+                format!("{field} is {value}, at most {max} is allowed"),
+            ));
+        }
+    }
+    if Compression::try_from(options.compression).is_err() {
+        let message = format!(
+            "options.compression is {}, expected 0 (auto), 1 (off), 2 (lz4) or 3 (zstd)",
+            options.compression
+        );
+        return Err(invalid("options.compression", message));
+    }
+    if options.plaintext && !settings.allow_plaintext {
+        let message = "options.plaintext is not allowed: the cluster's setting allow_plaintext is off";
+        return Err(ApiError::new(Code::Denied, message).field("options.plaintext"));
+    }
+    Ok(options)
+}
+
+/// [`options`] of an upgrade, which sends no pages: refuses options that only affect pages.
+pub(crate) fn upgrade_options(
+    options: Option<&MigrationOptions>,
+    settings: &Settings,
+) -> Result<MigrationOptions, ApiError> {
+    let given = options.copied().unwrap_or_default();
+    let about_pages = [
+        ("options.bandwidth_mib_s", given.bandwidth_mib_s > 0),
+        ("options.streams", given.streams > 0),
+        ("options.plaintext", given.plaintext),
+        ("options.max_throttle_percent", given.max_throttle_percent > 0),
+        ("options.allow_postcopy", given.allow_postcopy),
+    ];
+    if let Some((field, _)) = about_pages.into_iter().find(|(_, asked)| *asked) {
+        return Err(invalid(
+            field,
+            format!("{field} has no effect on an upgrade, which sends no pages; omit it"),
+        ));
+    }
+    self::options(options, settings)
+}
+
+/// Fills in default settings and checks that all of them fit together.
+pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError> {
+    const HOUR_MS: u64 = 3_600_000;
+    let given = settings.copied().unwrap_or_default();
+    let default = default_settings();
+    let or = |value: u64, default: u64| if value == 0 { default } else { value };
+    let lease_ms = or(given.lease_ms, default.lease_ms);
+    let full = Settings {
+        lease_ms,
+        // By default a tenth of the lease, far above any clock drift in that time.
+        drift_margin_ms: or(given.drift_margin_ms, (lease_ms / 10).max(100)),
+        // By default five heartbeats per lease.
+        heartbeat_ms: or(given.heartbeat_ms, (lease_ms / 5).max(50)),
+        max_downtime_ms: if given.max_downtime_ms == 0 {
+            default.max_downtime_ms
+        } else {
+            given.max_downtime_ms
+        },
+        prepare_timeout_ms: or(given.prepare_timeout_ms, default.prepare_timeout_ms),
+        stall_timeout_ms: or(given.stall_timeout_ms, default.stall_timeout_ms),
+        switchover_timeout_ms: or(given.switchover_timeout_ms, default.switchover_timeout_ms),
+        allow_plaintext: given.allow_plaintext,
+        start_delay_ms: 0,
+        migration_policy: None,
+    };
+    let bounded = [
+        ("settings.lease_ms", full.lease_ms, 200, HOUR_MS),
+        (
+            "settings.drift_margin_ms",
+            full.drift_margin_ms,
+            full.lease_ms / 1_000 + 1,
+            HOUR_MS,
+        ),
+        ("settings.heartbeat_ms", full.heartbeat_ms, 10, full.lease_ms / 2),
+        (
+            "settings.max_downtime_ms",
+            u64::from(full.max_downtime_ms),
+            1,
+            u64::from(MAX_DOWNTIME_MS_MAX),
+        ),
+        (
+            "settings.prepare_timeout_ms",
+            full.prepare_timeout_ms,
+            100,
+            HOUR_MS,
+        ),
+        ("settings.stall_timeout_ms", full.stall_timeout_ms, 100, HOUR_MS),
+        (
+            "settings.switchover_timeout_ms",
+            full.switchover_timeout_ms,
+            100,
+            HOUR_MS,
+        ),
+    ];
+    for (field, value, min, max) in bounded {
+        if !(min..=max).contains(&value) {
+            return Err(invalid(
+                field,
+                format!("{field} must be between {min} and {max}, got {value}"),
+            ));
+        }
+    }
+    Ok(full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec() -> VmSpec {
+        VmSpec {
+            name: "vm1".into(),
+            vcpus: 1,
+            memory_mib: 64,
+            kernel: "probe".into(),
+            ..VmSpec::default()
+        }
+    }
+
+    #[test]
+    fn a_good_spec_gets_its_defaults() {
+        let full = vm_spec(0, Some(&spec())).unwrap();
+        assert_eq!(full.cpu_profile, "baseline");
+        assert_eq!(full.restart(), RestartPolicy::Never);
+    }
+
+    #[test]
+    fn a_bad_field_is_named_with_its_value() {
+        type Change = fn(&mut VmSpec);
+        let cases: [(&str, Change, &str); 12] = [
+            ("spec.name", |s| s.name = "Vm_1".into(), "\"Vm_1\""),
+            ("spec.name", |s| s.name = "-a".into(), "\"-a\""),
+            ("spec.name", |s| s.name = "a".repeat(64), "aaaa"),
+            ("spec.vcpus", |s| s.vcpus = 0, "got 0"),
+            ("spec.vcpus", |s| s.vcpus = 33, "got 33"),
+            ("spec.memory_mib", |s| s.memory_mib = 15, "got 15"),
+            (
+                "spec.kernel",
+                |s| s.kernel = "../etc/passwd".into(),
+                "../etc/passwd",
+            ),
+            ("spec.kernel", |s| s.kernel.clear(), "a disk to boot from"),
+            (
+                "spec.initrd",
+                |s| {
+                    s.kernel.clear();
+                    s.initrd = "initramfs".into();
+                    s.disks.push(drover_proto::v1::VmDisk {
+                        volume: "root".into(),
+                        ..Default::default()
+                    });
+                },
+                "\"initramfs\"",
+            ),
+            ("spec.cmdline", |s| s.cmdline = "x".repeat(2049), "2049"),
+            ("spec.cpu_profile", |s| s.cpu_profile = "v9".into(), "\"v9\""),
+            ("spec.restart", |s| s.restart = 7, "got 7"),
+        ];
+        for (field, change, shown) in cases {
+            let mut spec = spec();
+            change(&mut spec);
+            let fault = vm_spec(0, Some(&spec)).unwrap_err();
+            assert_eq!((fault.code, fault.field.as_str()), (Code::InvalidArgument, field));
+            assert!(
+                fault.message.contains(shown),
+                "{} does not show {shown}",
+                fault.message
+            );
+        }
+    }
+
+    #[test]
+    fn options_out_of_bounds_are_refused_by_field_and_value() {
+        let asked = |change: fn(&mut MigrationOptions)| {
+            let mut asked = MigrationOptions::default();
+            change(&mut asked);
+            options(Some(&asked), &default_settings())
+        };
+        type Change = fn(&mut MigrationOptions);
+        let bad: [(&str, Change, &str); 6] = [
+            (
+                "options.compression",
+                |o| o.compression = 9,
+                "9, expected 0 (auto)",
+            ),
+            ("options.streams", |o| o.streams = 17, "17, at most 16"),
+            (
+                "options.max_throttle_percent",
+                |o| o.max_throttle_percent = 100,
+                "100, at most 99",
+            ),
+            (
+                "options.max_downtime_ms",
+                |o| o.max_downtime_ms = u32::MAX,
+                "at most",
+            ),
+            ("options.deadline_ms", |o| o.deadline_ms = u64::MAX, "at most"),
+            (
+                "options.bandwidth_mib_s",
+                |o| o.bandwidth_mib_s = u64::MAX,
+                "at most",
+            ),
+        ];
+        for (field, change, shown) in bad {
+            let fault = asked(change).unwrap_err();
+            assert_eq!((fault.code, fault.field.as_str()), (Code::InvalidArgument, field));
+            assert!(fault.message.contains(shown), "{fault}");
+        }
+        let good = asked(|o| (o.streams, o.max_throttle_percent) = (16, 99)).unwrap();
+        assert_eq!(good.max_downtime_ms, 100, "the default is filled in");
+    }
+
+    #[test]
+    fn pages_go_unencrypted_only_where_the_policy_allows_it() {
+        let plain = MigrationOptions {
+            plaintext: true,
+            ..MigrationOptions::default()
+        };
+        let fault = options(Some(&plain), &default_settings()).unwrap_err();
+        assert_eq!(
+            (fault.code, fault.field.as_str()),
+            (Code::Denied, "options.plaintext")
+        );
+        let open = settings(Some(&Settings {
+            allow_plaintext: true,
+            ..Settings::default()
+        }))
+        .unwrap();
+        assert!(options(Some(&plain), &open).unwrap().plaintext);
+    }
+
+    #[test]
+    fn settings_are_filled_from_the_lease() {
+        let full = settings(Some(&Settings {
+            lease_ms: 2_000,
+            ..Settings::default()
+        }))
+        .unwrap();
+        assert_eq!((full.drift_margin_ms, full.heartbeat_ms), (200, 400));
+        assert_eq!(settings(None).unwrap(), default_settings());
+        let fault = settings(Some(&Settings {
+            lease_ms: 1_000,
+            heartbeat_ms: 900,
+            ..Settings::default()
+        }));
+        assert_eq!(fault.unwrap_err().field, "settings.heartbeat_ms");
+    }
+}

@@ -1,0 +1,259 @@
+//! Admission control: could the cluster restart all VMs after losing hosts?
+//!
+//! Simulates the loss of hosts, one after the other, and places their VMs like a failover does: once for the hosts with
+//! the most used memory, and once for those with the most capacity. Drains in progress count as finished.
+
+use std::cmp::Reverse;
+
+use drover_proto::v1::{Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::invalid;
+use crate::hosts::host_name;
+use crate::limits::FAILURES_MAX;
+use crate::scheduling::affinity::Rules;
+use crate::scheduling::drain::simulate_drains;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
+use crate::state::{State, Usage, occupies, spec_of};
+use crate::vms::checks::priority_rank;
+
+/// Sort key for VMs that wait for a host: by priority, then the largest first, because it is the hardest to place.
+pub fn restart_order(vm: &Vm) -> (u8, Reverse<u64>) {
+    (priority_rank(vm), Reverse(spec_of(vm).memory_mib))
+}
+
+/// VMs that a message names before it counts the rest.
+const NAMED_MAX: usize = 8;
+
+/// Host failures to simulate: the policy's number, or 1 if there is none.
+fn tolerated_failures(state: &State) -> u32 {
+    state.policy().failures_to_tolerate.max(1)
+}
+
+/// Assigns the VM to the host in a simulated state.
+pub(crate) fn assign_to(state: &mut State, vm: &str, host: &str) {
+    let placement = state.vms.get_mut(vm).and_then(|vm| vm.placement.as_mut());
+    if let Some(placement) = placement {
+        host.clone_into(&mut placement.host);
+    }
+    state.vms.close();
+}
+
+fn is_open(host: &Host) -> bool {
+    host.state() == HostState::Up && host.cordon.is_none()
+}
+
+fn capacity_mib(host: &Host) -> u64 {
+    let capacity = host.spec.as_ref().and_then(|spec| spec.capacity);
+    capacity.map_or(0, |capacity| capacity.memory_mib)
+}
+
+/// Which hosts a simulation loses first.
+#[derive(Clone, Copy)]
+enum Loss {
+    /// Their VMs need the most capacity.
+    Fullest,
+    /// They take the most capacity with them.
+    Largest,
+}
+
+fn next_lost_host(state: &State, loss: Loss) -> Option<String> {
+    let rank = |(host, usage): &(&Host, Usage)| {
+        let used = usage.memory_mib;
+        match loss {
+            Loss::Fullest => (used, capacity_mib(host)),
+            Loss::Largest => (capacity_mib(host), used),
+        }
+    };
+    let (lost, _) = state
+        .hosts_with_usage()
+        .into_iter()
+        .filter(|(host, _)| is_open(host))
+        .max_by_key(rank)?;
+    Some(host_name(lost).to_owned())
+}
+
+/// Whether another host could run the VM if it had enough capacity. A VM that is pinned to a lost host, or kept apart
+/// by anti-affinity, does not indicate missing capacity.
+fn could_restart(state: &State, spec: &VmSpec) -> bool {
+    if !state.hosts().any(is_open) {
+        return spec.host.is_empty();
+    }
+    let smallest = VmSpec {
+        vcpus: 1,
+        memory_mib: 1,
+        ..spec.clone()
+    };
+    let rules = Rules::new(state, spec, Purpose::Start);
+    let is_left = |host: &Host| {
+        if is_open(host) {
+            return rules.check(state, host).map(drop);
+        }
+        Err(ApiError::new(Code::HostDown, "lost"))
+    };
+    placement::check_feasible(state, &smallest, Purpose::Start, is_left).is_ok()
+}
+
+/// The VMs that would not find a host after the failures that the policy names; `None` if all would.
+pub fn missing_capacity(state: &State) -> Option<Reason> {
+    let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
+    let first = sizes.next();
+    // Among hosts of one size both simulations are the same.
+    let sizes_differ = sizes.any(|size| Some(size) != first);
+    let missing = missing_after(state, Loss::Fullest);
+    if missing.is_none() && sizes_differ {
+        return missing_after(state, Loss::Largest);
+    }
+    missing
+}
+
+fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
+    let mut later = state.clone();
+    simulate_drains(&mut later, None);
+    let (mut lost, mut left) = (Vec::new(), Vec::new());
+    for _ in 0..tolerated_failures(state) {
+        let Some(largest) = next_lost_host(&later, loss) else {
+            break;
+        };
+        if let Some(host) = later.hosts.get_mut(&largest) {
+            host.set_state(HostState::Down);
+        }
+        // In the order of a failover.
+        let mut vms: Vec<&Vm> = later.vms_on(&largest).filter(|vm| occupies(vm)).collect();
+        vms.sort_by_key(|vm| restart_order(vm));
+        let vms: Vec<VmSpec> = vms.into_iter().map(|vm| spec_of(vm).clone()).collect();
+        for spec in vms {
+            match placement::select_host(&later, &spec, Purpose::Start) {
+                Ok(host) => assign_to(&mut later, &spec.name, &host),
+                Err(_) if could_restart(&later, &spec) => left.push(spec),
+                Err(_) => {}
+            }
+        }
+        lost.push(largest);
+    }
+    if left.is_empty() {
+        return None;
+    }
+    let needed: u64 = left.iter().map(|spec| spec.memory_mib).sum();
+    let mut names: Vec<&str> = left
+        .iter()
+        .take(NAMED_MAX)
+        .map(|spec| spec.name.as_str())
+        .collect();
+    let more = left.len().saturating_sub(NAMED_MAX);
+    let more = (more > 0).then(|| format!("{more} more"));
+    names.extend(more.as_deref());
+    let message = format!(
+        "if {} failed, no host could take {} ({needed} MiB)",
+        lost.join(" and "),
+        names.join(", ")
+    );
+    Some(ApiError::new(Code::NoHostFits, message).into())
+}
+
+/// Refuses if the policy could no longer be met.
+pub(crate) fn enforce(state: &State, no_spare: Option<Reason>, when: &str) -> Result<(), ApiError> {
+    let Some(why) = no_spare else { return Ok(()) };
+    let message = format!(
+        "{when}: {}; the policy requires capacity for {} host failures, see `ctl cluster set failures-to-tolerate`",
+        why.message,
+        state.policy().failures_to_tolerate
+    );
+    Err(ApiError::new(Code::NoHostFits, message))
+}
+
+/// Starts the VM in a simulated state, if a host fits.
+fn simulate_start(state: &mut State, spec: &VmSpec) {
+    let Ok(host) = placement::select_host(state, spec, Purpose::Start) else {
+        return;
+    };
+    let mut vm = Vm {
+        spec: Some(spec.clone()),
+        placement: Some(Placement {
+            host,
+            ..Placement::default()
+        }),
+        ..Vm::default()
+    };
+    vm.set_state(VmState::Starting);
+    state.vms.insert(spec.name.clone(), vm);
+}
+
+/// Whether the policy allows one more VM of this specification to run, in addition to those that are already requested.
+/// A VM that fits no host is not a matter of spare capacity.
+///
+/// # Errors
+/// `no_host_fits`, with the numbers.
+pub fn admit_start(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
+    admit(state, spec, "start")
+}
+
+/// Whether the policy allows all these VMs to start together, which takes hardly longer to check than one. Their names
+/// must differ.
+pub fn admits_all(state: &State, specs: &[&VmSpec]) -> bool {
+    missing_with(state, specs).is_none()
+}
+
+/// Whether the policy would allow a stopped or waiting VM to run with this size; 0 leaves a value unchanged. It may
+/// always shrink.
+///
+/// # Errors
+/// `no_host_fits`, with the numbers.
+pub fn admit_resize(state: &State, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), ApiError> {
+    // `apply` refuses the others.
+    let Some(now) = state.vm(vm).filter(|vm| !occupies(vm)).map(spec_of) else {
+        return Ok(());
+    };
+    if vcpus <= now.vcpus && memory_mib <= now.memory_mib {
+        return Ok(());
+    }
+    let mut resized = now.clone();
+    if vcpus != 0 {
+        resized.vcpus = vcpus;
+    }
+    if memory_mib != 0 {
+        resized.memory_mib = memory_mib;
+    }
+    admit(state, &resized, "resize")
+}
+
+fn admit(state: &State, spec: &VmSpec, action: &str) -> Result<(), ApiError> {
+    enforce(
+        state,
+        missing_with(state, &[spec]),
+        &format!("cannot {action} {}", spec.name),
+    )
+}
+
+/// The capacity that an enforced policy would miss with these VMs. Each replaces a waiting VM of the same name.
+fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
+    if !state.policy().enforce {
+        return None;
+    }
+    let mut later = state.clone();
+    simulate_drains(&mut later, None);
+    let waiting = state.waiting_vms().filter(|vm| !vm.deleting).map(spec_of);
+    let others = waiting.filter(|other| specs.iter().all(|spec| spec.name != other.name));
+    for spec in others.chain(specs.iter().copied()) {
+        simulate_start(&mut later, spec);
+    }
+    missing_capacity(&later)
+}
+
+/// Checks a policy.
+pub(crate) fn check(policy: Option<&Policy>) -> Result<Policy, ApiError> {
+    let policy = policy.copied().unwrap_or_default();
+    if policy.failures_to_tolerate > FAILURES_MAX {
+        let message = format!(
+            "policy.failures_to_tolerate is {}, at most {FAILURES_MAX} are allowed",
+            policy.failures_to_tolerate
+        );
+        return Err(invalid("policy.failures_to_tolerate", message));
+    }
+    if policy.enforce && policy.failures_to_tolerate == 0 {
+        let message = "policy.enforce needs policy.failures_to_tolerate of at least 1";
+        return Err(invalid("policy.enforce", message.to_owned()));
+    }
+    Ok(policy)
+}

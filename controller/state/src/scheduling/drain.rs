@@ -1,0 +1,289 @@
+//! Drain dry run: makes the leader's decisions on a copy of the state. Also tells whether the policy allows the drain.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{
+    Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, PlannedMove, RestartPolicy, Vm,
+};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::quoted;
+use crate::hosts::{drain_phase, host_name};
+use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
+use crate::migrations::former_limits::FormerLimits;
+use crate::migrations::host_bandwidth::{host_limit, limit_alone};
+use crate::migrations::migration_policy::automatic_plan;
+use crate::migrations::preflight::preflight;
+use crate::scheduling::admission::{assign_to, enforce, missing_capacity};
+use crate::scheduling::affinity::are_together;
+use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::storage::local_pools::is_local;
+
+/// Recent migrations that the estimate is based on.
+const RECENT_MIGRATIONS: usize = 8;
+/// Bandwidth until a migration has been measured: a link of 1 Gbit/s, as in the forecast of a migration.
+const ASSUMED_MIB_PER_S: u64 = 110;
+/// Processors of a host for each of its migrations, whose page streams must leave most of them to the guests.
+const CPUS_PER_MIGRATION: u32 = 4;
+/// A single migration would leave the link idle during its preparation.
+const AT_ONCE_MIN: u32 = 2;
+/// More migrations only share the same link, and each converges more slowly.
+const AT_ONCE_MAX: u32 = 8;
+
+/// How many migrations of drains may leave a host at a time, and how many may arrive.
+pub fn migrations_at_once(state: &State, host: &str) -> usize {
+    let capacity = state.host(host).and_then(|host| host.spec.as_ref()?.capacity);
+    let cpus = capacity.map_or(0, |capacity| capacity.cpus);
+    (cpus / CPUS_PER_MIGRATION).clamp(AT_ONCE_MIN, AT_ONCE_MAX) as usize
+}
+
+/// Finishes the drains in progress in a simulated state, so that their VMs count on their future hosts.
+pub(crate) fn simulate_drains(state: &mut State, except: Option<&str>) {
+    let draining = state
+        .hosts_with_drains()
+        .filter(|host| drain_phase(host) == DrainPhase::Moving);
+    let mut leaving: Vec<Vm> = draining
+        .map(host_name)
+        .filter(|host| Some(*host) != except)
+        .flat_map(|host| leave_order(state, host))
+        .filter(|vm| vm.desired_running)
+        .cloned()
+        .collect();
+    // Those that have a target come first.
+    leaving.sort_by_key(|vm| vm.migration.is_empty());
+    for vm in &leaving {
+        let (spec, from) = (spec_of(vm), host_of(vm));
+        let to = match state
+            .migration(&vm.migration)
+            .filter(|migration| migration.to != from)
+        {
+            Some(migration) => Some(migration.to.clone()),
+            None => placement::select_host(state, spec, Purpose::Migrate { from }).ok(),
+        };
+        if let (Some(to), Some(moved)) = (to, state.vms.get_mut(&spec.name)) {
+            moved.migration.clear();
+            assign_to(state, &spec.name, &to);
+        }
+    }
+}
+
+/// The VMs of a host in the order in which they leave: highly available ones first, then the largest, which are hardest
+/// to place.
+pub fn leave_order<'a>(state: &'a State, host: &str) -> Vec<&'a Vm> {
+    let mut vms: Vec<&Vm> = state.vms_on(host).filter(|vm| occupies(vm)).collect();
+    vms.sort_by_key(|vm| {
+        let spec = spec_of(vm);
+        (
+            spec.restart() != RestartPolicy::OnFailure,
+            Reverse(spec.memory_mib),
+        )
+    });
+    let mut ordered: Vec<&Vm> = Vec::with_capacity(vms.len());
+    while !vms.is_empty() {
+        // VMs with affinity leave one after the other, before others take the capacity next to them.
+        let first = vms.remove(0);
+        let (group, rest) = vms.into_iter().partition(|vm| are_together(first, vm));
+        ordered.push(first);
+        ordered.extend::<Vec<&Vm>>(group);
+        vms = rest;
+    }
+    ordered
+}
+
+/// Duration and size of recent migrations.
+struct MigrationSpeed {
+    ms: u64,
+    memory_mib: u64,
+    sent_bytes: u64,
+    blackout_us: u64,
+}
+
+impl MigrationSpeed {
+    fn measured(state: &State, former_limits: &FormerLimits<'_>) -> Option<Self> {
+        let (mut ms, mut memory_mib, mut sent_bytes, mut blackouts) = (0, 0, 0_u64, Vec::new());
+        let moves = state
+            .migrations()
+            .rev()
+            .filter(|migration| !migration.is_upgrade() && !former_limits.affected(migration));
+        for migration in moves
+            .filter(|migration| migration.receipt.is_some())
+            .take(RECENT_MIGRATIONS)
+        {
+            let (Some((took_ms, blackout_us)), Some(vm)) = (took(migration), state.vm(&migration.vm)) else {
+                continue;
+            };
+            ms += took_ms;
+            memory_mib += spec_of(vm).memory_mib;
+            sent_bytes = sent_bytes.saturating_add(sent(migration).unwrap_or_default());
+            blackouts.push(blackout_us);
+        }
+        blackouts.sort_unstable();
+        let blackout_us = *blackouts.get(blackouts.len() / 2)?;
+        Some(Self {
+            ms,
+            memory_mib: memory_mib.max(1),
+            sent_bytes,
+            blackout_us,
+        })
+    }
+}
+
+/// The assumed time to copy disks, ms.
+fn copy_ms(bytes: u64) -> u64 {
+    (bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S
+}
+
+/// The time that a bandwidth limit needs for `bytes`, ms; 0 without a limit.
+fn limited_ms(bytes: u64, limit_mib_s: Option<u64>) -> u64 {
+    limit_mib_s.map_or(0, |mib_s| (bytes >> 20) * 1_000 / mib_s)
+}
+
+/// The default time limit for moving these VMs from or to `host`, ms.
+pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator<Item = &'a Vm>) -> u64 {
+    let specs: Vec<_> = vms.map(spec_of).collect();
+    let disks = specs.iter().flat_map(|spec| &spec.disks);
+    let volumes = disks.filter_map(|disk| state.volume(&disk.volume));
+    let local = volumes.filter(|volume| is_local(state, &volume.pool));
+    let limit = host_limit(state, host);
+    let disks_ms = local.map(|volume| copy_ms(volume.size_bytes).max(limited_ms(volume.size_bytes, limit)));
+    let memory_ms = specs.iter().map(|spec| limited_ms(spec.memory_mib << 20, limit));
+    (DRAIN_MS + disks_ms.chain(memory_ms).sum::<u64>()).min(DRAIN_MS_MAX)
+}
+
+/// The bytes of memory that a migration sent.
+fn sent(migration: &Migration) -> Option<u64> {
+    Some(migration.receipt.as_ref()?.bytes)
+}
+
+/// The bytes of memory that a migration of the VM is expected to send: as many as its last one, or as recent ones for their size.
+fn expected_bytes(vm: &Vm, last: Option<&Migration>, speed: Option<&MigrationSpeed>) -> u64 {
+    let per_mib = speed.map_or(1 << 20, |speed| speed.sent_bytes / speed.memory_mib);
+    last.and_then(sent)
+        .unwrap_or(per_mib.saturating_mul(spec_of(vm).memory_mib))
+}
+
+/// Duration of a migration without its disks in ms, and the blackout in µs.
+fn took(migration: &Migration) -> Option<(u64, u64)> {
+    let receipt = migration.receipt.as_ref()?;
+    let copy_ms = receipt.disks.map_or(0, |disks| disks.copy_ms);
+    Some((
+        receipt.total_ms.saturating_sub(copy_ms).max(1),
+        receipt.blackout_us?.total,
+    ))
+}
+
+/// Plans a drain: target, obstacle and estimated duration of each VM.
+///
+/// # Errors
+/// `host_not_found`
+pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
+    if state.host(name).is_none() {
+        let message = format!("host {} not found", quoted(name));
+        return Err(ApiError::new(Code::HostNotFound, message).field("name"));
+    }
+    let former_limits = FormerLimits::of(state);
+    let speed = MigrationSpeed::measured(state, &former_limits);
+    let mut later = state.clone();
+    if let Some(host) = later.hosts.get_mut(name) {
+        host.cordon.get_or_insert_with(Cordon::default);
+    }
+    later.hosts.close();
+    simulate_drains(&mut later, Some(name));
+    let mut plan = DrainPlan {
+        host: name.to_owned(),
+        ..DrainPlan::default()
+    };
+    let mut bytes_by_target: BTreeMap<String, u64> = BTreeMap::new();
+    for vm in leave_order(state, name) {
+        let spec = spec_of(vm);
+        let asked = automatic_plan(state, &spec.name, String::new(), MigrationNeed::Required);
+        let found = preflight(&later, &asked)?;
+        let mut planned = PlannedMove {
+            vm: spec.name.clone(),
+            ..PlannedMove::default()
+        };
+        if let Some(refusal) = found.refusal() {
+            planned.obstacle = Some(refusal.clone().into());
+        } else {
+            let last = state
+                .migration(&vm.last_migration)
+                .filter(|last| !last.is_upgrade());
+            let expected = last
+                .filter(|last| !former_limits.affected(last))
+                .and_then(took)
+                .or_else(|| {
+                    let speed = speed.as_ref()?;
+                    Some((
+                        speed.ms.saturating_mul(spec.memory_mib) / speed.memory_mib,
+                        speed.blackout_us,
+                    ))
+                });
+            let assumed = (
+                spec.memory_mib.saturating_mul(1_000) / ASSUMED_MIB_PER_S,
+                u64::from(found.options.max_downtime_ms) * 1_000,
+            );
+            plan.times_assumed |= expected.is_none();
+            (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);
+            planned.disk_bytes = found.disks.iter().map(|disk| disk.size_bytes).sum();
+            // The state does not know how much of a thin volume is used, nor how fast the pools are.
+            plan.times_assumed |= planned.disk_bytes > 0;
+            planned.expected_ms += copy_ms(planned.disk_bytes);
+            let bytes = expected_bytes(vm, last, speed.as_ref()).saturating_add(planned.disk_bytes);
+            planned.expected_ms = planned
+                .expected_ms
+                .max(limited_ms(bytes, limit_alone(state, &found)));
+            let arriving = bytes_by_target.entry(found.to.clone()).or_default();
+            *arriving = arriving.saturating_add(bytes);
+            assign_to(&mut later, &spec.name, &found.to);
+            planned.to = found.to;
+        }
+        plan.moves.push(planned);
+    }
+    plan.expected_ms = total_ms(state, &plan).max(host_limits_ms(state, name, &bytes_by_target));
+    plan.no_spare = missing_capacity(&later);
+    Ok(plan)
+}
+
+/// The shortest time in which the bandwidth limits of the source and of the targets let all bytes pass, ms.
+fn host_limits_ms(state: &State, source: &str, bytes_by_target: &BTreeMap<String, u64>) -> u64 {
+    let leaving = bytes_by_target.values().copied().fold(0, u64::saturating_add);
+    bytes_by_target
+        .iter()
+        .map(|(target, bytes)| limited_ms(*bytes, host_limit(state, target)))
+        .fold(limited_ms(leaving, host_limit(state, source)), u64::max)
+}
+
+/// Duration of all moves, as many at a time as the host and their targets allow.
+fn total_ms(state: &State, plan: &DrainPlan) -> u64 {
+    let moves = || plan.moves.iter().filter(|planned| planned.obstacle.is_none());
+    let targets: BTreeSet<&str> = moves().map(|planned| planned.to.as_str()).collect();
+    let arriving: usize = targets.iter().map(|to| migrations_at_once(state, to)).sum();
+    let at_once = if plan.times_assumed {
+        // The assumed bandwidth is that of the whole link, which simultaneous migrations share.
+        1
+    } else {
+        migrations_at_once(state, &plan.host).min(arriving)
+    };
+    let mut ends_ms = vec![0_u64; at_once];
+    for planned in moves() {
+        if let Some(first) = ends_ms.iter_mut().min() {
+            *first = first.saturating_add(planned.expected_ms);
+        }
+    }
+    ends_ms.into_iter().max().unwrap_or_default()
+}
+
+/// Whether the policy allows to drain a host. Slow with many VMs, so not for [`crate::apply`].
+///
+/// # Errors
+/// `no_host_fits`, with the numbers.
+pub fn admit(state: &State, host: &str) -> Result<(), ApiError> {
+    if !state.policy().enforce {
+        return Ok(());
+    }
+    let no_spare = plan(state, host)?.no_spare;
+    enforce(state, no_spare, &format!("cannot drain {host}")).map_err(|fault| fault.field("name"))
+}

@@ -1,0 +1,337 @@
+//! The next step for each VM of a host that is being evacuated.
+//!
+//! A failed check of a pool does not prove that a guest suffers: its open files outlive a deleted mark, a lazy unmount and a
+//! removed keyring. So a restart needs more evidence: the folder hangs, or the VMM cannot reach Ceph either.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    Command, EvacuateVm, Migration, MigrationNeed, MigrationPhase, NoteStrandedVm, PlanMigration, Reason, Vm,
+    VmState,
+};
+use drover_proto::{ApiError, Code};
+
+use crate::apply::{apply, has_disk_problem};
+use crate::hosts::fencing::relies_on_bmc;
+use crate::hosts::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
+use crate::migrations::migration_policy::automatic_plan;
+use crate::migrations::preflight::preflight;
+use crate::scheduling::admission::{assign_to, restart_order};
+use crate::scheduling::affinity::{are_together, group_members};
+use crate::scheduling::drain::migrations_at_once;
+use crate::scheduling::placement::select_host_among;
+use crate::scheduling::purpose::Purpose;
+use crate::scheduling::start_queue::reserved_before;
+use crate::state::index::By;
+use crate::state::{State, epoch_of, host_of, occupies, spec_of};
+use crate::vms::checks::priority_rank;
+
+/// How long a guest's storage must be dead before the VM is restarted, ms. Storage servers fail over in less.
+const RESTART_AFTER_MS: u64 = 60_000;
+/// How long a VMM has to exit after its lease has expired, ms. One that waits for its storage in the kernel may never.
+const EXIT_MS: u64 = 30_000;
+/// Pause after a refused migration, and after the first aborted one, ms.
+const RETRY_MS: u64 = 5_000;
+/// The pause doubles with each abort this often, to about ten minutes: an attempt may slow the guest or pause it.
+const DOUBLINGS_MAX: u32 = 7;
+
+/// The uninterrupted loss of one resource by one host.
+pub(super) struct Loss {
+    /// The agent's first description. Later ones may differ in details, and each would be a log entry.
+    pub(super) problem: String,
+    pub(super) is_widespread: bool,
+    pub(super) since_ms: u64,
+    unresponsive_since_ms: Option<u64>,
+}
+
+impl Loss {
+    /// The times begin again when a widespread loss ends: the last host to notice that must not count as alone for long.
+    pub(super) fn update(known: Option<Self>, problem: &Problem, is_widespread: bool, now_ms: u64) -> Self {
+        let known = known.filter(|known| known.is_widespread == is_widespread);
+        let mut loss = known.unwrap_or_else(|| Self {
+            problem: problem.text.clone(),
+            is_widespread,
+            since_ms: now_ms,
+            unresponsive_since_ms: None,
+        });
+        track(&mut loss.unresponsive_since_ms, problem.unresponsive, now_ms);
+        loss
+    }
+}
+
+/// Keeps the time since which a condition holds.
+fn track(since_ms: &mut Option<u64>, holds: bool, now_ms: u64) {
+    *since_ms = holds.then(|| since_ms.unwrap_or(now_ms));
+}
+
+/// What was tried for one run.
+#[derive(Default)]
+pub(super) struct Attempts {
+    epoch: u64,
+    /// The last migration whose end was counted, or that preceded the evacuation.
+    counted: String,
+    aborts: u32,
+    /// The target of the last aborted migration.
+    failed_target: String,
+    next_ms: u64,
+    /// Why the last migration was refused or aborted.
+    obstacle: Option<Reason>,
+    /// The code of the obstacle in the VM's reason. Messages contain amounts that change all the time.
+    noted_code: String,
+    disk_problem_since_ms: Option<u64>,
+    stopping_since_ms: Option<u64>,
+    /// The host that had room when the restart was planned.
+    restart_host: Option<String>,
+}
+
+impl Attempts {
+    fn new(vm: &Vm) -> Self {
+        Self {
+            epoch: epoch_of(vm),
+            counted: match vm.migration.is_empty() {
+                true => vm.last_migration.clone(),
+                false => String::new(),
+            },
+            ..Self::default()
+        }
+    }
+
+    /// Whether the run and the outage still exist.
+    pub(super) fn is_current(&self, state: &State, name: &str) -> bool {
+        let vm = state
+            .vm(name)
+            .filter(|vm| occupies(vm) && epoch_of(vm) == self.epoch);
+        let host = vm.and_then(|vm| state.host(host_of(vm)));
+        host.is_some_and(|host| host.outage.is_some())
+    }
+
+    fn count(&mut self, last: &Migration, now_ms: u64) {
+        if last.phase() == MigrationPhase::Aborted && last.id != self.counted {
+            self.counted.clone_from(&last.id);
+            self.failed_target.clone_from(&last.to);
+            self.obstacle.clone_from(&last.reason);
+            self.next_ms = now_ms + (RETRY_MS << self.aborts.min(DOUBLINGS_MAX));
+            self.aborts += 1;
+        }
+    }
+
+    /// A cancelled migration, or the loss of its target, says nothing about the next one.
+    fn cannot_migrate(&self) -> bool {
+        let unrelated = [Code::Cancelled, Code::TargetDown].map(Code::as_str);
+        self.obstacle
+            .as_ref()
+            .is_some_and(|why| !unrelated.contains(&why.code.as_str()))
+    }
+}
+
+/// A copy of the state in which the VMs that are being restarted use room on their next hosts.
+pub(super) fn with_restarts(state: &State, attempts: &BTreeMap<String, Attempts>) -> State {
+    let mut later = state.clone();
+    for (name, attempts) in attempts {
+        if let Some(host) = &attempts.restart_host
+            && state.vm(name).is_some_and(|vm| vm.state() == VmState::Stopping)
+        {
+            assign_to(&mut later, name, host);
+        }
+    }
+    later
+}
+
+/// One run of the planner for one host.
+pub(super) struct Steps<'a> {
+    pub(super) host: &'a str,
+    pub(super) losses: &'a [(&'a Resource, &'a Loss)],
+    pub(super) now_ms: u64,
+    /// Whether another host answers, and has none of the losses.
+    pub(super) is_target: &'a dyn Fn(&str) -> bool,
+}
+
+impl Steps<'_> {
+    /// `later` is `state` with the commands that were planned so far, because each takes room.
+    pub(super) fn plan(
+        &self,
+        state: &State,
+        later: &mut State,
+        all: &mut BTreeMap<String, Attempts>,
+    ) -> Vec<Kind> {
+        let vms = state
+            .vms_on(self.host)
+            .filter(|vm| occupies(vm) && vm.desired_running);
+        let mut vms: Vec<_> = vms.filter_map(|vm| Some((vm, self.cause(state, vm)?))).collect();
+        // Each VM gets its first attempt before another gets its second.
+        let aborts = |vm: &Vm| all.get(&spec_of(vm).name).map_or(0, |attempts| attempts.aborts);
+        vms.sort_by_key(|&(vm, _)| (aborts(vm), restart_order(vm)));
+        // Once for the host, because it may cost a search for each waiting VM.
+        if let Some(last) = vms.iter().map(|&(vm, _)| vm).max_by_key(|vm| priority_rank(vm)) {
+            *later = reserved_before(later, last);
+        }
+        let mut commands = Vec::new();
+        for (vm, cause) in vms {
+            let attempts = all
+                .entry(spec_of(vm).name.clone())
+                .or_insert_with(|| Attempts::new(vm));
+            if let Some(last) = state.migration(&vm.last_migration) {
+                attempts.count(last, self.now_ms);
+            }
+            let has_problem = self.pools().any(|(pool, _)| has_problem_in(state, vm, pool));
+            track(&mut attempts.disk_problem_since_ms, has_problem, self.now_ms);
+            commands.extend(match vm.state() {
+                VmState::Stopping => self.abandon(state, vm, attempts),
+                VmState::Running | VmState::Paused if vm.migration.is_empty() => self
+                    .restart(later, vm, attempts)
+                    .or_else(|| self.migrate(later, vm, attempts))
+                    .or_else(|| self.explain(vm, cause, attempts)),
+                _ => None,
+            });
+        }
+        commands
+    }
+
+    /// The lost resource that the VM needs, or for which a member of its affinity group has left.
+    fn cause(&self, state: &State, vm: &Vm) -> Option<&Resource> {
+        let members = spec_of(vm)
+            .rules
+            .iter()
+            .flat_map(|rule| group_members(state, rule));
+        let gone =
+            members.filter(|other| occupies(other) && host_of(other) != self.host && are_together(vm, other));
+        std::iter::once(vm).chain(gone).find_map(|vm| {
+            let mut lost = self.losses.iter().map(|(resource, _)| *resource);
+            lost.find(|resource| resource.is_used_by(state, spec_of(vm)))
+        })
+    }
+
+    fn pools(&self) -> impl Iterator<Item = (&str, &Loss)> {
+        self.losses.iter().filter_map(|(resource, loss)| match resource {
+            Resource::Pool(pool) => Some((pool.as_str(), *loss)),
+            _ => None,
+        })
+    }
+
+    fn migrate(&self, later: &mut State, vm: &Vm, attempts: &mut Attempts) -> Option<Kind> {
+        if self.now_ms < attempts.next_ms || is_busy(later, self.host) {
+            return None;
+        }
+        match self.plan_migration(later, vm, &attempts.failed_target) {
+            Ok(plan) => {
+                attempts.obstacle = None;
+                let command = Command {
+                    kind: Some(Kind::PlanMigration(plan?)),
+                    ..Command::default()
+                };
+                apply(later, &command);
+                command.kind
+            }
+            Err(fault) => {
+                (attempts.obstacle, attempts.next_ms) = (Some(fault.into()), self.now_ms + RETRY_MS);
+                None
+            }
+        }
+    }
+
+    /// `None`: all suitable hosts are busy. Any other target is preferred to `failed_target`.
+    fn plan_migration(
+        &self,
+        state: &State,
+        vm: &Vm,
+        failed_target: &str,
+    ) -> Result<Option<PlanMigration>, ApiError> {
+        for avoided in [failed_target, ""] {
+            let is_free = |host: &str| host != avoided && !is_busy(state, host) && (self.is_target)(host);
+            let purpose = Purpose::Migrate { from: self.host };
+            let Some(to) = select_host_among(state, spec_of(vm), purpose, is_free)? else {
+                continue;
+            };
+            let plan = automatic_plan(state, &spec_of(vm).name, to, MigrationNeed::Required);
+            return preflight(state, &plan)?
+                .refusal()
+                .cloned()
+                .map_or(Ok(Some(plan)), Err);
+        }
+        Ok(None)
+    }
+
+    fn restart(&self, later: &mut State, vm: &Vm, attempts: &mut Attempts) -> Option<Kind> {
+        let (spec, state) = (spec_of(vm), &*later);
+        let has_lasted =
+            |since_ms: Option<u64>| since_ms.is_some_and(|ms| self.now_ms >= ms + RESTART_AFTER_MS);
+        let is_dead = |pool: &str, loss: &Loss| {
+            let writes =
+                (spec.disks.iter()).any(|disk| !disk.read_only && is_in_pool(state, &disk.volume, pool));
+            let problem_since_ms = attempts.disk_problem_since_ms.map(|ms| ms.max(loss.since_ms));
+            writes && has_lasted(loss.unresponsive_since_ms)
+                || has_problem_in(state, vm, pool) && has_lasted(problem_since_ms)
+        };
+        let (pool, _) = self
+            .pools()
+            .find(|(pool, loss)| is_dead(pool, loss) && may_end_run(state, vm, pool))?;
+        // The obstacle of a migration that was only refused may be gone.
+        let is_refused = || self.plan_migration(state, vm, "").is_err();
+        if !attempts.cannot_migrate() || attempts.aborts == 0 && !is_refused() {
+            return None;
+        }
+        let host = select_host_among(state, spec, Purpose::Start, self.is_target).ok()??;
+        assign_to(later, &spec.name, &host);
+        attempts.restart_host = Some(host);
+        Some(end_run(vm, pool, false))
+    }
+
+    /// Gives up on a VMM that does not exit. A stopping VM gets no grants, so its lease expires as on a lost host.
+    fn abandon(&self, state: &State, vm: &Vm, attempts: &mut Attempts) -> Option<Kind> {
+        let pool = self.pools().find(|(pool, _)| may_end_run(state, vm, pool));
+        track(&mut attempts.stopping_since_ms, pool.is_some(), self.now_ms);
+        let due_ms = attempts
+            .stopping_since_ms?
+            .saturating_add(state.host_timeout_ms())
+            .saturating_add(EXIT_MS);
+        pool.filter(|_| self.now_ms >= due_ms && !relies_on_bmc(state, vm))
+            .map(|(pool, _)| end_run(vm, pool, true))
+    }
+
+    fn explain(&self, vm: &Vm, cause: &Resource, attempts: &mut Attempts) -> Option<Kind> {
+        let obstacle = attempts
+            .obstacle
+            .as_ref()
+            .filter(|_| vm.state() == VmState::Running)?;
+        if vm
+            .reason
+            .as_ref()
+            .is_some_and(|why| !is_outage(why) || attempts.noted_code == obstacle.code)
+        {
+            return None;
+        }
+        attempts.noted_code.clone_from(&obstacle.code);
+        let (name, host) = (&spec_of(vm).name, self.host);
+        let message = format!(
+            "{host} has lost {cause}, and {name} cannot migrate: {}",
+            obstacle.message
+        );
+        Some(Kind::NoteStrandedVm(NoteStrandedVm {
+            vm: name.clone(),
+            expected_epoch: epoch_of(vm),
+            reason: Some(ApiError::new(cause.code(), message).into()),
+        }))
+    }
+}
+
+/// Whether the host takes part in as many migrations as a drain would allow.
+fn is_busy(state: &State, host: &str) -> bool {
+    state.migrations.tagged(By::Host, host).len() >= migrations_at_once(state, host)
+}
+
+/// Only on Ceph. Of a file, the VMM reports a full pool or an earlier failed flush, and neither means that the storage is dead.
+fn has_problem_in(state: &State, vm: &Vm, pool: &str) -> bool {
+    let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
+    state.ceph_pools.contains_key(pool)
+        && devices.any(|device| has_disk_problem(device) && is_in_pool(state, &device.volume, pool))
+}
+
+fn end_run(vm: &Vm, pool: &str, abandon: bool) -> Kind {
+    Kind::EvacuateVm(EvacuateVm {
+        vm: spec_of(vm).name.clone(),
+        expected_epoch: epoch_of(vm),
+        pool: pool.to_owned(),
+        abandon,
+    })
+}

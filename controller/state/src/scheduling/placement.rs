@@ -1,0 +1,562 @@
+//! Where a VM can run: a filter with a reason for every refused host, a score, and the name as a tie-break. Pure, so
+//! that all replicas and every dry run agree.
+//!
+//! Used for starts and migrations, also to check a given target. The score spreads VMs: the host with the largest free
+//! share of memory wins, then the one with the most free vCPUs, then the first by name.
+//!
+//! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins. Even
+//! before preferences, hosts are avoided whose data folder is slow, or on which the VM has just failed.
+//!
+//! What it does not do: it never moves running VMs.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use drover_proto::v1::{
+    Cordon, Host, HostCapacity, HostFit, HostState, MovedDisk, PlacementExplanation, Vm, VmSpec,
+};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{listed, quoted, truncate};
+use crate::hosts::{host_name, is_drained};
+use crate::limits::{
+    FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
+};
+use crate::migrations::moving_disks::{Selection, moving_disks};
+use crate::networks;
+use crate::scheduling::affinity::{Rules, broken_rules};
+pub use crate::scheduling::purpose::Purpose;
+use crate::state::{State, Usage, host_of, occupies, spec_of};
+use crate::storage::images::check_images;
+use crate::storage::{snapshots, volumes};
+use crate::vms::boot;
+use crate::vms::cpu::check_cpu;
+
+/// The score of a suitable host; the highest wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Score {
+    risk: Reverse<usize>,
+    unmet_preferences: Reverse<u32>,
+    memory_free_permille: u64,
+    vcpus_free: u32,
+}
+
+/// The best host for the VM, or `no_host_fits` with the reason of every host.
+pub fn select_host(state: &State, spec: &VmSpec, purpose: Purpose<'_>) -> Result<String, ApiError> {
+    select_host_among(state, spec, purpose, |_| true).map(Option::unwrap_or_default)
+}
+
+/// Like [`select_host`], but only among hosts that are `free` now; `None` if only busy ones fit.
+pub fn select_host_among(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    free: impl Fn(&str) -> bool,
+) -> Result<Option<String>, ApiError> {
+    let (hosts, rules) = (state.hosts_with_usage(), Rules::new(state, spec, purpose));
+    let evaluate = |&(host, usage): &(&Host, Usage)| {
+        check_cordon(host).and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
+    };
+    // Capacity alone gives the highest score that a host can get, so usually only the first candidate needs all checks.
+    let followers = rules.followers();
+    let candidates = hosts
+        .iter()
+        .enumerate()
+        .filter(|(_, (host, _))| host.state() == HostState::Up);
+    let mut candidates: BinaryHeap<(Score, Reverse<usize>)> = candidates
+        .filter_map(|(at, (host, usage))| {
+            Some((
+                capacity_score(spec, host, with_followers(*usage, followers))?,
+                Reverse(at),
+            ))
+        })
+        .collect();
+    let (mut fits, mut best) = (false, None);
+    while let Some((_, Reverse(at))) = candidates.pop().filter(|highest| Some(*highest) > best) {
+        let is_free = free(host_name(hosts[at].0));
+        if (is_free || !fits)
+            && let Ok(score) = evaluate(&hosts[at])
+        {
+            fits = true;
+            // Hosts are sorted by name, so the first of equal ones wins.
+            best = best.max(is_free.then_some((score, Reverse(at))));
+        }
+    }
+    if fits {
+        return Ok(best.map(|(_, Reverse(at))| host_name(hosts[at].0).to_owned()));
+    }
+    let refusals = hosts
+        .iter()
+        .filter_map(|host| Some((host_name(host.0), evaluate(host).err()?)));
+    Err(no_suitable_host(state, spec, refusals))
+}
+
+/// Whether the host can take the VM; the error says why not.
+pub fn check_host(state: &State, spec: &VmSpec, purpose: Purpose<'_>, host: &str) -> Result<(), ApiError> {
+    state.host(host).map_or(Ok(()), check_cordon)?;
+    check_current_host(state, spec, purpose, host)
+}
+
+/// Like [`check_host`], for a VM that is already there: it may stay on a cordoned host.
+pub fn check_current_host(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    host: &str,
+) -> Result<(), ApiError> {
+    let usage = state.usage(host);
+    let Some(host) = state.host(host) else {
+        return Err(ApiError::new(
+            Code::HostNotFound,
+            format!("host {} not found", quoted(host)),
+        ));
+    };
+    let rules = Rules::new(state, spec, purpose);
+    evaluate_host(state, spec, purpose, &rules, host, usage).map(|_| ())
+}
+
+/// Whether a VM that runs on `host` could boot again now: there, unless the host is drained, or on another one.
+pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result<(), ApiError> {
+    let rules = Rules::new(state, spec, Purpose::Start);
+    // The VM's own run makes room for the next one.
+    let fits = |host| evaluate_host(state, spec, Purpose::Start, &rules, host, Usage::default()).is_ok();
+    if state
+        .host(host)
+        .is_some_and(|host| !is_drained(host) && fits(host))
+    {
+        return Ok(());
+    }
+    select_host(state, spec, Purpose::Start).map(drop)
+}
+
+/// Whether any host could run the VM if all were up and empty. Otherwise the VM can never start in this cluster. `more`
+/// is an additional check.
+pub(crate) fn check_feasible(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    more: impl Fn(&Host) -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
+    let mut refusals = Vec::new();
+    for host in state.hosts() {
+        match check_feasible_on(state, spec, purpose, host).and_then(|()| more(host)) {
+            Ok(()) => return Ok(()),
+            Err(fault) => refusals.push((host_name(host), fault)),
+        }
+    }
+    Err(no_suitable_host(state, spec, refusals.into_iter()))
+}
+
+/// Whether the host could run the VM if it were up and empty. Messages continue after the host's name.
+pub(crate) fn check_feasible_on(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    host: &Host,
+) -> Result<(), ApiError> {
+    check_capacity(spec, host, Usage::default())?;
+    check_pin(spec, purpose, host)?;
+    volumes::check_pools(state, spec, host)?;
+    networks::check_networks(state, spec, host)?;
+    snapshots::check_restore(purpose, host)?;
+    // A booting guest adapts to its host's CPU, and its CD can be ejected first.
+    if matches!(purpose, Purpose::Restore { .. }) {
+        check_cpu(state, spec, purpose, host)?;
+        boot::check_cd(state, spec, purpose, host)?;
+    }
+    check_device_model(state, spec, purpose, host)
+}
+
+/// `refusals` has one entry for each host.
+fn no_suitable_host<'a>(
+    state: &State,
+    spec: &VmSpec,
+    refusals: impl Iterator<Item = (&'a str, ApiError)>,
+) -> ApiError {
+    let mut message = format!(
+        "no suitable host for {} ({} vCPUs, {} MiB): ",
+        spec.name, spec.vcpus, spec.memory_mib
+    );
+    if state.hosts.is_empty() {
+        message.push_str("no hosts are registered");
+    }
+    for (at, (host, fault)) in refusals.take(REFUSALS_SHOWN_MAX).enumerate() {
+        message.push_str(if at == 0 { "" } else { "; " });
+        message.push_str(&format!("{host}: {}", fault.message));
+    }
+    if state.hosts.len() > REFUSALS_SHOWN_MAX {
+        message.push_str(&format!(
+            "; and {} more hosts",
+            state.hosts.len() - REFUSALS_SHOWN_MAX
+        ));
+    }
+    // Truncate like the VM's stored reason, so that comparing the two finds no difference.
+    truncate(&mut message, REASON_BYTES_MAX);
+    ApiError::new(Code::NoHostFits, message)
+}
+
+/// All checks, the cheapest and most obvious first. Messages continue after the host's name.
+fn evaluate_host(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    rules: &Rules<'_>,
+    host: &Host,
+    usage: Usage,
+) -> Result<Score, ApiError> {
+    let name = host_name(host);
+    if !state.host_is_up(name) {
+        return Err(ApiError::new(Code::HostDown, "down, lease expired"));
+    }
+    if host.quarantined_ms != 0 {
+        return Err(ApiError::new(Code::HostDown, quarantine_message(name)));
+    }
+    check_data_folder(host)?;
+    check_pin(spec, purpose, host)?;
+    if purpose == (Purpose::Migrate { from: name }) {
+        return Err(ApiError::new(Code::SameHost, "the VM already runs there"));
+    }
+    let mut score = check_group_capacity(spec, rules, host, usage)?;
+    let unmet = rules.check(state, host)? + u32::from(boot::prefers_newer_host(spec, host));
+    score.unmet_preferences = Reverse(unmet);
+    // The failures from before a running VM's start may be long past.
+    let starting = state
+        .vm(&spec.name)
+        .filter(|_| !matches!(purpose, Purpose::Migrate { .. }));
+    score.risk = Reverse(risk(starting, host));
+    // A restored VM does not boot.
+    if !matches!(purpose, Purpose::Restore { .. }) {
+        check_images(state, spec, host)?;
+    }
+    match purpose {
+        Purpose::Migrate { from } => drop(moving_disks(state, spec, (from, host), Selection::Local)?),
+        _ => volumes::check_pools(state, spec, host)?,
+    }
+    networks::check_networks(state, spec, host)?;
+    check_cpu(state, spec, purpose, host)?;
+    check_device_model(state, spec, purpose, host)?;
+    boot::check_cd(state, spec, purpose, host)?;
+    snapshots::check_restore(purpose, host)?;
+    Ok(score)
+}
+
+/// Ranks the signs that the VM would not start on the host; 0 if there are none.
+pub(crate) fn risk(vm: Option<&Vm>, host: &Host) -> usize {
+    if drover_failpoints::seeded_bug("broken-host-attracts-vms") {
+        return 0;
+    }
+    // If it has failed on all hosts, it tries the one again whose failure is oldest.
+    let failure = vm.and_then(|vm| {
+        vm.failed_hosts
+            .iter()
+            .position(|failed| failed == host_name(host))
+    });
+    let slowness = host.problem.as_ref().map_or(0, |_| FAILED_HOSTS_MAX + 1);
+    failure.map_or(0, |at| at + 1) + slowness
+}
+
+/// The message continues after the host's name.
+pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
+    match &host.problem {
+        Some(why) if why.code == Code::DataFolderUnusable.as_str() => {
+            Err(ApiError::new(Code::NoHostFits, why.message.clone()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_cordon(host: &Host) -> Result<(), ApiError> {
+    let refusal = |cordon| ApiError::new(Code::NoHostFits, cordon_message(host_name(host), cordon));
+    host.cordon.as_ref().map_or(Ok(()), |cordon| Err(refusal(cordon)))
+}
+
+/// Messages continue after the host's name.
+pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> String {
+    let why = if cordon.reason.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", cordon.reason)
+    };
+    format!("cordoned{why}; uncordon it with `ctl host uncordon {name}`")
+}
+
+/// Messages continue after the host's name.
+pub(crate) fn quarantine_message(name: &str) -> String {
+    format!(
+        "in quarantine, lost {HOST_LOSSES_MAX} times within an hour; release it with `ctl host release {name}`"
+    )
+}
+
+/// Pinning applies only to starts.
+fn check_pin(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
+    if !matches!(purpose, Purpose::Migrate { .. }) && !spec.host.is_empty() && spec.host != host_name(host) {
+        return Err(ApiError::new(
+            Code::NoHostFits,
+            format!("the VM is pinned to {}", spec.host),
+        ));
+    }
+    Ok(())
+}
+
+/// Free and total memory, MiB.
+fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), ApiError> {
+    let total = capacity_of(host).memory_mib;
+    let free = total.saturating_sub(usage.memory_mib);
+    if spec.memory_mib > free {
+        return Err(ApiError::new(
+            Code::NoHostFits,
+            format!(
+                "not enough memory: {free} of {total} MiB free, {} MiB needed",
+                spec.memory_mib
+            ),
+        ));
+    }
+    Ok((free, total))
+}
+
+/// Free and total vCPUs.
+fn check_vcpus(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u32, u32), ApiError> {
+    let cpus = capacity_of(host).cpus;
+    let total = cpus.saturating_mul(VCPUS_PER_CPU_MAX);
+    let free = total.saturating_sub(usage.vcpus);
+    if spec.vcpus > free {
+        return Err(ApiError::new(
+            Code::NoHostFits,
+            format!(
+                "not enough vCPUs: {free} of {total} free ({VCPUS_PER_CPU_MAX} per CPU, {cpus} CPUs), {} needed",
+                spec.vcpus
+            ),
+        ));
+    }
+    Ok((free, total))
+}
+
+fn capacity_of(host: &Host) -> HostCapacity {
+    host.spec
+        .as_ref()
+        .and_then(|spec| spec.capacity)
+        .unwrap_or_default()
+}
+
+/// [`check_capacity`] for the VM and the affinity members that will follow it.
+fn check_group_capacity(
+    spec: &VmSpec,
+    rules: &Rules<'_>,
+    host: &Host,
+    usage: Usage,
+) -> Result<Score, ApiError> {
+    let followers = rules.followers();
+    let usage = with_followers(usage, followers);
+    check_capacity(spec, host, usage).map_err(|fault| match followers.memory_mib {
+        0 => fault,
+        more => {
+            let message = format!("{}, plus {more} MiB for VMs with affinity", fault.message);
+            ApiError::new(fault.code, message)
+        }
+    })
+}
+
+fn with_followers(usage: Usage, followers: Usage) -> Usage {
+    Usage {
+        memory_mib: usage.memory_mib.saturating_add(followers.memory_mib),
+        vcpus: usage.vcpus.saturating_add(followers.vcpus),
+        ..usage
+    }
+}
+
+fn check_capacity(spec: &VmSpec, host: &Host, usage: Usage) -> Result<Score, ApiError> {
+    check_memory(spec, host, usage)?;
+    check_vcpus(spec, host, usage)?;
+    Ok(capacity_score(spec, host, usage).expect("memory and vCPUs suffice"))
+}
+
+/// The score of a host that meets all preferences; `None` if it lacks memory or vCPUs.
+fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
+    let HostCapacity { cpus, memory_mib } = capacity_of(host);
+    let memory_left = memory_mib
+        .saturating_sub(usage.memory_mib)
+        .checked_sub(spec.memory_mib)?;
+    let vcpus_free = cpus.saturating_mul(VCPUS_PER_CPU_MAX).saturating_sub(usage.vcpus);
+    Some(Score {
+        risk: Reverse(0),
+        unmet_preferences: Reverse(0),
+        memory_free_permille: memory_left.saturating_mul(1_000) / memory_mib.max(1),
+        vcpus_free: vcpus_free.checked_sub(spec.vcpus)?,
+    })
+}
+
+/// The checks of [`evaluate_host`] for a migration target, each with its name and result, for the preflight. Messages
+/// continue after the host's name.
+pub(crate) fn target_checks(
+    state: &State,
+    spec: &VmSpec,
+    (from, host): (&str, &Host),
+    disks: &Result<Vec<MovedDisk>, ApiError>,
+) -> Vec<(&'static str, Result<String, ApiError>)> {
+    let usage = state.usage(host_name(host));
+    let purpose = Purpose::Migrate { from };
+    let memory = check_memory(spec, host, usage)
+        .map(|(free, total)| format!("{free} of {total} MiB free, {} MiB needed", spec.memory_mib));
+    let vcpus = check_vcpus(spec, host, usage)
+        .map(|(free, total)| format!("{free} of {total} vCPUs free, {} needed", spec.vcpus));
+    let profile = &spec.cpu_profile;
+    let mut checks = vec![
+        ("memory", memory),
+        ("vcpus", vcpus),
+        (
+            "images",
+            check_images(state, spec, host).map(|()| "has the boot images".to_owned()),
+        ),
+        (
+            "cpu",
+            check_cpu(state, spec, purpose, host).map(|()| format!("supports the CPU profile {profile}")),
+        ),
+        (
+            "device_model",
+            check_device_model(state, spec, purpose, host)
+                .map(|()| format!("supports the device model of {from}")),
+        ),
+    ];
+    if !spec.disks.is_empty() {
+        checks.push(("pools", disks.clone().map(|disks| describe(&disks))));
+    }
+    if !spec.cdrom.is_empty() {
+        let has_cd = boot::check_cd(state, spec, purpose, host);
+        checks.push((
+            "cdrom",
+            has_cd.map(|()| format!("has the same image {}", spec.cdrom)),
+        ));
+    }
+    if !spec.nics.is_empty() {
+        let has_networks = networks::check_networks(state, spec, host);
+        checks.push((
+            "networks",
+            has_networks.map(|()| "offers the networks of all NICs".to_owned()),
+        ));
+    }
+    if !spec.rules.is_empty() {
+        let rules = Rules::new(state, spec, purpose);
+        let met = rules
+            .check(state, host)
+            .and_then(|_| check_group_capacity(spec, &rules, host, usage));
+        checks.push(("rules", met.map(|_| "meets the placement rules".to_owned())));
+    }
+    checks
+}
+
+fn describe(moved: &[MovedDisk]) -> String {
+    let Some(first) = moved.first() else {
+        return "has the pools of all volumes".to_owned();
+    };
+    let volumes: Vec<String> = moved.iter().map(|disk| disk.volume.clone()).collect();
+    format!("takes {} into pool {}", listed(&volumes), first.to_pool)
+}
+
+/// Scores every host for the VM, or explains why it is not suitable.
+///
+/// # Errors
+/// `vm_not_found`
+pub fn explain(state: &State, name: &str) -> Result<PlacementExplanation, ApiError> {
+    let Some(vm) = state.vm(name) else {
+        let message = format!("VM {} not found", quoted(name));
+        return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
+    };
+    let runs_on = Some(host_of(vm)).filter(|host| occupies(vm) && state.host_is_up(host));
+    let runs_on = runs_on.unwrap_or_default();
+    let purpose = if runs_on.is_empty() {
+        snapshots::start_purpose(state, vm)
+    } else {
+        Purpose::Migrate { from: runs_on }
+    };
+    let mut hosts = evaluate_hosts(state, vm, purpose);
+    if let Ok(best) = select_host(state, spec_of(vm), purpose)
+        && let Some(fit) = hosts.iter_mut().find(|fit| fit.host == best)
+    {
+        fit.best = true;
+    }
+    Ok(PlacementExplanation {
+        vm: name.to_owned(),
+        host: runs_on.to_owned(),
+        hosts,
+        broken_rules: broken_rules(state, vm),
+    })
+}
+
+fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> {
+    let (spec, usages) = (spec_of(vm), state.usages());
+    let rules = Rules::new(state, spec, purpose);
+    let fit = |host: &Host| {
+        let usage = usages.get(host_name(host)).copied().unwrap_or_default();
+        let judged =
+            check_cordon(host).and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage));
+        let (score, obstacle) = match judged {
+            Ok(score) => (Some(score), None),
+            Err(fault) => (None, Some(fault.into())),
+        };
+        HostFit {
+            host: host_name(host).to_owned(),
+            obstacle,
+            unmet_preferences: score.map_or(0, |score| score.unmet_preferences.0),
+            memory_free_permille: score.map_or(0, |score| {
+                u32::try_from(score.memory_free_permille).unwrap_or(u32::MAX)
+            }),
+            vcpus_free: score.map_or(0, |score| score.vcpus_free),
+            best: false,
+        }
+    };
+    state.hosts().map(fit).collect()
+}
+
+/// A host supports device models up to its own version, and the firmware that is installed on it.
+pub(crate) fn check_device_model(
+    state: &State,
+    spec: &VmSpec,
+    purpose: Purpose<'_>,
+    host: &Host,
+) -> Result<(), ApiError> {
+    let version = |host: Option<&Host>| {
+        host.and_then(|host| host.spec.as_ref())
+            .map_or(0, |spec| spec.device_model)
+    };
+    let knows = version(Some(host));
+    if spec.rng && knows < MODEL_RNG {
+        let message =
+            format!("supports device model {knows}, but an RNG device needs {MODEL_RNG}; upgrade it first");
+        return Err(ApiError::new(Code::NoHostFits, message));
+    }
+    boot::check_firmware(spec, purpose, host)?;
+    let from = match purpose {
+        Purpose::Start => return Ok(()),
+        Purpose::Migrate { from } => from,
+        Purpose::Restore {
+            snapshot,
+            device_model: writes,
+            ..
+        } => {
+            let reads = version(Some(host));
+            if writes <= reads {
+                return Ok(());
+            }
+            let message = format!(
+                "supports device model {reads}, but snapshot {snapshot} needs {writes}; upgrade it first"
+            );
+            return Err(ApiError::new(Code::NoHostFits, message));
+        }
+    };
+    // The device model that the VM itself needs, if its VMM reported one, else that of the source host.
+    let needs = state.vm(&spec.name).and_then(|vm| vm.devices.as_ref());
+    let needs = needs
+        .map(|devices| devices.device_model)
+        .filter(|model| *model > 0);
+    let (writes, reads) = (
+        needs.unwrap_or_else(|| version(state.host(from))),
+        version(Some(host)),
+    );
+    if writes > reads {
+        return Err(ApiError::new(
+            Code::NoHostFits,
+            format!("supports device model {reads}, but the VM on {from} needs {writes}; upgrade it first"),
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! Chooses the host for one VM of the queue. Beyond `placement`, it considers the VM's affinity group, the host that the VM
+//! had before a power cut, and how many VMs each host is starting.
+
+use std::collections::BTreeMap;
+
+use drover_proto::ApiError;
+use drover_proto::v1::{Vm, VmState};
+
+use super::claims::needs_host;
+use crate::scheduling::affinity::{group_members, required_groups};
+use crate::scheduling::placement::{check_data_folder, check_host, risk, select_host_among};
+use crate::state::{State, host_of, spec_of};
+use crate::storage::snapshots::start_purpose;
+use crate::storage::volumes::check_pools;
+use crate::vms::checks::{awaits_first_report, is_highly_available};
+
+/// VMs that boot on a host at a time. Starting all together takes longer, and delays those with a high priority. Restores
+/// may take long, so they do not count.
+pub const BOOTS_AT_ONCE_MAX: usize = 8;
+
+/// The host for a VM.
+pub(super) enum Choice {
+    /// The VM can start on this host now.
+    Now(String),
+    /// The VM should start on this host, which is busy.
+    Later(String),
+    /// The hosts that fit may be dead.
+    OnlySilentHosts,
+}
+
+/// Whether the host can begin another start now.
+pub(super) fn is_free(state: &State, host: &str, is_responsive: &dyn Fn(&str) -> bool) -> bool {
+    state.boots_on(host) < BOOTS_AT_ONCE_MAX && is_responsive(host)
+}
+
+/// # Errors
+/// `no_host_fits`, with the reason of every host.
+pub(super) fn choose(
+    state: &State,
+    vm: &Vm,
+    is_responsive: &dyn Fn(&str) -> bool,
+) -> Result<Choice, ApiError> {
+    let (spec, purpose) = (spec_of(vm), start_purpose(state, vm));
+    let select = |allows: &dyn Fn(&str) -> bool| select_host_among(state, spec, purpose, allows);
+    let risk_of = |host: &str| state.host(host).map_or(0, |host| risk(Some(vm), host));
+    let is_free = |host: &str| is_free(state, host, is_responsive);
+    let choice = |host: String| {
+        if is_free(&host) {
+            Choice::Now(host)
+        } else {
+            Choice::Later(host)
+        }
+    };
+    let group = group_of(state, vm);
+    let followers: Vec<&Vm> = group
+        .iter()
+        .copied()
+        .filter(|other| needs_host(state, other))
+        .collect();
+    let takes_group = |host: &str| is_responsive(host) && takes_all(state, vm, &followers, host);
+
+    // All VMs had room where they were, and some can run nowhere else.
+    let own = host_of(vm);
+    if vm.ordered_start
+        && risk_of(own) == 0
+        && check_host(state, spec, purpose, own).is_ok()
+        && takes_group(own)
+    {
+        return Ok(choice(own.to_owned()));
+    }
+    let Some(best) = select(&takes_group)? else {
+        // A part of the group is better than none of it, and its highly available members matter most.
+        let vital: Vec<&Vm> = followers
+            .iter()
+            .copied()
+            .filter(|other| is_highly_available(other))
+            .collect();
+        let host = select(&|host| is_responsive(host) && takes_all(state, vm, &vital, host))?;
+        return Ok(host
+            .or(select(is_responsive)?)
+            .map_or(Choice::OnlySilentHosts, choice));
+    };
+    // A member whose start is being cancelled must not pull the others back to its host.
+    if risk_of(&best) > 0
+        && group
+            .iter()
+            .any(|other| other.state() == VmState::Stopping && other.desired_running)
+    {
+        return Ok(Choice::Later(best));
+    }
+    if is_free(&best) {
+        return Ok(Choice::Now(best));
+    }
+    // A host that starts nothing is never busy.
+    let other = select(&|host| is_free(host) && takes_group(host))?;
+    Ok(other
+        .filter(|host| risk_of(host) <= risk_of(&best))
+        .map_or(Choice::Later(best), Choice::Now))
+}
+
+/// The other VMs that must share the VM's host, also through the other groups of those that need a host.
+fn group_of<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
+    let mut rules: Vec<_> = required_groups(vm).collect();
+    let (mut members, mut next) = (BTreeMap::new(), 0);
+    while let Some(&rule) = rules.get(next) {
+        for member in
+            group_members(state, rule).filter(|member| required_groups(member).any(|own| own == rule))
+        {
+            members.insert(&spec_of(member).name, member);
+            for other in required_groups(member).filter(|_| needs_host(state, member)) {
+                if !rules.contains(&other) {
+                    rules.push(other);
+                }
+            }
+        }
+        next += 1;
+    }
+    members.remove(&spec_of(vm).name);
+    members.into_values().collect()
+}
+
+/// Whether the host could take all `followers` after `first`.
+fn takes_all(state: &State, first: &Vm, followers: &[&Vm], host: &str) -> bool {
+    if followers.is_empty() {
+        return true;
+    }
+    let mut later = state.clone();
+    put(&mut later, first, host, VmState::Running);
+    followers.iter().all(|vm| {
+        let fits = check_host(&later, spec_of(vm), start_purpose(state, vm), host).is_ok();
+        put(&mut later, vm, host, VmState::Running);
+        fits
+    })
+}
+
+/// Puts the VM on the host in a copy of the state.
+pub(super) fn put(later: &mut State, vm: &Vm, host: &str, state: VmState) {
+    if let Some(vm) = later.vms.get_mut(&spec_of(vm).name) {
+        vm.set_state(state);
+        vm.migration.clear();
+        host.clone_into(&mut vm.placement.get_or_insert_default().host);
+    }
+    later.vms.close();
+}
+
+/// Why the start of the VM should be given up on its host without waiting for the deadline, if there is a reason.
+pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bool) -> Option<String> {
+    let host = state.host(host_of(vm))?;
+    if let Err(fault) = check_data_folder(host) {
+        return Some(fault.message);
+    }
+    // A restore may itself slow the data folder down, by copying the guest's memory into it.
+    let boots = vm.restore.is_none() && vm.restored == 0;
+    let problem = host
+        .problem
+        .as_ref()
+        .filter(|_| boots)
+        .map(|why| why.message.clone());
+    let obstacle = problem.or_else(|| Some(check_pools(state, spec_of(vm), host).err()?.message))?;
+    // The start may still succeed, so it is given up only for a healthy host.
+    let mut later = state.clone();
+    for member in group_of(state, vm)
+        .into_iter()
+        .filter(|member| awaits_first_report(member) || member.state() == VmState::Stopping)
+    {
+        put(&mut later, member, "", VmState::Pending);
+    }
+    let is_healthy =
+        |other: &str| is_responsive(other) && state.host(other).is_some_and(|other| other.problem.is_none());
+    select_host_among(&later, spec_of(vm), start_purpose(state, vm), is_healthy)
+        .ok()?
+        .map(|_| obstacle)
+}

@@ -1,0 +1,209 @@
+//! The one queue of VMs that need a host: new starts, restarts and failovers.
+//!
+//! ```text
+//!   claims, by priority ──> each takes capacity in a copy of the state ──> starts, or reasons why VMs wait
+//! ```
+//!
+//! A VM that cannot start yet, such as one that waits for a grace period, takes its capacity in the copy too. So no VM of a
+//! lower priority gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
+//! delays lower priorities after a power cut.
+//!
+//! What it does not do: it stops or moves no running VM to make room, and breaks no required placement rule.
+
+mod claims;
+mod hosts;
+mod order;
+mod room;
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{Reason, Vm, VmState};
+use drover_proto::{ApiError, Code};
+
+use self::claims::{Claim, claims};
+pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
+use self::hosts::{Choice, choose, is_free};
+use self::order::StartOrder;
+use self::room::Room;
+use crate::hosts::cluster_shutdown::check_not_shut_down;
+use crate::scheduling::placement::select_host;
+use crate::state::{State, spec_of};
+use crate::storage::snapshots::start_purpose;
+use crate::vms::checks::priority_rank;
+
+/// Further orders that are tried if a VM loses its only hosts to others of its priority. Each costs a whole plan.
+const RETRIES_MAX: usize = 4;
+/// Reservations in one plan; each costs a pass over the hosts. There are more only for a short time, after an election or the
+/// loss of many hosts, and lower priorities then wait. Failed VMs can wait for long, so the excess of those reserves nothing.
+const RESERVATIONS_MAX: usize = 1_024;
+
+/// What the leader knows beyond the state.
+pub struct Situation<'a> {
+    /// The cluster's time, Unix milliseconds.
+    pub now_ms: u64,
+    /// Whether a host has sent a heartbeat lately. The state calls a dead host up until its lease has expired.
+    pub is_responsive: &'a dyn Fn(&str) -> bool,
+    /// The problems in the hosts' latest heartbeats, which the state has only later, or not at its feature level.
+    pub problems: &'a BTreeMap<String, Reason>,
+    /// The most starts in one plan.
+    pub starts_max: usize,
+}
+
+/// The result of [`plan`].
+#[derive(Debug, Default)]
+pub struct Plan<'a> {
+    /// The VMs that start now, in order, with their hosts.
+    pub starts: Vec<(&'a Vm, String)>,
+    /// The VMs that cannot start, with the reasons. Omits those that only wait for a busy host.
+    pub waiting: Vec<(&'a Vm, ApiError)>,
+    /// The positions in the queue of the VMs that fit no host only because of VMs before them.
+    displaced: Vec<usize>,
+}
+
+/// Decides which VMs start now, and where.
+pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
+    let mut queue = claims(state, situation.now_ms, situation.is_responsive);
+    if queue.is_empty() {
+        return Plan::default();
+    }
+    if let Err(fault) = check_not_shut_down(state) {
+        let due = queue.iter().filter(|claim| claim.is_due);
+        let waiting = due.map(|claim| (claim.vm, fault.clone())).collect();
+        return Plan {
+            waiting,
+            ..Plan::default()
+        };
+    }
+    let state = &with_problems(state, situation);
+    let mut best = assign(state, &queue, situation);
+    let mut displaced = best.displaced.clone();
+    let mut fewest = count_by_priority(&queue, &displaced);
+    for _ in 0..RETRIES_MAX {
+        if displaced.is_empty() || best.starts.is_empty() {
+            break;
+        }
+        promote(&mut queue, &displaced);
+        let plan = assign(state, &queue, situation);
+        displaced.clone_from(&plan.displaced);
+        let count = count_by_priority(&queue, &displaced);
+        if count < fewest {
+            (best, fewest) = (plan, count);
+        }
+    }
+    best
+}
+
+/// A copy of the state in which the waiting VMs that start before `vm` have taken their capacity.
+pub(crate) fn reserved_before(state: &State, vm: &Vm) -> State {
+    let waiting = state.waiting_vms().chain(state.lost_vms());
+    let first =
+        waiting.filter(|other| priority_rank(other) < priority_rank(vm) && claims::needs_host(state, other));
+    let mut later = state.clone();
+    for other in first {
+        if let Ok(host) = select_host(&later, spec_of(other), start_purpose(state, other)) {
+            hosts::put(&mut later, other, &host, VmState::Running);
+        }
+    }
+    later
+}
+
+fn with_problems(state: &State, situation: &Situation<'_>) -> State {
+    let mut state = state.clone();
+    for (name, problem) in situation.problems {
+        let host = state.hosts.get_mut(name);
+        // `apply` judges by the recorded problem until the next one is in the log.
+        if let Some(host) = host.filter(|host| host.problem.is_none()) {
+            host.problem = Some(problem.clone());
+        }
+    }
+    state.hosts.close();
+    state
+}
+
+fn count_by_priority(queue: &[Claim<'_>], positions: &[usize]) -> [usize; 3] {
+    [0, 1, 2].map(|rank| {
+        positions
+            .iter()
+            .filter(|at| priority_rank(queue[**at].vm) == rank)
+            .count()
+    })
+}
+
+/// Moves the claims at these sorted positions to the front of their priority.
+fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
+    let mut numbered: Vec<_> = queue.drain(..).enumerate().collect();
+    numbered.sort_by_key(|(at, claim)| (priority_rank(claim.vm), positions.binary_search(at).is_err()));
+    queue.extend(numbered.into_iter().map(|(_, claim)| claim));
+}
+
+/// Gives capacity to the claims in the order of the queue.
+fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> Plan<'a> {
+    let (mut room, mut plan) = (Room::new(state), Plan::default());
+    let mut order = StartOrder::new(state, situation.now_ms);
+    let (mut is_untouched, mut reservations) = (true, 0);
+    // Only a start makes a host busy, so the answer lasts until the next one.
+    let mut has_free_host = None;
+    let find_free_host = |later: &State| {
+        let mut hosts = later.hosts.keys();
+        hosts.any(|host| is_free(later, host, situation.is_responsive))
+    };
+    let last_unordered = queue
+        .iter()
+        .rposition(|claim| claim.is_due && !claim.vm.ordered_start);
+    for (at, &claim) in queue.iter().enumerate() {
+        let Claim { vm, is_due } = claim;
+        // No later VM can start, so this one needs no reservation. The first few get one, to show a lack of capacity.
+        if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
+            plan.waiting.push((vm, held(vm)));
+            continue;
+        }
+        reservations += usize::from(!is_due);
+        if !is_due && reservations > RESERVATIONS_MAX {
+            match vm.state() {
+                VmState::Failed => continue,
+                _ => break,
+            }
+        }
+        room.turn_to(vm);
+        let (host, can_start) = match choose(&room.later, vm, situation.is_responsive) {
+            Ok(Choice::Now(host)) => (host, is_due),
+            // The plan is made again when a starting VM runs, or a heartbeat has arrived.
+            Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&room.later)) => break,
+            Ok(Choice::Later(host)) => (host, false),
+            Ok(Choice::OnlySilentHosts) => continue,
+            Err(mut fault) => {
+                if !is_untouched && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok() {
+                    plan.displaced.push(at);
+                    room.note_displaced(claim);
+                    fault.message = format!(
+                        "no suitable host for {}: the free capacity is reserved for waiting VMs that start first",
+                        spec_of(vm).name
+                    );
+                }
+                plan.waiting.extend(is_due.then_some((vm, fault)));
+                continue;
+            }
+        };
+        let is_held = can_start && order.holds(vm);
+        let starts = can_start && !is_held;
+        room.take(claim, &host, starts);
+        is_untouched = false;
+        order.note(vm, starts);
+        has_free_host.take_if(|_| starts);
+        plan.waiting.extend(is_held.then(|| (vm, held(vm))));
+        plan.starts.extend(starts.then_some((vm, host)));
+        if plan.starts.len() == situation.starts_max {
+            break;
+        }
+    }
+    plan
+}
+
+/// The reason of a VM that [`StartOrder`] holds.
+fn held(vm: &Vm) -> ApiError {
+    let message = format!(
+        "{} waits until the VMs of a higher priority have started, and for the start delay",
+        spec_of(vm).name
+    );
+    ApiError::new(Code::StartOrder, message)
+}

@@ -1,0 +1,71 @@
+//! The capacity that is left while a plan is made.
+//!
+//! The reservation of a VM lapses if its host returns. A VM that has found no room behind it then fits after all, unless
+//! smaller VMs of a lower priority have filled the gap. So such a VM closes its host to lower priorities.
+
+use drover_proto::v1::{Vm, VmState};
+
+use super::claims::Claim;
+use super::hosts::put;
+use crate::scheduling::placement::select_host;
+use crate::state::{State, spec_of};
+use crate::storage::snapshots::start_purpose;
+use crate::vms::checks::priority_rank;
+
+pub(super) struct Room<'a> {
+    /// The state with all starts and reservations so far.
+    pub(super) later: State,
+    /// The same without the reservations that may lapse; `None` until there is one.
+    certain: Option<State>,
+    /// The VMs of the current priority that fit only into `certain`, with their hosts.
+    next_in_line: Vec<(&'a Vm, String)>,
+}
+
+impl<'a> Room<'a> {
+    pub(super) fn new(state: &State) -> Self {
+        Self {
+            later: state.clone(),
+            certain: None,
+            next_in_line: Vec::new(),
+        }
+    }
+
+    /// Must precede the choice of a host for `vm`.
+    pub(super) fn turn_to(&mut self, vm: &Vm) {
+        let is_higher = |(other, _): &(&Vm, String)| priority_rank(other) < priority_rank(vm);
+        if self.next_in_line.first().is_some_and(is_higher) {
+            for (other, host) in self.next_in_line.drain(..) {
+                put(&mut self.later, other, &host, VmState::Running);
+            }
+        }
+    }
+
+    /// Gives the VM capacity on the host. Unless the VM `starts`, it does not count as a boot.
+    pub(super) fn take(&mut self, Claim { vm, is_due }: Claim<'_>, host: &str, starts: bool) {
+        // A failed VM is certain to start after its pause.
+        if !is_due && vm.state() != VmState::Failed {
+            self.certain.get_or_insert_with(|| self.later.clone());
+        } else if let Some(certain) = &mut self.certain {
+            put(certain, vm, host, VmState::Running);
+        }
+        let state = if starts {
+            VmState::Starting
+        } else {
+            VmState::Running
+        };
+        put(&mut self.later, vm, host, state);
+    }
+
+    /// The VM fits no host because of the VMs before it.
+    pub(super) fn note_displaced(&mut self, Claim { vm, is_due }: Claim<'a>) {
+        let Some(certain) = &mut self.certain else {
+            return;
+        };
+        if let Ok(host) = select_host(certain, spec_of(vm), start_purpose(certain, vm)) {
+            if is_due {
+                put(certain, vm, &host, VmState::Running);
+            }
+            self.next_in_line.push((vm, host));
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Encodes the state as bytes. Equal states give equal bytes, and `decode` refuses everything that `encode` did not
+//! write.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{
+    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, VmRef,
+};
+use prost::Message;
+
+use crate::desired::host_view::ViewCache;
+use crate::desired::touched::Topic;
+use crate::levels::FEATURE_LEVEL;
+use crate::limits::{
+    AUDIT_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX,
+    REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX,
+    SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
+};
+use crate::state::collections::Table;
+use crate::state::{Pieces, Removals, Requests, State, migration_number};
+use crate::storage::snapshots::snapshot_number;
+
+/// Why the bytes are not a valid state.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// Too large.
+    #[error("the state has {0} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
+    TooLarge(usize),
+    /// Not a valid message.
+    #[error("not a StateSnapshot message")]
+    Message(#[from] prost::DecodeError),
+    /// A list is unsorted, incomplete or too long, or has duplicates.
+    #[error("the list of {0} is unsorted, incomplete or too long, or has duplicates")]
+    List(&'static str),
+    /// Written by a newer version.
+    #[error(
+        "the state has feature level {0}, but this version supports only {FEATURE_LEVEL}: install the version of the other controllers"
+    )]
+    Newer(u32),
+}
+
+impl State {
+    /// Encodes the state as a `StateSnapshot` message.
+    pub fn encode(&self) -> Vec<u8> {
+        let removals = self.removals.iter().map(|((volume, content), pool)| Removal {
+            pool: pool.clone(),
+            volume: volume.clone(),
+            content_id: *content,
+            ..Removal::default()
+        });
+        let removed_hosts = self.removed_hosts.iter().map(|(name, removed_ms)| RemovedHost {
+            name: name.clone(),
+            removed_ms: *removed_ms,
+        });
+        let requests = self
+            .requests
+            .order
+            .iter()
+            .filter_map(|id| self.requests.by_id.get(id))
+            .cloned();
+        StateSnapshot {
+            cluster_id: self.cluster_id.clone(),
+            settings: Some(self.settings),
+            hosts: self.hosts.values().cloned().collect(),
+            vms: self.vms.values().cloned().collect(),
+            migrations: self.migrations.values().cloned().collect(),
+            events: self.events.values().cloned().collect(),
+            requests: requests.collect(),
+            next_migration: self.next_migration,
+            next_event: self.next_event,
+            retired: self.retired_refs(),
+            epoch_floor: self.epoch_floor,
+            volumes: self.volumes.values().cloned().collect(),
+            ceph_pools: self.ceph_pools.values().cloned().collect(),
+            networks: self.networks.values().cloned().collect(),
+            snapshots: self.snapshots.values().cloned().collect(),
+            next_snapshot: self.next_snapshot,
+            removals: removals.collect(),
+            feature_level: self.feature_level,
+            // Omit the default, like versions that had no policy.
+            policy: Some(self.policy).filter(|policy| *policy != Policy::default()),
+            removed_hosts: removed_hosts.collect(),
+            awaited_controllers: self.awaited_controllers.values().cloned().collect(),
+            last_controller: self.last_controller,
+            lineage: Some(self.lineage).filter(|lineage| *lineage != Lineage::default()),
+            recovery: self.recovery().cloned(),
+            mass_loss: self.mass_loss,
+            lease_change: self.lease_change,
+            shutdown: self.shutdown().cloned(),
+            restored_backup: self.restored_backup,
+            restoring: self.restoring.concat(),
+            authority: self.authority.clone(),
+            revocations: Some(self.revocations().clone()).filter(|list| !list.entries.is_empty()),
+            leaving_controllers: self.leaving_controllers.iter().cloned().collect(),
+            bmc_logins: self.bmc_logins.values().cloned().collect(),
+            controllers: self.controllers.clone(),
+            users: self.users.values().cloned().collect(),
+            tokens: self.tokens.values().cloned().collect(),
+            join_tokens: self.join_tokens.values().cloned().collect(),
+            audit: self.audit.values().cloned().collect(),
+            clock: Some(self.clock.clone()).filter(|clock| *clock != ClusterClock::default()),
+        }
+        .encode_to_vec()
+    }
+
+    /// The last epochs of deleted VMs.
+    pub(crate) fn retired_refs(&self) -> Vec<VmRef> {
+        let retired = self.retired.iter().map(|(vm, epoch)| VmRef {
+            vm: vm.clone(),
+            epoch: *epoch,
+            ..VmRef::default()
+        });
+        retired.collect()
+    }
+
+    /// Decodes what [`State::encode`] wrote.
+    ///
+    /// # Errors
+    /// [`DecodeError`] for anything else.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        if bytes.len() > SNAPSHOT_BYTES_MAX {
+            return Err(DecodeError::TooLarge(bytes.len()));
+        }
+        let snapshot = StateSnapshot::decode(bytes)?;
+        if snapshot.feature_level > FEATURE_LEVEL {
+            return Err(DecodeError::Newer(snapshot.feature_level));
+        }
+        let name_of_host = |host: &drover_proto::v1::Host| host.spec.as_ref().map(|spec| spec.name.clone());
+        let name_of_vm = |vm: &drover_proto::v1::Vm| {
+            vm.placement.as_ref()?;
+            vm.spec.as_ref().map(|spec| spec.name.clone())
+        };
+        let mut requests = Requests::default();
+        if snapshot.requests.len() > REQUESTS_MAX {
+            return Err(DecodeError::List("requests"));
+        }
+        for record in snapshot.requests {
+            requests.order.enqueue_mut(record.request_id.clone());
+            if requests.by_id.contains_key(&record.request_id) {
+                return Err(DecodeError::List("requests"));
+            }
+            requests.by_id.insert(record.request_id.clone(), record);
+        }
+        let events_rise = snapshot.events.windows(2).all(|pair| pair[0].seq < pair[1].seq);
+        let events_end = snapshot
+            .events
+            .last()
+            .is_none_or(|event| event.seq < snapshot.next_event);
+        if !events_rise || !events_end || snapshot.events.len() > EVENTS_MAX || snapshot.next_event == 0 {
+            return Err(DecodeError::List("events"));
+        }
+        let audit_rises = snapshot.audit.windows(2).all(|pair| pair[0].seq < pair[1].seq);
+        if !audit_rises || snapshot.audit.len() > AUDIT_MAX {
+            return Err(DecodeError::List("audit records"));
+        }
+        let migrations = keyed(snapshot.migrations, usize::MAX, "migrations", |m| {
+            migration_number(&m.id)
+        })?;
+        if migrations
+            .last_key_value()
+            .is_some_and(|(number, _)| *number >= snapshot.next_migration)
+        {
+            return Err(DecodeError::List("migrations"));
+        }
+        // Older versions wrote no value.
+        let next_snapshot = snapshot.next_snapshot.max(1);
+        let snapshots = keyed(snapshot.snapshots, SNAPSHOTS_MAX, "snapshots", |snapshot| {
+            snapshot.spec.as_ref().and(snapshot_number(&snapshot.id))
+        })?;
+        if snapshots
+            .last_key_value()
+            .is_some_and(|(number, _)| *number >= next_snapshot)
+        {
+            return Err(DecodeError::List("snapshots"));
+        }
+        let removed_hosts = keyed(
+            snapshot.removed_hosts,
+            REMOVED_HOSTS_MAX,
+            "removed hosts",
+            |host| Some(host.name.clone()),
+        )?;
+        let awaited_controllers = keyed(
+            snapshot.awaited_controllers,
+            CONTROLLERS_AWAITED_MAX,
+            "awaited controllers",
+            |awaited| Some(awaited.id),
+        )?;
+        let retired = keyed(snapshot.retired, RETIRED_MAX, "retired", |vm| Some(vm.vm.clone()))?;
+        let mut state = Self {
+            cluster_id: snapshot.cluster_id,
+            settings: snapshot.settings.ok_or(DecodeError::List("settings"))?,
+            hosts: Table::from_iter(keyed(snapshot.hosts, HOSTS_MAX, "hosts", name_of_host)?),
+            vms: Table::from_iter(keyed(snapshot.vms, VMS_MAX, "vms", name_of_vm)?),
+            volumes: Table::from_iter(keyed(snapshot.volumes, VOLUMES_MAX, "volumes", |volume| {
+                Some(volume.name.clone())
+            })?),
+            ceph_pools: keyed(snapshot.ceph_pools, CEPH_POOLS_MAX, "Ceph pools", |pool| {
+                Some(pool.name.clone())
+            })?
+            .into(),
+            networks: Table::from_iter(keyed(snapshot.networks, NETWORKS_MAX, "networks", |network| {
+                Some(network.name.clone())
+            })?),
+            snapshots: Table::from_iter(snapshots),
+            removals: removals_of(snapshot.removals)?,
+            next_snapshot,
+            migrations: Table::from_iter(migrations),
+            events: snapshot
+                .events
+                .into_iter()
+                .map(|event| (event.seq, event))
+                .collect(),
+            requests,
+            retired: retired.into_iter().map(|(name, vm)| (name, vm.epoch)).collect(),
+            epoch_floor: snapshot.epoch_floor,
+            next_migration: snapshot.next_migration,
+            next_event: snapshot.next_event,
+            feature_level: snapshot.feature_level,
+            policy: snapshot.policy.unwrap_or_default(),
+            removed_hosts: removed_hosts
+                .into_iter()
+                .map(|(name, host)| (name, host.removed_ms))
+                .collect::<BTreeMap<_, _>>()
+                .into(),
+            awaited_controllers,
+            last_controller: snapshot.last_controller,
+            lineage: snapshot.lineage.unwrap_or_default(),
+            recovery: snapshot.recovery.into(),
+            mass_loss: snapshot.mass_loss,
+            lease_change: snapshot.lease_change,
+            shutdown: snapshot.shutdown.into(),
+            restored_backup: snapshot.restored_backup,
+            restoring: Pieces::default(),
+            authority: snapshot.authority,
+            revocations: checked_revocations(snapshot.revocations.unwrap_or_default())?.into(),
+            leaving_controllers: snapshot.leaving_controllers.into_iter().collect(),
+            bmc_logins: keyed(snapshot.bmc_logins, HOSTS_MAX, "BMC logins", |login| {
+                Some(login.host.clone())
+            })?
+            .into(),
+            controllers: snapshot.controllers,
+            users: keyed(snapshot.users, USERS_MAX, "users", |user| Some(user.name.clone()))?.into(),
+            tokens: keyed(snapshot.tokens, TOKENS_MAX, "tokens", |token| {
+                Some(token.id.clone())
+            })?
+            .into(),
+            join_tokens: keyed(snapshot.join_tokens, JOIN_TOKENS_MAX, "join tokens", |token| {
+                Some(token.id.clone())
+            })?
+            .into(),
+            audit: snapshot
+                .audit
+                .into_iter()
+                .map(|record| (record.seq, record))
+                .collect(),
+            clock: snapshot.clock.unwrap_or_default(),
+            views: ViewCache::default(),
+        };
+        state.restoring.push(snapshot.restoring);
+        state.invalidate(&Topic::Everything);
+        Ok(state)
+    }
+}
+
+fn checked_revocations(list: Revocations) -> Result<Revocations, DecodeError> {
+    // One more for the replaced CAs.
+    let is_valid = list.entries.len() <= REVOCATIONS_MAX + REVOKED_CONTROLLERS_MAX + 1
+        && list.entries.is_sorted_by(|a, b| a.subject < b.subject);
+    is_valid.then_some(list).ok_or(DecodeError::List("revocations"))
+}
+
+fn removals_of(list: Vec<Removal>) -> Result<Removals, DecodeError> {
+    let key = |removal: &Removal| {
+        let of_volume = removal.snapshot.is_empty();
+        of_volume.then(|| (removal.volume.clone(), removal.content_id))
+    };
+    let removals = keyed(list, REMOVALS_MAX, "removals", key)?;
+    Ok(removals
+        .into_iter()
+        .map(|(key, removal)| (key, removal.pool))
+        .collect())
+}
+
+/// Turns a list with strictly increasing keys into a map.
+fn keyed<K: Ord, V>(
+    list: Vec<V>,
+    max: usize,
+    what: &'static str,
+    key: impl Fn(&V) -> Option<K>,
+) -> Result<BTreeMap<K, V>, DecodeError> {
+    if list.len() > max {
+        return Err(DecodeError::List(what));
+    }
+    let mut map = BTreeMap::new();
+    for value in list {
+        let key = key(&value).ok_or(DecodeError::List(what))?;
+        if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
+            return Err(DecodeError::List(what));
+        }
+        map.insert(key, value);
+    }
+    Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Vm;
+
+    use super::*;
+
+    #[test]
+    fn an_empty_state_survives_the_bytes() {
+        let state = State::default();
+        assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    }
+
+    #[test]
+    fn a_snapshot_that_was_not_written_by_encode_is_refused() {
+        assert!(matches!(
+            State::decode(b"\xff\xff\xff"),
+            Err(DecodeError::Message(_))
+        ));
+        assert!(matches!(State::decode(b""), Err(DecodeError::List("events"))));
+        let newer = State {
+            feature_level: FEATURE_LEVEL + 1,
+            ..State::default()
+        };
+        let error = State::decode(&newer.encode()).unwrap_err();
+        assert!(error.to_string().contains("install the version"), "{error}");
+        let broken = StateSnapshot {
+            settings: Some(crate::state::default_settings()),
+            next_event: 1,
+            next_migration: 1,
+            vms: vec![Vm::default()],
+            ..StateSnapshot::default()
+        };
+        assert!(matches!(
+            State::decode(&broken.encode_to_vec()),
+            Err(DecodeError::List("vms"))
+        ));
+    }
+}

@@ -1,0 +1,138 @@
+//! The part of the state that controllers compare: who may run and write where, and who has access.
+//!
+//! The rest may differ for good after an upgrade, since the members applied some entries with different versions: these word
+//! events and reasons differently, and a newer one records more. It must not add events below its feature
+//! level, though: contents of volumes are numbered by them.
+
+use drover_proto::v1::{Host, HostSpec, Migration, Snapshot, StateSnapshot, Vm, Volume};
+use prost::Message;
+
+use crate::state::State;
+
+impl State {
+    /// Encodes what every version must derive alike from the same log.
+    pub fn encode_essentials(&self) -> Vec<u8> {
+        StateSnapshot {
+            cluster_id: self.cluster_id.clone(),
+            feature_level: self.feature_level,
+            policy: Some(self.policy),
+            hosts: self.hosts.values().map(host).collect(),
+            vms: self.vms.values().map(vm).collect(),
+            volumes: self.volumes.values().map(volume).collect(),
+            migrations: self.migrations.values().map(migration).collect(),
+            snapshots: self.snapshots.values().map(snapshot).collect(),
+            next_migration: self.next_migration,
+            next_snapshot: self.next_snapshot,
+            epoch_floor: self.epoch_floor,
+            retired: self.retired_refs(),
+            users: self.users.values().cloned().collect(),
+            tokens: self.tokens.values().cloned().collect(),
+            join_tokens: self.join_tokens.values().cloned().collect(),
+            authority: self.authority.clone(),
+            revocations: Some(self.revocations().clone()).filter(|list| !list.entries.is_empty()),
+            ..StateSnapshot::default()
+        }
+        .encode_to_vec()
+    }
+}
+
+fn host(host: &Host) -> Host {
+    let spec = host.spec.as_ref().map(|spec| HostSpec {
+        name: spec.name.clone(),
+        boot_id: spec.boot_id.clone(),
+        installation: spec.installation.clone(),
+        capacity: spec.capacity,
+        ..HostSpec::default()
+    });
+    Host {
+        spec,
+        state: host.state,
+        ..Host::default()
+    }
+}
+
+fn vm(vm: &Vm) -> Vm {
+    Vm {
+        spec: vm.spec.clone(),
+        state: vm.state,
+        placement: vm.placement.clone(),
+        desired_running: vm.desired_running,
+        deleting: vm.deleting,
+        epoch_floor: vm.epoch_floor,
+        migration: vm.migration.clone(),
+        left_alone: vm.left_alone,
+        without_lease: vm.without_lease,
+        ..Vm::default()
+    }
+}
+
+fn volume(volume: &Volume) -> Volume {
+    Volume {
+        name: volume.name.clone(),
+        pool: volume.pool.clone(),
+        export: volume.export.clone(),
+        size_bytes: volume.size_bytes,
+        content_id: volume.content_id,
+        writer_generation: volume.writer_generation,
+        moving: volume.moving.clone(),
+        ..Volume::default()
+    }
+}
+
+fn migration(migration: &Migration) -> Migration {
+    Migration {
+        id: migration.id.clone(),
+        vm: migration.vm.clone(),
+        to: migration.to.clone(),
+        phase: migration.phase,
+        epoch: migration.epoch,
+        ..Migration::default()
+    }
+}
+
+fn snapshot(snapshot: &Snapshot) -> Snapshot {
+    Snapshot {
+        id: snapshot.id.clone(),
+        phase: snapshot.phase,
+        ..Snapshot::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{Event, Placement, Reason};
+
+    use super::*;
+
+    fn with(epoch: u64, wording: &str) -> State {
+        let mut state = State::default();
+        let vm = Vm {
+            spec: Some(Default::default()),
+            placement: Some(Placement {
+                epoch,
+                ..Placement::default()
+            }),
+            reason: Some(Reason {
+                code: "host_down".into(),
+                message: wording.into(),
+            }),
+            ..Vm::default()
+        };
+        state.vms.insert("vm1".into(), vm);
+        state.events.insert(
+            1,
+            Event {
+                message: wording.into(),
+                ..Event::default()
+            },
+        );
+        state
+    }
+
+    #[test]
+    fn states_differ_by_an_epoch_but_not_by_their_wording() {
+        let essentials = with(1, "is down").encode_essentials();
+        assert_eq!(with(1, "was lost").encode_essentials(), essentials);
+        assert_ne!(with(2, "is down").encode_essentials(), essentials);
+    }
+}

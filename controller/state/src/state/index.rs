@@ -1,0 +1,359 @@
+//! The indexes of the state's tables, and the queries that use them. None is stored: decoding a state builds them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::{Arc, OnceLock};
+
+use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm, VmState, Volume};
+
+use crate::migrations::recent_times::blackout_of;
+use crate::state::collections::{Map, Row, Tag};
+use crate::state::{State, Usage, host_of, is_ended, migration_number, occupies, spec_of, specs_of};
+use crate::storage::snapshots::awaits_removal;
+use crate::storage::volumes::content_to_fill;
+use crate::vms::cloud::spec_bytes;
+
+/// The tags of VMs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum VmBy {
+    /// The host of its current or last run.
+    Host,
+    /// The host on which it boots. A restore does not count.
+    BootsOn,
+    Volume,
+    Network,
+    /// The network of a plugged NIC, with its IP address as the number.
+    Address,
+    /// The MAC of a plugged NIC.
+    Mac,
+    /// An affinity or anti-affinity group.
+    Group,
+    /// Its initrd or CD.
+    Medium,
+    /// The snapshot of its pending restore.
+    Restore,
+    /// With the migration's number.
+    LastMigration,
+    Migrating,
+    Starting,
+    /// It should run, and has no run.
+    Waiting,
+    /// Its state is unknown.
+    Lost,
+    ShuttingDown,
+}
+
+/// Sums over all VMs, without their migrations.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct VmTotals {
+    /// By host.
+    pub(crate) usages: Map<String, Usage>,
+    /// Number of NICs in use, by network and host.
+    pub(crate) nics: Map<String, Map<String, u32>>,
+    pub(crate) cloud_init_bytes: usize,
+}
+
+/// The resources that a run uses on its host.
+#[derive(PartialEq)]
+pub(crate) struct Footprint<'a> {
+    host: &'a str,
+    memory_mib: u64,
+    vcpus: u32,
+    networks: Vec<&'a String>,
+}
+
+pub(crate) fn footprint(vm: &Vm) -> Option<Footprint<'_>> {
+    let spec = spec_of(vm);
+    occupies(vm).then(|| Footprint {
+        host: host_of(vm),
+        memory_mib: spec.memory_mib,
+        vcpus: spec.vcpus,
+        networks: spec.nics.iter().map(|nic| &nic.network).collect(),
+    })
+}
+
+impl VmTotals {
+    /// `sign` is 1 or -1. The sums wrap, so that the sizes in a damaged backup cause no panic.
+    fn add(&mut self, run: Option<Footprint<'_>>, sign: i32) {
+        let Some(run) = run else { return };
+        self.usages.adjust(run.host.to_owned(), |usage| {
+            let memory_mib = run.memory_mib.cast_signed().wrapping_mul(sign.into());
+            usage.memory_mib = usage.memory_mib.wrapping_add_signed(memory_mib);
+            usage.vcpus = usage
+                .vcpus
+                .wrapping_add_signed(run.vcpus.cast_signed().wrapping_mul(sign));
+            usage.vms = usage.vms.wrapping_add_signed(sign);
+        });
+        for network in run.networks {
+            self.nics.adjust(network.clone(), |hosts| {
+                hosts.adjust(run.host.to_owned(), |nics| *nics = nics.wrapping_add_signed(sign));
+            });
+        }
+    }
+}
+
+fn tag_if<By>(applies: bool, by: By, name: &str) -> Option<Tag<'_, By>> {
+    applies.then_some((by, name, 0))
+}
+
+impl Row for Vm {
+    type By = VmBy;
+    type Totals = VmTotals;
+
+    fn tags(&self) -> Vec<Tag<'_, VmBy>> {
+        let boots = self.state() == VmState::Starting && self.restore.is_none();
+        let own = [
+            Some((VmBy::Host, host_of(self), 0)),
+            tag_if(boots, VmBy::BootsOn, host_of(self)),
+            self.restore
+                .as_ref()
+                .map(|restore| (VmBy::Restore, &*restore.snapshot, 0)),
+            migration_number(&self.last_migration).map(|number| (VmBy::LastMigration, "", number)),
+            tag_if(!self.migration.is_empty(), VmBy::Migrating, ""),
+            tag_if(self.desired_running && !occupies(self), VmBy::Waiting, ""),
+            tag_if(self.state() == VmState::Starting, VmBy::Starting, ""),
+            tag_if(self.state() == VmState::Unknown, VmBy::Lost, ""),
+            tag_if(self.shutdown != 0, VmBy::ShuttingDown, ""),
+        ];
+        let mut tags: Vec<_> = own.into_iter().flatten().collect();
+        for image in [&spec_of(self).initrd, &spec_of(self).cdrom] {
+            tags.extend(tag_if(!image.is_empty(), VmBy::Medium, image));
+        }
+        for rule in &spec_of(self).rules {
+            tags.extend(tag_if(
+                rule.kind() != PlacementRuleKind::HostLabel,
+                VmBy::Group,
+                &rule.name,
+            ));
+        }
+        for spec in specs_of(self) {
+            tags.extend(spec.disks.iter().map(|disk| (VmBy::Volume, &*disk.volume, 0)));
+            tags.extend(spec.nics.iter().map(|nic| (VmBy::Network, &*nic.network, 0)));
+            for nic in spec.nics.iter().filter(|nic| !nic.unplugged) {
+                tags.push((VmBy::Mac, &nic.mac, 0));
+                let ip = nic.ip.parse::<Ipv4Addr>();
+                tags.extend(ip.map(|ip| (VmBy::Address, &*nic.network, u64::from(ip.to_bits()))));
+            }
+        }
+        tags
+    }
+
+    fn count(totals: &mut VmTotals, old: Option<&Self>, new: Option<&Self>) {
+        totals.cloud_init_bytes += new.map(spec_of).map_or(0, spec_bytes);
+        totals.cloud_init_bytes -= old.map(spec_of).map_or(0, spec_bytes);
+        let (old, new) = (old.and_then(footprint), new.and_then(footprint));
+        if old != new {
+            totals.add(old, -1);
+            totals.add(new, 1);
+        }
+    }
+}
+
+/// The tags of the other tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum By {
+    /// A host has a drain; a volume must be filled; a snapshot must be removed.
+    Task,
+    /// A network's gateway host; source and target of a migration that has not ended.
+    Host,
+    /// The name of a snapshot's VM.
+    Vm,
+}
+
+/// Facts about all hosts. Each is computed at its first use after a host has changed.
+#[derive(Debug, Default)]
+pub(crate) struct HostFacts {
+    pub(crate) device_model: OnceLock<u32>,
+    /// The name of one host for each set of CPU features.
+    pub(crate) cpu_kinds: OnceLock<Vec<String>>,
+    /// The TSC rates of the hosts without TSC scaling, for each CPU vendor.
+    pub(crate) unscaled_rates: OnceLock<BTreeMap<Option<String>, crate::vms::run_cpu::UnscaledRates>>,
+    pub(crate) addresses: OnceLock<BTreeMap<Ipv4Addr, String>>,
+}
+
+/// A cache is no part of the state's value.
+impl PartialEq for HostFacts {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Row for Host {
+    type By = By;
+    type Totals = Arc<HostFacts>;
+
+    fn tags(&self) -> Vec<Tag<'_, By>> {
+        Vec::from_iter(tag_if(self.drain.is_some(), By::Task, ""))
+    }
+
+    fn count(facts: &mut Arc<HostFacts>, old: Option<&Self>, new: Option<&Self>) {
+        if old != new {
+            *facts = Arc::default();
+        }
+    }
+}
+
+impl Row for Volume {
+    type By = By;
+    type Totals = ();
+
+    fn tags(&self) -> Vec<Tag<'_, By>> {
+        Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""))
+    }
+}
+
+impl Row for Network {
+    type By = By;
+    type Totals = ();
+
+    fn tags(&self) -> Vec<Tag<'_, By>> {
+        vec![(By::Host, &self.gateway_host, 0)]
+    }
+}
+
+impl Row for Migration {
+    type By = By;
+    /// The numbers of the migrations with a measured blackout, by source and target.
+    type Totals = Map<(String, String), Map<u64, ()>>;
+
+    fn tags(&self) -> Vec<Tag<'_, By>> {
+        let hosts = [&self.from, &self.to].into_iter();
+        hosts
+            .filter_map(|host| tag_if(!is_ended(self), By::Host, host))
+            .collect()
+    }
+
+    fn count(routes: &mut Self::Totals, old: Option<&Self>, new: Option<&Self>) {
+        let [old, new] = [old, new].map(|row| {
+            let row = row.filter(|row| blackout_of(row).is_some())?;
+            Some(((row.from.clone(), row.to.clone()), migration_number(&row.id)?))
+        });
+        if let Some((route, number)) = old {
+            routes.adjust(route, |numbers| {
+                numbers.remove(&number);
+            });
+        }
+        if let Some((route, number)) = new {
+            routes.adjust(route, |numbers| numbers.insert(number, ()));
+        }
+    }
+}
+
+impl Row for Snapshot {
+    type By = By;
+    /// Bytes of cloud-init data.
+    type Totals = usize;
+
+    fn tags(&self) -> Vec<Tag<'_, By>> {
+        let mut tags = vec![(By::Vm, &*self.vm, 0)];
+        tags.extend(tag_if(awaits_removal(self), By::Task, ""));
+        tags
+    }
+
+    fn count(bytes: &mut usize, old: Option<&Self>, new: Option<&Self>) {
+        let [old, new] = [old, new].map(|row| row.and_then(|row| row.spec.as_ref()).map_or(0, spec_bytes));
+        *bytes = *bytes + new - old;
+    }
+}
+
+/// The pool of a content that must be removed.
+impl Row for String {
+    type By = ();
+    /// Number of contents by pool.
+    type Totals = Map<String, usize>;
+
+    fn tags(&self) -> Vec<Tag<'_, ()>> {
+        vec![((), self, 0)]
+    }
+
+    fn count(pools: &mut Self::Totals, old: Option<&Self>, new: Option<&Self>) {
+        if let Some(pool) = old {
+            pools.adjust(pool.clone(), |count| *count -= 1);
+        }
+        if let Some(pool) = new {
+            pools.adjust(pool.clone(), |count| *count += 1);
+        }
+    }
+}
+
+/// All lists of VMs and hosts are sorted by name.
+impl State {
+    /// At most `limit` migrations from one host to another that have a measured blackout, newest first.
+    pub(crate) fn measured_migrations(&self, from: &str, to: &str, limit: usize) -> Vec<&Migration> {
+        let (routes, route) = (self.migrations.totals(), (from.to_owned(), to.to_owned()));
+        let numbers = routes.get(&route).cloned().unwrap_or_default();
+        let newest = numbers.keys().rev().take(limit);
+        newest.filter_map(|number| self.migrations.get(number)).collect()
+    }
+
+    /// The VMs whose current or last run is on this host.
+    pub fn vms_on(&self, host: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.vms.find(VmBy::Host, host)
+    }
+
+    /// The VMs on this host, and those that migrate to it or from it.
+    pub(crate) fn vms_involving(&self, host: &str) -> Vec<&Vm> {
+        let migrating: BTreeSet<&str> = self
+            .migrations
+            .find(By::Host, host)
+            .map(|migration| &*migration.vm)
+            .collect();
+        let others = migrating
+            .into_iter()
+            .filter_map(|name| self.vm(name))
+            .filter(|vm| host_of(vm) != host);
+        let mut vms: Vec<&Vm> = self.vms_on(host).chain(others).collect();
+        vms.sort_by_key(|vm| &spec_of(vm).name);
+        vms
+    }
+
+    /// The VMs that have this volume, or get it back if their restore is cancelled.
+    pub fn vms_with_volume(&self, volume: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.vms.find(VmBy::Volume, volume)
+    }
+
+    /// The VMs that have a NIC in this network, or get it back if their restore is cancelled.
+    pub fn vms_in_network(&self, network: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.vms.find(VmBy::Network, network)
+    }
+
+    /// The VMs that have this image as their initrd or CD.
+    pub fn vms_with_medium(&self, image: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.vms.find(VmBy::Medium, image)
+    }
+
+    /// The VMs that should run and have no run: pending, stopped or failed.
+    pub fn waiting_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmBy::Waiting, "")
+    }
+
+    /// The VMs that are starting, including restores.
+    pub fn starting_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmBy::Starting, "")
+    }
+
+    /// The VMs whose state is unknown.
+    pub fn lost_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmBy::Lost, "")
+    }
+
+    /// The VMs whose guests were asked to shut down.
+    pub fn vms_shutting_down(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.find(VmBy::ShuttingDown, "")
+    }
+
+    /// Number of VMs that are starting on this host, without restores.
+    pub fn boots_on(&self, host: &str) -> usize {
+        self.vms.tagged(VmBy::BootsOn, host).len()
+    }
+
+    /// The hosts that have a drain, in any phase.
+    pub fn hosts_with_drains(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.find(By::Task, "")
+    }
+
+    /// Number of hosts.
+    pub fn host_count(&self) -> usize {
+        self.hosts.len()
+    }
+}

@@ -1,0 +1,416 @@
+//! The state and its getters. Only `apply` changes it.
+
+pub(crate) mod codec;
+pub(crate) mod collections;
+pub(crate) mod dependents;
+pub(crate) mod digest;
+mod essentials;
+pub(crate) mod index;
+pub(crate) mod references;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{
+    AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
+    Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
+    Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, VmSpec,
+    VmState, Volume,
+};
+use rpds::QueueSync;
+
+use crate::desired::host_view::ViewCache;
+use crate::networks::peers::second_host;
+use crate::state::collections::{CopyOnWrite, Map, Table};
+use crate::state::index::VmBy;
+
+/// Old contents to remove: volume and content id, with the pool.
+pub(crate) type Removals = Table<(String, u64), String>;
+
+/// The replicated state of one cluster. Equal logs give equal states, byte for byte once encoded. A copy is cheap at any size.
+#[derive(Clone, Debug, PartialEq)]
+pub struct State {
+    pub(crate) cluster_id: String,
+    pub(crate) settings: Settings,
+    pub(crate) hosts: Table<String, Host>,
+    pub(crate) vms: Table<String, Vm>,
+    pub(crate) volumes: Table<String, Volume>,
+    pub(crate) ceph_pools: CopyOnWrite<BTreeMap<String, CephPool>>,
+    pub(crate) networks: Table<String, Network>,
+    pub(crate) snapshots: Table<u64, Snapshot>,
+    pub(crate) removals: Removals,
+    pub(crate) migrations: Table<u64, Migration>,
+    pub(crate) events: Map<u64, Event>,
+    pub(crate) requests: Requests,
+    pub(crate) retired: Map<String, u64>,
+    pub(crate) epoch_floor: u64,
+    pub(crate) next_migration: u64,
+    pub(crate) next_event: u64,
+    pub(crate) next_snapshot: u64,
+    pub(crate) feature_level: u32,
+    pub(crate) policy: Policy,
+    /// By name, Unix milliseconds.
+    pub(crate) removed_hosts: CopyOnWrite<BTreeMap<String, u64>>,
+    pub(crate) awaited_controllers: BTreeMap<u64, AwaitedController>,
+    /// The highest id that any controller has had.
+    pub(crate) last_controller: u64,
+    pub(crate) lineage: Lineage,
+    pub(crate) recovery: CopyOnWrite<Option<Recovery>>,
+    pub(crate) mass_loss: Option<MassLoss>,
+    pub(crate) lease_change: Option<LeaseChange>,
+    pub(crate) shutdown: CopyOnWrite<Option<ClusterShutdown>>,
+    pub(crate) restored_backup: Option<RestoredBackup>,
+    /// The received part of a backup that is being restored.
+    pub(crate) restoring: Pieces,
+    pub(crate) authority: Option<Authority>,
+    pub(crate) revocations: CopyOnWrite<Revocations>,
+    /// Only members and awaited controllers are added.
+    pub(crate) leaving_controllers: BTreeSet<String>,
+    pub(crate) bmc_logins: CopyOnWrite<BTreeMap<String, BmcLogin>>,
+    /// The controllers' IP addresses, sorted.
+    pub(crate) controllers: Vec<String>,
+    pub(crate) users: CopyOnWrite<BTreeMap<String, User>>,
+    pub(crate) tokens: CopyOnWrite<BTreeMap<String, Token>>,
+    pub(crate) join_tokens: CopyOnWrite<BTreeMap<String, JoinToken>>,
+    /// The newest, oldest first.
+    pub(crate) audit: Map<u64, AuditRecord>,
+    pub(crate) clock: ClusterClock,
+    pub(crate) views: ViewCache,
+}
+
+/// Bytes that arrive in pieces, by offset.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pieces(Map<usize, Vec<u8>>);
+
+impl Pieces {
+    pub(crate) fn len(&self) -> usize {
+        self.0
+            .iter()
+            .next_back()
+            .map_or(0, |(at, piece)| at + piece.len())
+    }
+
+    pub(crate) fn push(&mut self, piece: Vec<u8>) {
+        self.0.insert(self.len(), piece);
+    }
+
+    pub(crate) fn concat(&self) -> Vec<u8> {
+        self.0.values().map(Vec::as_slice).collect::<Vec<_>>().concat()
+    }
+}
+
+impl PartialEq for Pieces {
+    fn eq(&self, other: &Self) -> bool {
+        self.concat() == other.concat()
+    }
+}
+
+/// The newest responses by request id, oldest first.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Requests {
+    pub(crate) order: QueueSync<String>,
+    pub(crate) by_id: Map<String, RequestRecord>,
+}
+
+/// Used capacity of a host: its VMs, and those that are migrating to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Guest memory, MiB.
+    pub memory_mib: u64,
+    /// vCPUs.
+    pub vcpus: u32,
+    /// VMs on the host, without those that are still migrating to it.
+    pub vms: u32,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            cluster_id: String::new(),
+            settings: default_settings(),
+            hosts: Table::default(),
+            vms: Table::default(),
+            volumes: Table::default(),
+            ceph_pools: CopyOnWrite::default(),
+            networks: Table::default(),
+            snapshots: Table::default(),
+            removals: Removals::default(),
+            migrations: Table::default(),
+            events: Map::default(),
+            requests: Requests::default(),
+            retired: Map::default(),
+            epoch_floor: 0,
+            next_migration: 1,
+            next_event: 1,
+            next_snapshot: 1,
+            feature_level: 0,
+            policy: Policy::default(),
+            removed_hosts: CopyOnWrite::default(),
+            awaited_controllers: BTreeMap::new(),
+            last_controller: 0,
+            lineage: Lineage::default(),
+            recovery: CopyOnWrite::default(),
+            mass_loss: None,
+            lease_change: None,
+            shutdown: CopyOnWrite::default(),
+            restored_backup: None,
+            restoring: Pieces::default(),
+            authority: None,
+            revocations: CopyOnWrite::default(),
+            leaving_controllers: BTreeSet::new(),
+            bmc_logins: CopyOnWrite::default(),
+            controllers: Vec::new(),
+            users: CopyOnWrite::default(),
+            tokens: CopyOnWrite::default(),
+            join_tokens: CopyOnWrite::default(),
+            audit: Map::default(),
+            clock: ClusterClock::default(),
+            views: ViewCache::default(),
+        }
+    }
+}
+
+impl State {
+    /// The cluster's id; empty until the cluster is formed.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    /// The cluster's settings, complete.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The feature level that all controllers support: see [`crate::levels`].
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
+    /// The cluster shutdown, from its request until the VMs start again.
+    pub fn shutdown(&self) -> Option<&ClusterShutdown> {
+        self.shutdown.as_ref()
+    }
+
+    /// The policy for placing VMs.
+    pub fn policy(&self) -> Policy {
+        self.policy
+    }
+
+    /// The certificate authority, if the controllers have it. Contains its private key.
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authority.as_ref()
+    }
+
+    /// The id of its key; empty if certificates are renewed manually.
+    pub fn authority_id(&self) -> &[u8] {
+        self.authority.as_ref().map_or(&[], |authority| &authority.key_id)
+    }
+
+    /// The IP addresses of the controllers, sorted.
+    pub fn controllers(&self) -> &[String] {
+        &self.controllers
+    }
+
+    /// When a host of this name was last removed, Unix milliseconds. Certificates that were issued before are refused.
+    pub fn removed_ms(&self, host: &str) -> Option<u64> {
+        self.removed_hosts.get(host).copied()
+    }
+
+    /// The lowest device model of the hosts that are up. A VM that needs no more can migrate to each of them.
+    pub(crate) fn device_model(&self) -> u32 {
+        let up = self.hosts.values().filter(|host| host.state() == HostState::Up);
+        let specs = up.filter_map(|host| host.spec.as_ref());
+        let lowest = || specs.map(|spec| spec.device_model).min().unwrap_or_default();
+        *self.hosts.totals().device_model.get_or_init(lowest)
+    }
+
+    /// All hosts, by name, without their usage: see [`State::hosts_with_usage`].
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.values()
+    }
+
+    /// One host.
+    pub fn host(&self, name: &str) -> Option<&Host> {
+        self.hosts.get(name)
+    }
+
+    /// Whether the host is known and not declared down.
+    pub fn host_is_up(&self, name: &str) -> bool {
+        self.host(name).is_some_and(|host| host.state() == HostState::Up)
+    }
+
+    /// All VMs, by name.
+    pub fn vms(&self) -> impl Iterator<Item = &Vm> {
+        self.vms.values()
+    }
+
+    /// The VMs behind this name, by name.
+    pub fn vms_after(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.vms.after(name.to_owned())
+    }
+
+    /// One VM.
+    pub fn vm(&self, name: &str) -> Option<&Vm> {
+        self.vms.get(name)
+    }
+
+    /// All stored migrations, oldest first.
+    pub fn migrations(&self) -> impl DoubleEndedIterator<Item = &Migration> {
+        self.migrations.values()
+    }
+
+    /// One migration, by its id ("m7").
+    pub fn migration(&self, id: &str) -> Option<&Migration> {
+        self.migrations.get(&migration_number(id)?)
+    }
+
+    /// At most `limit` events after `seq`, oldest first.
+    pub fn events_after(&self, seq: u64, limit: usize) -> impl Iterator<Item = &Event> {
+        self.events.after(seq).take(limit)
+    }
+
+    /// The newest event's number, 0 before the first.
+    pub fn last_event(&self) -> u64 {
+        self.next_event - 1
+    }
+
+    /// Used capacity of one host.
+    pub fn usage(&self, host: &str) -> Usage {
+        self.usages().get(host).copied().unwrap_or_default()
+    }
+
+    /// All hosts, by name, with their used capacity.
+    pub fn hosts_with_usage(&self) -> Vec<(&Host, Usage)> {
+        let usages = self.usages();
+        // Both maps are sorted by name.
+        let mut usages = usages.iter().peekable();
+        let hosts = self.hosts.iter().map(|(name, host)| {
+            while usages.next_if(|(of, _)| *of < name).is_some() {}
+            let own = usages.next_if(|(of, _)| *of == name);
+            (host, own.map(|(_, usage)| *usage).unwrap_or_default())
+        });
+        hosts.collect()
+    }
+
+    /// Used capacity by host.
+    pub(crate) fn usages(&self) -> Map<String, Usage> {
+        let mut usages = self.vms.totals().usages;
+        for migration in self.active_migrations() {
+            let host = match migration.phase() {
+                // The two VMMs of an upgrade share the memory, and only one runs.
+                _ if migration.is_upgrade() => continue,
+                // During post-copy the source still holds memory.
+                MigrationPhase::PostCopy => migration.from.as_str(),
+                _ if is_committed(migration) => continue,
+                _ => migration.to.as_str(),
+            };
+            if let Some(vm) = self.vm(&migration.vm) {
+                usages.adjust(host.to_owned(), |usage| usage.add(spec_of(vm)));
+            }
+        }
+        usages
+    }
+
+    /// Migrations that have not ended.
+    pub fn active_migrations(&self) -> impl Iterator<Item = &Migration> {
+        self.vms
+            .find(VmBy::Migrating, "")
+            .filter_map(|vm| self.migration(&vm.migration))
+    }
+}
+
+impl Usage {
+    pub(crate) fn add(&mut self, spec: &VmSpec) {
+        self.memory_mib = self.memory_mib.saturating_add(spec.memory_mib);
+        self.vcpus = self.vcpus.saturating_add(spec.vcpus);
+    }
+}
+
+/// The default settings of a cluster.
+pub fn default_settings() -> Settings {
+    Settings {
+        lease_ms: 5_000,
+        drift_margin_ms: 500,
+        heartbeat_ms: 1_000,
+        max_downtime_ms: 100,
+        prepare_timeout_ms: 20_000,
+        stall_timeout_ms: 15_000,
+        switchover_timeout_ms: 10_000,
+        allow_plaintext: false,
+        start_delay_ms: 0,
+        migration_policy: None,
+    }
+}
+
+/// The number in a migration's id, `None` when it is not of the form "m7".
+pub fn migration_number(id: &str) -> Option<u64> {
+    let digits = id.strip_prefix('m')?;
+    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if canonical { digits.parse().ok() } else { None }
+}
+
+/// The VM's run epoch.
+pub fn epoch_of(vm: &Vm) -> u64 {
+    vm.placement.as_ref().map_or(0, |placement| placement.epoch)
+}
+
+/// The VM's host; empty if it never started.
+pub fn host_of(vm: &Vm) -> &str {
+    vm.placement
+        .as_ref()
+        .map_or("", |placement| placement.host.as_str())
+}
+
+pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
+    vm.spec
+        .as_ref()
+        .expect("every VM in the state was created with a spec")
+}
+
+/// The VM's specification, and the one that returns if its pending restore is cancelled. The volumes and addresses of both
+/// belong to it.
+pub(crate) fn specs_of(vm: &Vm) -> impl Iterator<Item = &VmSpec> {
+    vm.spec.iter().chain(&vm.spec_before_restore)
+}
+
+/// Whether the VM uses capacity on its host: a VMM may exist there.
+pub fn occupies(vm: &Vm) -> bool {
+    matches!(
+        vm.state(),
+        VmState::Starting | VmState::Running | VmState::Paused | VmState::Stopping | VmState::Unknown
+    )
+}
+
+/// Whether balancing must not move the VM back to this migration's source.
+pub(crate) fn forbids_return(migration: &Migration, now_ms: u64) -> bool {
+    /// Longer than a daily cycle of load.
+    const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+    is_committed(migration)
+        && !migration.is_upgrade()
+        && !migration.source_cordoned
+        && now_ms.saturating_sub(migration.changed_ms) < WEEK_MS
+}
+
+/// Whether the hand-over is in the log and cannot be undone.
+pub fn is_committed(migration: &Migration) -> bool {
+    matches!(
+        migration.phase(),
+        MigrationPhase::Committed | MigrationPhase::PostCopy | MigrationPhase::Done
+    )
+}
+
+/// Whether the migration is done or aborted.
+pub fn is_ended(migration: &Migration) -> bool {
+    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
+}
+
+/// The migration that brings the VM to this host, once the target should exist.
+pub(crate) fn incoming<'a>(state: &'a State, vm: &Vm, host: &str) -> Option<&'a Migration> {
+    let migration = state.migration(&vm.migration)?;
+    (second_host(migration) == Some(host) && !is_committed(migration)).then_some(migration)
+}
+
+/// The post-copy migration for which this host still sends pages.
+pub(crate) fn post_copy_source<'a>(state: &'a State, vm: &Vm, host: &str) -> Option<&'a Migration> {
+    let migration = state.migration(&vm.migration)?;
+    (migration.from == host && migration.phase() == MigrationPhase::PostCopy).then_some(migration)
+}

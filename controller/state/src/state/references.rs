@@ -1,0 +1,207 @@
+//! Stored references, and what happens to them when their target is deleted and when its name is used again.
+//!
+//! A reference is of one of four kinds. *Refused*: it prevents the deletion, and the error lists it.
+//! *Removed*: the deletion removes it. *Stays*: it may dangle, and carries an identity, so it never resolves to a
+//! successor. *History*: a name that is only shown.
+//!
+//! | reference | on deletion | on reuse of the name |
+//! | --- | --- | --- |
+//! | snapshot → VM | stays, with the VM's last labels; the answer and event say so | by UUID |
+//! | migration, event → VM | stays; an active migration ends first | by UUID |
+//! | drain → VM | removed | |
+//! | `retired`, agents' reports, leader's freezes, forecasts, shutdown timers → VM | stays | by epoch, which continues |
+//! | VM → volume, network, image, its host, its pin, the snapshot to restore | refused | |
+//! | volume of UEFI variables → VM | removed, with its content | |
+//! | VM → the snapshot being taken | removed | ids are never reused |
+//! | snapshot → network, image, unchanged read-only volume | refused | |
+//! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |
+//! | removal, leader's import progress → volume | stays | by content id |
+//! | move → volume | refused; that of UEFI variables ends | by content id |
+//! | volume → image | refused during the import, then history | by digest |
+//! | active migration → host | refused | |
+//! | network's gateway, BMC login, leader's leases → host | removed | |
+//! | join token, `removed_hosts` → host | stays | by time of the removal |
+//! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |
+//! | token → user | removed | |
+//! | audit log, `requested_by`, stored responses → any object, user or token | history | |
+//! | leader's failed log-ins → user | stays | by name, as for unknown users |
+//!
+//! Three exceptions. Below [`IDENTITIES`], creation times stand in for UUIDs and snapshots prevent no deletion, so an
+//! older snapshot may name a missing network or image. After a restore of the cluster, a reported VM may be pinned to a
+//! host that has not reported, and a snapshot may name a network that was created again. Images are files on hosts, which
+//! can also be removed there.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{Event, Migration, Snapshot, Vm};
+
+use crate::levels::IDENTITIES;
+use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
+use crate::storage::snapshots::{is_usable, snapshot_spec};
+use crate::vms::uuid::{self, uuid_of};
+
+impl State {
+    /// The VM that the snapshot was taken of; `None` if it was deleted.
+    pub fn vm_of_snapshot(&self, snapshot: &Snapshot) -> Option<&Vm> {
+        let uuid = snapshot.spec.as_ref().map_or("", |spec| spec.uuid.as_str());
+        self.owner(&snapshot.vm, uuid, snapshot.created_ms)
+    }
+
+    /// The VM that the migration moved; `None` if it was deleted.
+    pub fn vm_of_migration(&self, migration: &Migration) -> Option<&Vm> {
+        self.owner(&migration.vm, &migration.vm_uuid, migration.created_ms)
+    }
+
+    /// The VM that is the event's subject; `None` if it was deleted, or the subject is not a VM.
+    pub fn vm_of_event(&self, event: &Event) -> Option<&Vm> {
+        self.owner(event.subject.strip_prefix("vm/")?, &event.vm_uuid, event.time_ms)
+    }
+
+    fn owner(&self, name: &str, uuid: &str, made_ms: u64) -> Option<&Vm> {
+        self.vm(name).filter(|vm| match uuid_of(vm) {
+            "" => vm.created_ms <= made_ms,
+            own => own == uuid,
+        })
+    }
+}
+
+/// Describes each reference that resolves to another object than the one that it was made for, or that dangles although
+/// it must not. A reference without an identity can resolve to a successor only after it has dangled, so callers check
+/// after every command. Empty below [`IDENTITIES`].
+pub fn broken_references(state: &State) -> Vec<String> {
+    let mut broken = Broken::default();
+    if state.feature_level < IDENTITIES {
+        return broken.0;
+    }
+    let mut names = BTreeMap::new();
+    for (name, vm) in state.vms.iter() {
+        let holder = format!("VM {name}");
+        let is_own = uuid::is_valid(uuid_of(vm)) && names.insert(uuid_of(vm), name).is_none();
+        broken.unless(is_own, &holder, "UUID", uuid_of(vm));
+        broken.check_vm(state, &holder, vm);
+    }
+    let is_named = |uuid: &str, vm: &String| names.get(uuid).is_none_or(|name| *name == vm);
+    for snapshot in state.snapshots() {
+        let (holder, spec) = (format!("snapshot {}", snapshot.id), snapshot_spec(snapshot));
+        broken.unless(is_named(&spec.uuid, &snapshot.vm), &holder, "VM", &snapshot.vm);
+        for nic in spec.nics.iter().filter(|_| is_usable(snapshot)) {
+            broken.unless(
+                state.network(&nic.network).is_some(),
+                &holder,
+                "network",
+                &nic.network,
+            );
+        }
+    }
+    for migration in state.migrations() {
+        let (holder, has_ended) = (format!("migration {}", migration.id), is_ended(migration));
+        let has_vm = has_ended || state.vm_of_migration(migration).is_some();
+        broken.unless(
+            has_vm && is_named(&migration.vm_uuid, &migration.vm),
+            &holder,
+            "VM",
+            &migration.vm,
+        );
+        for host in [&migration.from, &migration.to] {
+            broken.unless(has_ended || state.host(host).is_some(), &holder, "host", host);
+        }
+    }
+    for (name, host) in state.hosts.iter() {
+        for entry in host.drain.iter().flat_map(|drain| &drain.vms) {
+            broken.unless(
+                state.vm(&entry.vm).is_some(),
+                &format!("the drain of {name}"),
+                "VM",
+                &entry.vm,
+            );
+        }
+    }
+    for (name, network) in state.networks.iter() {
+        let host = &network.gateway_host;
+        broken.unless(
+            host.is_empty() || state.host(host).is_some(),
+            &format!("network {name}"),
+            "host",
+            host,
+        );
+    }
+    for host in state.bmc_logins.keys() {
+        broken.unless(state.host(host).is_some(), "a BMC login", "host", host);
+    }
+    for (id, token) in state.tokens.iter() {
+        broken.unless(
+            state.user(&token.user).is_some(),
+            &format!("token {id}"),
+            "user",
+            &token.user,
+        );
+    }
+    broken.0
+}
+
+/// Descriptions of broken references.
+#[derive(Default)]
+struct Broken(Vec<String>);
+
+impl Broken {
+    fn unless(&mut self, is_intact: bool, holder: &str, kind: &str, target: &str) {
+        if !is_intact {
+            self.0
+                .push(format!("{holder} refers to a missing or wrong {kind} {target}"));
+        }
+    }
+
+    fn check_vm(&mut self, state: &State, holder: &str, vm: &Vm) {
+        for spec in specs_of(vm) {
+            self.unless(spec.uuid == uuid_of(vm), holder, "UUID", &spec.uuid);
+            for disk in &spec.disks {
+                self.unless(
+                    state.volume(&disk.volume).is_some(),
+                    holder,
+                    "volume",
+                    &disk.volume,
+                );
+            }
+            for nic in &spec.nics {
+                self.unless(
+                    state.network(&nic.network).is_some(),
+                    holder,
+                    "network",
+                    &nic.network,
+                );
+            }
+        }
+        let (host, pin) = (host_of(vm), &spec_of(vm).host);
+        self.unless(!occupies(vm) || state.host(host).is_some(), holder, "host", host);
+        let may_dangle = pin.is_empty() || state.lineage.restores > 0;
+        self.unless(may_dangle || state.host(pin).is_some(), holder, "host", pin);
+        let is_this = |owner: Option<&Vm>| owner.is_some_and(|owner| uuid_of(owner) == uuid_of(vm));
+        for id in [&vm.migration, &vm.last_migration] {
+            let owner = state.migration(id).and_then(|found| state.vm_of_migration(found));
+            self.unless(id.is_empty() || is_this(owner), holder, "migration", id);
+        }
+        let owner = state
+            .snapshot(&vm.snapshot)
+            .and_then(|found| state.vm_of_snapshot(found));
+        self.unless(
+            vm.snapshot.is_empty() || is_this(owner),
+            holder,
+            "snapshot",
+            &vm.snapshot,
+        );
+        if let Some(restore) = &vm.restore {
+            // A restore of a snapshot without a UUID was requested before the upgrade.
+            let fits = |source: &Snapshot| {
+                restore.clone
+                    || snapshot_spec(source).uuid.is_empty()
+                    || is_this(state.vm_of_snapshot(source))
+            };
+            self.unless(
+                state.snapshot(&restore.snapshot).is_some_and(fits),
+                holder,
+                "snapshot",
+                &restore.snapshot,
+            );
+        }
+    }
+}

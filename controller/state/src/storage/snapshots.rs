@@ -1,0 +1,291 @@
+//! Snapshots: queries, which hosts can restore one, and what must be removed from pools.
+//!
+//! ```text
+//!   create ──> CREATING ──done──> READY ──delete──> DELETING ──folder removed──> gone
+//!                 │                                    ^
+//!                 ├──failed, or run ended──> FAILED ───┤ (its folder is removed at once)
+//!                 └──delete (cancels it) ──────────────┘
+//! ```
+//!
+//! A restore never overwrites anything. Each restored volume gets a new file, named by the number of the restore, and
+//! the volume's record (`content`) selects the current file. The entry that lets the restored VM run also switches the
+//! records. Before it, the VM can still start without the restore, with everything as it was; after it, the old files
+//! are never used again. So an interrupted restore changes nothing, a late agent finds the file in place, and any host
+//! with the pool can remove leftovers.
+
+use drover_proto::v1::{Host, HostState, Removal, Restore, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{listed, quoted};
+use crate::hosts::{has_pool, host_name};
+use crate::levels::IDENTITIES;
+use crate::limits::HOST_TASKS_MAX;
+use crate::scheduling::purpose::Purpose;
+use crate::state::index::By;
+use crate::state::{State, epoch_of, host_of, spec_of};
+use crate::vms::cloud;
+
+/// The number in a snapshot's id, `None` when it is not of the form "s7".
+pub fn snapshot_number(id: &str) -> Option<u64> {
+    let digits = id.strip_prefix('s')?;
+    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if canonical { digits.parse().ok() } else { None }
+}
+
+impl State {
+    /// All snapshots, oldest first.
+    pub fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.values()
+    }
+
+    /// One snapshot, by its id ("s7").
+    pub fn snapshot(&self, id: &str) -> Option<&Snapshot> {
+        self.snapshots.get(&snapshot_number(id)?)
+    }
+
+    /// Finds a snapshot by the name of its VM, and its own name or id. A name means a snapshot of the VM that exists now;
+    /// only if there is no such VM, it means that of a deleted one.
+    ///
+    /// # Errors
+    /// `snapshot_not_found`, of `field`; `invalid_argument` if several deleted VMs have a snapshot of this name.
+    pub fn snapshot_of(&self, vm: &str, name: &str, field: &str) -> Result<&Snapshot, ApiError> {
+        let is_named = |snapshot: &&Snapshot| snapshot.name == name || snapshot.id == name;
+        let named = self.snapshots.find(By::Vm, vm).filter(is_named);
+        let (certain, orphans): (Vec<&Snapshot>, Vec<&Snapshot>) =
+            named.partition(|snapshot| snapshot.id == name || !self.is_orphan(snapshot));
+        let is_deleted = self.vm(vm).is_none();
+        let only_orphan = orphans.first().filter(|_| is_deleted && orphans.len() == 1);
+        if let Some(found) = certain.first().or(only_orphan).copied() {
+            return Ok(found);
+        }
+        let ids: Vec<String> = orphans.iter().map(|snapshot| snapshot.id.clone()).collect();
+        let (vm, name, ids) = (quoted(vm), quoted(name), listed(&ids));
+        let (code, message) = if orphans.is_empty() {
+            (Code::SnapshotNotFound, format!("VM {vm} has no snapshot {name}"))
+        } else if is_deleted {
+            let message =
+                format!("several deleted VMs named {vm} have a snapshot {name}: specify its id ({ids})");
+            (Code::InvalidArgument, message)
+        } else {
+            let message = format!(
+                "VM {vm} has no snapshot {name}; for that of a deleted VM of this name, specify its id ({ids})"
+            );
+            (Code::SnapshotNotFound, message)
+        };
+        Err(ApiError::new(code, message).field(field))
+    }
+
+    /// The snapshots of the VM that has this name now, oldest first.
+    pub(crate) fn snapshots_of<'a>(&'a self, vm: &'a str) -> impl Iterator<Item = &'a Snapshot> {
+        self.snapshots
+            .find(By::Vm, vm)
+            .filter(move |snapshot| !self.is_orphan(snapshot))
+    }
+
+    /// Whether the snapshot's VM was deleted. Below [`IDENTITIES`] a snapshot belongs to any VM of that name.
+    pub(crate) fn is_orphan(&self, snapshot: &Snapshot) -> bool {
+        self.feature_level >= IDENTITIES && self.vm_of_snapshot(snapshot).is_none()
+    }
+
+    /// The snapshot for responses: without user data, and with `vm_deleted`.
+    pub fn snapshot_for_client(&self, snapshot: &Snapshot) -> Snapshot {
+        Snapshot {
+            vm_deleted: self.is_orphan(snapshot),
+            ..cloud::snapshot_without_secrets(snapshot)
+        }
+    }
+
+    /// The snapshot from which the VM's next run will start.
+    pub(crate) fn restore_source<'s, 'v>(&'s self, vm: &'v Vm) -> Option<(&'v Restore, &'s Snapshot)> {
+        let restore = vm.restore.as_ref()?;
+        Some((restore, self.snapshot(&restore.snapshot)?))
+    }
+
+    /// The snapshot that is being taken of the VM's current run.
+    pub(crate) fn active_snapshot(&self, vm: &Vm) -> Option<&Snapshot> {
+        let snapshot = self.snapshot(&vm.snapshot)?;
+        let of_run = snapshot.epoch == epoch_of(vm) && snapshot.host == host_of(vm);
+        (of_run && snapshot.phase() == SnapshotPhase::Creating).then_some(snapshot)
+    }
+
+    /// What the host must remove. Each item is assigned to one host that is up and has the pool, preferably the one
+    /// that created it.
+    pub(crate) fn removals_for(&self, host: &str) -> Vec<Removal> {
+        let snapshots = self.snapshots.find(By::Task, "");
+        let snapshots = snapshots
+            .filter(|snapshot| self.removal_host(&snapshot.pool, &snapshot.host) == Some(host))
+            .map(|snapshot| Removal {
+                pool: snapshot.pool.clone(),
+                snapshot: snapshot.id.clone(),
+                ..Removal::default()
+            });
+        let mut contents = Vec::new();
+        for pool in self.removals.totals().keys() {
+            if self.host(host).is_some_and(|host| has_pool(host, pool))
+                && self.removal_host(pool, "") == Some(host)
+            {
+                let keys = self.removals.tagged((), pool);
+                contents.extend(
+                    keys.keys()
+                        .take(HOST_TASKS_MAX)
+                        .map(|(_, key)| (key.clone(), pool.clone())),
+                );
+            }
+        }
+        contents.sort_unstable();
+        let contents = contents.into_iter().map(|((volume, content_id), pool)| Removal {
+            pool,
+            volume,
+            content_id,
+            ..Removal::default()
+        });
+        snapshots.chain(contents.take(HOST_TASKS_MAX)).collect()
+    }
+
+    pub(crate) fn removal_host(&self, pool: &str, first: &str) -> Option<&str> {
+        let mut hosts = self.host(first).into_iter().chain(self.hosts());
+        hosts
+            .find(|host| host.state() == HostState::Up && has_pool(host, pool))
+            .map(host_name)
+    }
+}
+
+/// Whether a host must remove the snapshot's data.
+pub(crate) fn awaits_removal(snapshot: &Snapshot) -> bool {
+    match snapshot.phase() {
+        SnapshotPhase::Failed => !snapshot.cleared,
+        phase => phase == SnapshotPhase::Deleting,
+    }
+}
+
+/// The labels of the snapshot's VM, or those that it had if it was deleted. A clone gets them.
+pub fn labels_of_snapshot<'a>(state: &'a State, snapshot: &'a Snapshot) -> &'a [String] {
+    match state.vm_of_snapshot(snapshot) {
+        Some(vm) => &spec_of(vm).labels,
+        None => snapshot.spec.as_ref().map_or(&[], |spec| &spec.labels),
+    }
+}
+
+/// Whether the snapshot can be restored, now or when it is complete.
+pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
+    matches!(snapshot.phase(), SnapshotPhase::Creating | SnapshotPhase::Ready)
+}
+
+/// Whether the volume is the same as `then` in a snapshot, and has had no writer since.
+pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
+    let marks = |volume: &Volume| {
+        (
+            volume.created_ms,
+            volume.writer_generation,
+            volume.content_id,
+            volume.size_bytes,
+        )
+    };
+    marks(volume) == marks(then)
+}
+
+/// How the VM will start: fresh or from a snapshot.
+pub fn start_purpose<'a>(state: &'a State, vm: &Vm) -> Purpose<'a> {
+    match state.restore_source(vm) {
+        Some((_, snapshot)) => restore_purpose(snapshot),
+        None => Purpose::Start,
+    }
+}
+
+pub(crate) fn restore_purpose(snapshot: &Snapshot) -> Purpose<'_> {
+    Purpose::Restore {
+        snapshot: &snapshot.id,
+        pool: &snapshot.pool,
+        cpu_features: &snapshot.cpu_features,
+        optional_cpu_features: &snapshot.optional_cpu_features,
+        device_model: snapshot.device_model,
+    }
+}
+
+/// Whether the host can restore the VM. The message continues after the host's name.
+///
+/// # Errors
+/// `pool_not_found`.
+pub(crate) fn check_restore(purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
+    let Purpose::Restore { snapshot, pool, .. } = purpose else {
+        return Ok(());
+    };
+    if !has_pool(host, pool) {
+        let message = format!(
+            "pool {} missing, which contains snapshot {snapshot}",
+            quoted(pool)
+        );
+        return Err(ApiError::new(Code::PoolNotFound, message));
+    }
+    Ok(())
+}
+
+/// A volume as the VM's next run will use it: the restored content, if a restore is pending.
+pub(crate) fn volume_for_run(state: &State, vm: &Vm, name: &str) -> Option<Volume> {
+    let volume = state.volume(name)?;
+    let Some((restore, snapshot)) = state.restore_source(vm) else {
+        return Some(volume.clone());
+    };
+    let writes = |spec: &VmSpec| {
+        let mut disks = spec.disks.iter();
+        disks.any(|disk| disk.volume == name && !disk.read_only)
+    };
+    if !writes(spec_of(vm)) {
+        return Some(volume.clone());
+    }
+    let size_bytes = size_in_snapshot(spec_of(vm), snapshot, name).unwrap_or(volume.size_bytes);
+    Some(Volume {
+        content_id: restore.number,
+        size_bytes,
+        initial_bytes: 0,
+        ..volume.clone()
+    })
+}
+
+/// The size of the disk in the snapshot that corresponds to the volume `name` of `spec`. A clone's volumes have other
+/// names, but the same slots.
+fn size_in_snapshot(spec: &VmSpec, snapshot: &Snapshot, name: &str) -> Option<u64> {
+    let slot = spec.disks.iter().find(|disk| disk.volume == name)?.slot;
+    let mut then = snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes);
+    then.find(|(disk, _)| disk.slot == slot)
+        .map(|(_, volume)| volume.size_bytes)
+}
+
+pub(crate) fn snapshot_spec(snapshot: &Snapshot) -> &VmSpec {
+    snapshot
+        .spec
+        .as_ref()
+        .expect("every snapshot was taken of a VM with a specification")
+}
+
+/// The pending restore, for the agent.
+pub(crate) fn restore_for_agent(state: &State, vm: &Vm) -> Option<Restore> {
+    let (restore, snapshot) = state.restore_source(vm)?;
+    Some(Restore {
+        source: Some(cloud::snapshot_for_agent(snapshot)),
+        ..restore.clone()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_read_in_one_spelling_only() {
+        assert_eq!(snapshot_number("s7"), Some(7));
+        for bad in [
+            "",
+            "s",
+            "s07",
+            "7",
+            "s7x",
+            "m7",
+            "s-7",
+            "s+7",
+            "s99999999999999999999999",
+        ] {
+            assert_eq!(snapshot_number(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the entries are in
+//! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
+
+use drover_proto::v1::{Host, HostState, Vm, VmState, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{self, invalid, listed, quoted};
+use crate::hosts::{has_pool, host_name};
+use crate::limits::HOST_TASKS_MAX;
+use crate::state::index::By;
+use crate::state::{State, occupies, spec_of};
+use crate::storage::snapshots::is_usable;
+use crate::storage::volumes::{check_pool_of, check_ready};
+use crate::vms::checks::check_no_restore;
+
+impl State {
+    /// The volumes that this host must copy.
+    pub(crate) fn moves_for(&self, host: &str) -> Vec<Volume> {
+        let volumes = self.volumes.find(By::Task, "");
+        let volumes = volumes.filter(|volume| self.move_host(volume) == Some(host));
+        volumes.take(HOST_TASKS_MAX).cloned().collect()
+    }
+
+    /// The host that copies a moving volume. Another one takes over if it goes down.
+    pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
+        let to = copied_to(volume)?;
+        let mut hosts = self.hosts_with_pools(&volume.pool, to);
+        hosts.find(|host| supports_moves(host)).map(host_name)
+    }
+
+    /// Why a move waits for a host; `None` if it does not.
+    pub(crate) fn move_pending_reason(&self, volume: &Volume) -> Option<String> {
+        let to = copied_to(volume)?;
+        self.move_host(volume).is_none().then(|| no_host(volume, to))
+    }
+
+    fn hosts_with_pools<'s>(&'s self, one: &str, other: &str) -> impl Iterator<Item = &'s Host> {
+        let has_both = move |host: &&Host| has_pool(host, one) && has_pool(host, other);
+        let hosts = self.hosts.values().filter(has_both);
+        hosts.filter(|host| host.state() == HostState::Up)
+    }
+}
+
+/// The pool into which a host must copy the volume; `None` if it does not move, or moves with a migration.
+fn copied_to(volume: &Volume) -> Option<&str> {
+    let moving = volume
+        .moving
+        .as_ref()
+        .filter(|moving| moving.migration.is_empty());
+    moving.map(|moving| moving.pool.as_str())
+}
+
+pub(crate) fn supports_moves(host: &Host) -> bool {
+    host.spec.as_ref().is_some_and(|spec| spec.supports_volume_moves)
+}
+
+fn no_host(volume: &Volume, to: &str) -> String {
+    format!("no host that is up has both pool {} and pool {to}", volume.pool)
+}
+
+/// Refuses a volume that is being moved.
+///
+/// # Errors
+/// `volume_moving`, of `field`.
+pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    let Some(moving) = &volume.moving else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
+        volume.name, moving.pool
+    );
+    Err(ApiError::new(Code::VolumeMoving, message).field(field))
+}
+
+/// Whether the volume may move to the pool `to`. Returns the VM that runs with it, if there is one: then a migration must move
+/// it, which has further checks.
+pub(crate) fn check_move<'a>(
+    state: &'a State,
+    volume: &Volume,
+    to: &str,
+) -> Result<Option<&'a Vm>, ApiError> {
+    let name = &volume.name;
+    fields::name("pool", to)?;
+    if volume.is_on_export() {
+        let message = format!(
+            "volume {name} is on the export {}; only volumes in pools can move",
+            volume.export
+        );
+        return Err(invalid("name", message));
+    }
+    check_ready("name", volume)?;
+    if volume.pool == to {
+        return Err(invalid("pool", format!("volume {name} is already in pool {to}")));
+    }
+    if !state.hosts().any(|host| has_pool(host, to)) {
+        let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
+        return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
+    }
+    if let Some(vm) = state
+        .vms_with_volume(name)
+        .find(|vm| vm.state() == VmState::Running)
+    {
+        return Ok(Some(vm));
+    }
+    check_unused_by_others(state, name, "")?;
+    check_no_snapshots(state, volume)?;
+    let hosts: Vec<&Host> = state.hosts_with_pools(&volume.pool, to).collect();
+    if hosts.is_empty() {
+        let message = format!(
+            "{}; move it through a shared pool, or migrate a running VM that has it",
+            no_host(volume, to)
+        );
+        return Err(ApiError::new(Code::NoHostFits, message).field("pool"));
+    }
+    if !hosts.iter().any(|host| supports_moves(host)) {
+        let message = format!(
+            "the agent of {} is too old to move volumes; upgrade it",
+            host_name(hosts[0])
+        );
+        return Err(ApiError::new(Code::ProtocolVersion, message).field("pool"));
+    }
+    check_no_vm_stranded(state, name, to, "")?;
+    Ok(None)
+}
+
+/// Refuses a move into the pool `to` after which no host has all volumes of a VM other than `except`.
+pub(crate) fn check_no_vm_stranded(
+    state: &State,
+    name: &str,
+    to: &str,
+    except: &str,
+) -> Result<(), ApiError> {
+    for spec in state
+        .vms_with_volume(name)
+        .map(spec_of)
+        .filter(|spec| spec.name != except)
+    {
+        let others = spec.disks.iter().filter(|disk| disk.volume != name);
+        let others = others.filter_map(|disk| state.volume(&disk.volume));
+        let fits = |host: &Host| {
+            (spec.host.is_empty() || spec.host == host_name(host))
+                && has_pool(host, to)
+                && others.clone().all(|volume| check_pool_of(volume, host).is_ok())
+        };
+        if !state.hosts().any(fits) {
+            let message = format!(
+                "with volume {name} in pool {to}, no host could run VM {}; detach it from that VM, or choose a shared pool",
+                spec.name
+            );
+            return Err(ApiError::new(Code::VolumeInUse, message).field("pool"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a volume whose file the VMM of another VM than `except` may have open. Readers count, because the old file is
+/// removed.
+pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) -> Result<(), ApiError> {
+    for vm in state
+        .vms_with_volume(name)
+        .filter(|vm| spec_of(vm).name != except)
+    {
+        check_no_restore("name", vm)?;
+        // A VM that is known only from a backup may run on a host that has not reported.
+        if occupies(vm) || vm.adoptable_epoch != 0 {
+            let message = format!(
+                "VM {0} may be running with volume {name}, which can move only while at most one VM runs with it: wait, or run `ctl vm shutdown {0}`",
+                spec_of(vm).name
+            );
+            return Err(ApiError::new(Code::VolumeInUse, message).field("name"));
+        }
+    }
+    Ok(())
+}
+
+/// Snapshots stay in their pool, and could not be restored into the moved volume.
+pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
+    let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
+    let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
+    let snapshots: Vec<String> = snapshots
+        .filter(|snapshot| snapshot.volumes.iter().any(is_this))
+        .map(|snapshot| format!("snapshot {} of {}", snapshot.name, snapshot.vm))
+        .collect();
+    if snapshots.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "volume {} is part of {}; snapshots cannot move with it: delete them first",
+        volume.name,
+        listed(&snapshots)
+    );
+    Err(ApiError::new(Code::VolumeInUse, message).field("name"))
+}

@@ -1,0 +1,291 @@
+//! Volumes and the VMs that use them. Derived from the state alone; `apply` checks here before it attaches a disk or
+//! deletes a volume.
+//!
+//! A volume has one writer or any number of readers. A writable volume belongs to one VM from its creation to its
+//! deletion, also while the VM is stopped, so its data is there at the next start, and two guests never write to one
+//! disk. The VMM's lock on the file is only the second guard.
+
+use drover_proto::v1::{Host, HostState, Image, Vm, VmSpec, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::{self, quoted};
+use crate::hosts::{has_pool, host_name};
+use crate::levels::IMAGE_PROBLEMS;
+use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
+use crate::state::index::By;
+use crate::state::{State, spec_of, specs_of};
+use crate::storage::local_pools::local_pool;
+use crate::storage::volume_moves::check_not_moving;
+
+impl State {
+    /// One volume, without its VMs: see [`State::volumes_with_users`].
+    pub fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(name)
+    }
+
+    /// All volumes, by name, with the VMs that use them.
+    pub fn volumes_with_users(&self) -> Vec<Volume> {
+        self.volumes_after("").collect()
+    }
+
+    /// The volumes whose names sort after `name`, with the VMs that use them.
+    pub fn volumes_after(&self, name: &str) -> impl Iterator<Item = Volume> + use<'_> {
+        self.volumes
+            .after(name.to_owned())
+            .map(|volume| self.with_users(volume))
+    }
+
+    /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
+    pub fn with_users(&self, volume: &Volume) -> Volume {
+        let users = self.vms_with_volume(&volume.name);
+        Volume {
+            vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
+            pending_reason: (self.move_pending_reason(volume))
+                .unwrap_or_else(|| self.import_pending_reason(volume)),
+            ..volume.clone()
+        }
+    }
+
+    /// The image imports of this host. Each volume is assigned to one suitable host that is up.
+    pub(crate) fn imports_for(&self, host: &str) -> Vec<Volume> {
+        let by_this = |volume: &&Volume| self.import_host(volume) == Some(host);
+        let volumes = self
+            .volumes
+            .find(By::Task, "")
+            .filter(|volume| is_importing(volume));
+        let volumes = volumes.filter(by_this);
+        volumes.take(HOST_TASKS_MAX).cloned().collect()
+    }
+
+    /// Why an import waits for a host; empty if it does not.
+    fn import_pending_reason(&self, volume: &Volume) -> String {
+        if !is_importing(volume) || self.import_host(volume).is_some() {
+            return String::new();
+        }
+        format!(
+            "no host that is up has pool {} and the original image {}",
+            volume.pool, volume.image
+        )
+    }
+
+    /// The host that imports the image into the volume.
+    pub(crate) fn import_host(&self, volume: &Volume) -> Option<&str> {
+        let can = |(_, host): &(&String, &Host)| {
+            let up = host.state() == HostState::Up && has_pool(host, &volume.pool);
+            let same = |image: &Image| image.blake3 == volume.image_blake3;
+            up && disk_image(host, &volume.image).is_some_and(same)
+        };
+        self.hosts.iter().find(can).map(|(name, _)| name.as_str())
+    }
+
+    /// The first VM except `except` that uses the volume and for which `counts(writable)` is true.
+    pub(crate) fn find_user(&self, volume: &str, except: &str, counts: impl Fn(bool) -> bool) -> Option<&Vm> {
+        let mut others = self
+            .vms_with_volume(volume)
+            .filter(|vm| spec_of(vm).name != except);
+        others.find(|vm| {
+            let mut disks = specs_of(vm).flat_map(|spec| &spec.disks);
+            disks.any(|disk| disk.volume == volume && counts(!disk.read_only))
+        })
+    }
+}
+
+/// Whether the VM may use the disks in its specification.
+///
+/// # Errors
+/// `volume_not_found`, `volume_in_use`.
+pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
+    const FIELD: &str = "spec.disks.volume";
+    for disk in &spec.disks {
+        let volume = &disk.volume;
+        let Some(known) = state.volume(volume) else {
+            let message = format!("volume {} not found; create it first", quoted(volume));
+            return Err(ApiError::new(Code::VolumeNotFound, message).field(FIELD));
+        };
+        check_ready(FIELD, known)?;
+        if known.read_only && !disk.read_only {
+            let message = format!("volume {volume} is on a read-only export: attach it as {volume}:ro");
+            return Err(ApiError::new(Code::InvalidArgument, message).field(FIELD));
+        }
+        // A reader conflicts only with a writer, a writer with everyone.
+        if let Some(other) = state.find_user(volume, &spec.name, |writes| writes || !disk.read_only) {
+            let message = format!(
+                "volume {volume} is used by VM {}; only read-only disks can share a volume",
+                spec_of(other).name
+            );
+            return Err(ApiError::new(Code::VolumeInUse, message).field(FIELD));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the image is being imported, and has not failed.
+pub fn is_importing(volume: &Volume) -> bool {
+    volume.importing && volume.reason.is_none()
+}
+
+/// The content that a host is to fill for the volume: from an image, or as the copy of a move.
+pub fn content_to_fill(volume: &Volume) -> Option<u64> {
+    let moving = volume
+        .moving
+        .as_ref()
+        .filter(|moving| moving.migration.is_empty());
+    let moving = moving.map(|moving| moving.content_id);
+    moving.or(is_importing(volume).then_some(volume.content_id))
+}
+
+/// Refuses a volume that is being moved, or whose image import is not complete.
+///
+/// # Errors
+/// `volume_moving`, `volume_not_ready`, of `field`.
+pub(crate) fn check_ready(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    if !volume.importing {
+        return check_not_moving(field, volume);
+    }
+    let Volume { name, image, .. } = volume;
+    let message = match &volume.reason {
+        None => {
+            format!("image {image} is still being imported into volume {name}; wait until this is complete")
+        }
+        Some(reason) => format!(
+            "importing image {image} into volume {name} failed ({}): delete the volume and create it again",
+            reason.message
+        ),
+    };
+    Err(ApiError::new(Code::VolumeNotReady, message).field(field))
+}
+
+/// The host's image, if it is a disk image.
+fn disk_image<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
+    let images = host.spec.as_ref().map(|spec| spec.images.as_slice());
+    let mut images = images.unwrap_or_default().iter();
+    images.find(|image| image.name == name && image.disk_bytes > 0)
+}
+
+/// What to do about an image from which no volume can be created.
+fn instead_of_disk(image: &Image) -> &'static str {
+    match image.kind.as_str() {
+        "initrd" => {
+            "if it is a compressed disk, unpack it (xz -d, gzip -d, zstd -d); if it is a raw disk, end its name in .raw"
+        }
+        "elf-pvh" | "elf-linux" | "bzimage" => "it is a kernel, which `ctl vm create --image` boots",
+        _ => "see `ctl image list`",
+    }
+}
+
+/// The image of a new volume.
+pub(crate) struct ImageContent {
+    /// The digest of the image.
+    pub blake3: String,
+    /// The size of the volume: the requested one, or that of the image.
+    pub size_bytes: u64,
+}
+
+/// Finds the image for a new volume on the hosts that have its pool.
+///
+/// # Errors
+/// `image_not_found`, `image_unusable`; `invalid_argument` if the size is too small.
+pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageContent, ApiError> {
+    const FIELD: &str = "volume.image";
+    let named = quoted(&volume.image);
+    let reach = || {
+        let hosts = state.hosts.values();
+        hosts.filter(|host| host.state() == HostState::Up && has_pool(host, &volume.pool))
+    };
+    let mut found = reach().filter_map(|host| Some((host, disk_image(host, &volume.image)?)));
+    let Some((first, image)) = found.next() else {
+        let other = reach().find_map(|host| {
+            let mut images = host.spec.iter().flat_map(|spec| &spec.images);
+            Some((host, images.find(|image| image.name == volume.image)?))
+        });
+        if let Some((host, image)) = other {
+            let host = host_name(host);
+            // Refusals are remembered in the state, so older controllers must give the same words.
+            let message = match state.feature_level() >= IMAGE_PROBLEMS {
+                true => format!(
+                    "image {named} on {host} is not a disk image; {}",
+                    instead_of_disk(image)
+                ),
+                false => format!(
+                    "{FIELD} is {named}, which on {host} is no content of a disk; `ctl image list` says what it is"
+                ),
+            };
+            return Err(ApiError::new(Code::ImageUnusable, message).field(FIELD));
+        }
+        let message = format!(
+            "no host that is up and has pool {} has an image {named}",
+            volume.pool
+        );
+        return Err(ApiError::new(Code::ImageNotFound, message).field(FIELD));
+    };
+    if let Some((other, _)) = found.find(|(_, other)| other.blake3 != image.blake3) {
+        let message = format!(
+            "image {named} differs between {} and {}: copy the same file to all hosts",
+            host_name(first),
+            host_name(other)
+        );
+        return Err(ApiError::new(Code::ImageUnusable, message).field(FIELD));
+    }
+    let needs = image.disk_bytes;
+    let size_bytes = match volume.size_bytes {
+        0 => needs
+            .div_ceil(VOLUME_BYTES_UNIT)
+            .saturating_mul(VOLUME_BYTES_UNIT),
+        asked => asked,
+    };
+    fields::volume_bytes("volume.size_bytes", size_bytes)?;
+    if size_bytes < needs {
+        let message = format!(
+            "volume.size_bytes is {size_bytes}, but the disk of image {} has {needs}",
+            volume.image
+        );
+        return Err(ApiError::new(Code::InvalidArgument, message).field("volume.size_bytes"));
+    }
+    Ok(ImageContent {
+        blake3: image.blake3.clone(),
+        size_bytes,
+    })
+}
+
+/// Whether the host has the pools of the VM's volumes. The message continues after the host's name.
+///
+/// # Errors
+/// `pool_not_found`, or that of [`check_nbd_support`].
+pub(crate) fn check_pools(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
+    let mut volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    volumes.try_for_each(|volume| check_pool_of(volume, host))
+}
+
+/// [`check_pools`] for one volume.
+pub(crate) fn check_pool_of(volume: &Volume, host: &Host) -> Result<(), ApiError> {
+    if volume.is_on_export() {
+        return check_nbd_support(host);
+    }
+    if has_pool(host, &volume.pool) || (volume.unplaced && local_pool(host).is_some()) {
+        return Ok(());
+    }
+    let message = format!(
+        "pool {} missing, which contains volume {}",
+        quoted(&volume.pool),
+        volume.name
+    );
+    Err(ApiError::new(Code::PoolNotFound, message))
+}
+
+/// Whether the host supports volumes on NBD exports. The message continues after the host's name.
+///
+/// # Errors
+/// `protocol_version`; `no_host_fits` if it is disabled.
+pub fn check_nbd_support(host: &Host) -> Result<(), ApiError> {
+    match host.spec.as_ref().map_or("", |spec| spec.exports.as_str()) {
+        "ok" => Ok(()),
+        "" => {
+            let message = "agent too old for volumes on NBD exports; upgrade it";
+            Err(ApiError::new(Code::ProtocolVersion, message))
+        }
+        why => {
+            let message = format!("no volumes on NBD exports: {why}");
+            Err(ApiError::new(Code::NoHostFits, message))
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The rules for a single VM: how it boots, what its guest sees, and its condition.
+
+pub(crate) mod boot;
+pub(crate) mod checks;
+pub(crate) mod cloud;
+pub mod cloud_input;
+pub(crate) mod cpu;
+mod host_only_flags;
+pub(crate) mod power;
+pub(crate) mod run_cpu;
+pub(crate) mod serials;
+pub(crate) mod uuid;
