@@ -57,14 +57,15 @@ pub use state::collections::rows_visited;
 pub use state::dependents::{check_image_unused, snapshot_reads};
 pub use state::references::broken_references;
 pub use state::{
-    State, Usage, default_settings, epoch_of, host_of, is_committed, is_ended, migration_number, occupies,
+    State, Usage, content_to_fill, default_settings, epoch_of, host_of, is_committed, is_ended, is_importing,
+    migration_number, occupies,
 };
 pub use storage::images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
 pub use storage::snapshots::{labels_of_snapshot, snapshot_number, start_purpose};
 pub use storage::volume_content::{
     check_content_unchanged, content_hosts, exported_snapshot, volume_content,
 };
-pub use storage::volumes::{check_nbd_support, content_to_fill, is_importing};
+pub use storage::volumes::check_nbd_support;
 pub use vms::checks::{awaits_first_report, fails_over};
 pub use vms::cloud::without_secrets;
 pub use vms::cpu::{cpu_features_lacking, unscaled_tsc_rates};

@@ -3,50 +3,18 @@
 //! A desired state has a *base*, which only its own VMs and tasks change, and the *peers* of each network. The digests of both
 //! are computed at their first use, and kept until an entry touches them. So a heartbeat does not compute a desired state.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use drover_proto::v1::{HostDesired, NetworkKind, NetworkPeers, VmRef, WatchDesiredRequest};
 use prost::Message;
 
 use crate::desired::touched::Topic;
 use crate::desired::{grants, without_peers};
-use crate::networks::peers::Peers;
+use crate::networks::peers::peers_of;
 use crate::networks::tunnel_of;
 use crate::state::State;
-use crate::state::collections::Map;
 use crate::state::digest::digest;
-
-/// Values by name. Copies of the state share a cell as long as its value is the same for them.
-type Cells<T> = Map<String, Arc<OnceLock<Arc<T>>>>;
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ViewCache {
-    bases: Cells<Base>,
-    peers: Cells<Peers>,
-}
-
-/// A cache is no part of the state's value.
-impl PartialEq for ViewCache {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-fn cached<T>(cells: &Cells<T>, name: &str, compute: impl FnOnce() -> T) -> Arc<T> {
-    match cells.get(name) {
-        Some(cell) => cell.get_or_init(|| Arc::new(compute())).clone(),
-        None => Arc::new(compute()),
-    }
-}
-
-fn reset<T>(cells: &mut Cells<T>, name: &str, exists: bool) {
-    match exists {
-        true => cells.insert(name.to_owned(), Arc::default()),
-        false => drop(cells.remove(name)),
-    }
-}
+use crate::state::view_cache::{Base, Peers, ViewCache, cached, reset};
 
 impl State {
     /// Drops the cached values of a topic.
@@ -72,29 +40,18 @@ impl State {
     }
 }
 
-#[derive(Debug)]
-struct Base {
-    revision: u64,
-    grants: Vec<VmRef>,
-    tunnel: Option<IpAddr>,
-    /// The host's VXLAN networks.
-    networks: BTreeSet<String>,
-}
-
-impl Base {
-    fn of(state: &State, host: &str, desired: &HostDesired) -> Self {
-        let networks = desired
-            .vms
-            .iter()
-            .flat_map(|vm| &vm.networks)
-            .chain(&desired.gateways);
-        let networks = networks.filter(|network| network.kind() == NetworkKind::Vxlan);
-        Self {
-            revision: digest(&desired.encode_to_vec()).max(1),
-            grants: grants(state, host),
-            tunnel: state.host(host).and_then(tunnel_of),
-            networks: networks.map(|network| network.name.clone()).collect(),
-        }
+fn base_of(state: &State, host: &str, desired: &HostDesired) -> Base {
+    let networks = desired
+        .vms
+        .iter()
+        .flat_map(|vm| &vm.networks)
+        .chain(&desired.gateways);
+    let networks = networks.filter(|network| network.kind() == NetworkKind::Vxlan);
+    Base {
+        revision: digest(&desired.encode_to_vec()).max(1),
+        grants: grants(state, host),
+        tunnel: state.host(host).and_then(tunnel_of),
+        networks: networks.map(|network| network.name.clone()).collect(),
     }
 }
 
@@ -112,7 +69,7 @@ impl<'a> HostView<'a> {
     pub fn new(state: &'a State, host: &'a str) -> Self {
         let mut computed = None;
         let base = cached(&state.views.bases, host, || {
-            Base::of(state, host, computed.insert(without_peers(state, host)))
+            base_of(state, host, computed.insert(without_peers(state, host)))
         });
         Self {
             state,
@@ -153,9 +110,7 @@ impl<'a> HostView<'a> {
             .tunnel
             .map_or(0, |own| digest(own.to_string().as_bytes()));
         self.base.networks.iter().map(move |network| {
-            let peers = cached(&self.state.views.peers, network, || {
-                Peers::of(self.state, network)
-            });
+            let peers = cached(&self.state.views.peers, network, || peers_of(self.state, network));
             (network, peers.digest ^ own, peers)
         })
     }

@@ -8,11 +8,8 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{MigrationPhase, Snapshot, Vm, VmState, Volume};
 
 use crate::migrations::host_bandwidth::sources_sharing;
-use crate::networks::peers::second_host;
 use crate::state::index::{By, VmBy, footprint};
-use crate::state::{State, host_of, spec_of, specs_of};
-use crate::storage::snapshots::awaits_removal;
-use crate::storage::volumes::is_importing;
+use crate::state::{State, awaits_removal, host_of, is_importing, second_host, spec_of, specs_of};
 
 /// A part of the state that somebody waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

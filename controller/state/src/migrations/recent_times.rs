@@ -6,10 +6,10 @@
 //!
 //! The round trip between two hosts is only for forecasts, because a migration measures its own.
 
-use drover_proto::v1::{Blackout, Migration, MigrationOptions};
+use drover_proto::v1::{Blackout, MigrationOptions};
 
 use crate::levels::ROUTE_TIMES;
-use crate::state::State;
+use crate::state::{State, blackout_of};
 
 /// Receipts from which a time is computed.
 const RECEIPTS_MAX: usize = 8;
@@ -26,11 +26,6 @@ const STATE: Part = |blackout| at_most(20_000, blackout.state);
 
 fn at_most(limit_us: u32, us: u64) -> u32 {
     u32::try_from(us).unwrap_or(limit_us).min(limit_us)
-}
-
-/// The blackout in the migration's receipt.
-pub(crate) fn blackout_of(migration: &Migration) -> Option<&Blackout> {
-    migration.receipt.as_ref()?.blackout_us.as_ref()
 }
 
 /// Sets the times in the options of a migration that is planned at `now_ms`.

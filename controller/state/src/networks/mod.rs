@@ -26,16 +26,6 @@ const MTU_ETHERNET: u32 = 1_500;
 /// The MTU of a VXLAN tunnel over it, bytes.
 const MTU_VXLAN: u32 = MTU_ETHERNET - MTU_VXLAN_OVERHEAD;
 impl State {
-    /// All networks, by name, without the VMs and hosts that use them: see [`State::networks_with_users`].
-    pub fn networks(&self) -> impl Iterator<Item = &Network> {
-        self.networks.values()
-    }
-
-    /// One network.
-    pub fn network(&self, name: &str) -> Option<&Network> {
-        self.networks.get(name)
-    }
-
     /// All networks, by name, with the VMs that have a NIC in them and the hosts that offer them.
     pub fn networks_with_users(&self) -> Vec<Network> {
         let mut users: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();

@@ -8,7 +8,6 @@ use drover_proto::v1::{
 };
 use prost::Message;
 
-use crate::desired::host_view::ViewCache;
 use crate::desired::touched::Topic;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
@@ -17,6 +16,7 @@ use crate::limits::{
     SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
 use crate::state::collections::Table;
+use crate::state::view_cache::ViewCache;
 use crate::state::{Pieces, Removals, Requests, State, migration_number};
 use crate::storage::snapshots::snapshot_number;
 

@@ -8,10 +8,9 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::listed;
 use crate::levels::{IDENTITIES, TEAM_VOLUMES};
-use crate::state::{State, host_of, occupies, spec_of, specs_of};
+use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
 use crate::storage::local_pools::is_local;
 use crate::storage::snapshots::{is_unchanged, is_usable, snapshot_spec};
-use crate::storage::volumes::is_importing;
 
 /// The VMs and snapshots that need an object, as words for a message.
 fn users<'a>(

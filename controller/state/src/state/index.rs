@@ -1,17 +1,16 @@
-//! The indexes of the state's tables, and the queries that use them. None is stored: decoding a state builds them again.
+//! The indexes of the state's tables. None is stored: decoding a state builds them again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, OnceLock};
 
-use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm, VmState, Volume};
+use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm, VmSpec, VmState, Volume};
 
-use crate::migrations::recent_times::blackout_of;
 use crate::state::collections::{Map, Row, Tag};
-use crate::state::{State, Usage, host_of, is_ended, migration_number, occupies, spec_of, specs_of};
-use crate::storage::snapshots::awaits_removal;
-use crate::storage::volumes::content_to_fill;
-use crate::vms::cloud::spec_bytes;
+use crate::state::rows::{
+    awaits_removal, blackout_of, content_to_fill, host_of, is_ended, migration_number, occupies, spec_bytes,
+    spec_of, specs_of,
+};
 
 /// The tags of VMs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +40,24 @@ pub(crate) enum VmBy {
     /// Its state is unknown.
     Lost,
     ShuttingDown,
+}
+
+/// Used capacity of a host: its VMs, and those that are migrating to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Guest memory, MiB.
+    pub memory_mib: u64,
+    /// vCPUs.
+    pub vcpus: u32,
+    /// VMs on the host, without those that are still migrating to it.
+    pub vms: u32,
+}
+
+impl Usage {
+    pub(crate) fn add(&mut self, spec: &VmSpec) {
+        self.memory_mib = self.memory_mib.saturating_add(spec.memory_mib);
+        self.vcpus = self.vcpus.saturating_add(spec.vcpus);
+    }
 }
 
 /// Sums over all VMs, without their migrations.
@@ -273,87 +290,5 @@ impl Row for String {
         if let Some(pool) = new {
             pools.adjust(pool.clone(), |count| *count += 1);
         }
-    }
-}
-
-/// All lists of VMs and hosts are sorted by name.
-impl State {
-    /// At most `limit` migrations from one host to another that have a measured blackout, newest first.
-    pub(crate) fn measured_migrations(&self, from: &str, to: &str, limit: usize) -> Vec<&Migration> {
-        let (routes, route) = (self.migrations.totals(), (from.to_owned(), to.to_owned()));
-        let numbers = routes.get(&route).cloned().unwrap_or_default();
-        let newest = numbers.keys().rev().take(limit);
-        newest.filter_map(|number| self.migrations.get(number)).collect()
-    }
-
-    /// The VMs whose current or last run is on this host.
-    pub fn vms_on(&self, host: &str) -> impl Iterator<Item = &Vm> + use<'_> {
-        self.vms.find(VmBy::Host, host)
-    }
-
-    /// The VMs on this host, and those that migrate to it or from it.
-    pub(crate) fn vms_involving(&self, host: &str) -> Vec<&Vm> {
-        let migrating: BTreeSet<&str> = self
-            .migrations
-            .find(By::Host, host)
-            .map(|migration| &*migration.vm)
-            .collect();
-        let others = migrating
-            .into_iter()
-            .filter_map(|name| self.vm(name))
-            .filter(|vm| host_of(vm) != host);
-        let mut vms: Vec<&Vm> = self.vms_on(host).chain(others).collect();
-        vms.sort_by_key(|vm| &spec_of(vm).name);
-        vms
-    }
-
-    /// The VMs that have this volume, or get it back if their restore is cancelled.
-    pub fn vms_with_volume(&self, volume: &str) -> impl Iterator<Item = &Vm> + use<'_> {
-        self.vms.find(VmBy::Volume, volume)
-    }
-
-    /// The VMs that have a NIC in this network, or get it back if their restore is cancelled.
-    pub fn vms_in_network(&self, network: &str) -> impl Iterator<Item = &Vm> + use<'_> {
-        self.vms.find(VmBy::Network, network)
-    }
-
-    /// The VMs that have this image as their initrd or CD.
-    pub fn vms_with_medium(&self, image: &str) -> impl Iterator<Item = &Vm> + use<'_> {
-        self.vms.find(VmBy::Medium, image)
-    }
-
-    /// The VMs that should run and have no run: pending, stopped or failed.
-    pub fn waiting_vms(&self) -> impl Iterator<Item = &Vm> {
-        self.vms.find(VmBy::Waiting, "")
-    }
-
-    /// The VMs that are starting, including restores.
-    pub fn starting_vms(&self) -> impl Iterator<Item = &Vm> {
-        self.vms.find(VmBy::Starting, "")
-    }
-
-    /// The VMs whose state is unknown.
-    pub fn lost_vms(&self) -> impl Iterator<Item = &Vm> {
-        self.vms.find(VmBy::Lost, "")
-    }
-
-    /// The VMs whose guests were asked to shut down.
-    pub fn vms_shutting_down(&self) -> impl Iterator<Item = &Vm> {
-        self.vms.find(VmBy::ShuttingDown, "")
-    }
-
-    /// Number of VMs that are starting on this host, without restores.
-    pub fn boots_on(&self, host: &str) -> usize {
-        self.vms.tagged(VmBy::BootsOn, host).len()
-    }
-
-    /// The hosts that have a drain, in any phase.
-    pub fn hosts_with_drains(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.find(By::Task, "")
-    }
-
-    /// Number of hosts.
-    pub fn host_count(&self) -> usize {
-        self.hosts.len()
     }
 }

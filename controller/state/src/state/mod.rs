@@ -6,22 +6,31 @@ pub(crate) mod dependents;
 pub(crate) mod digest;
 mod essentials;
 pub(crate) mod index;
+mod queries;
 pub(crate) mod references;
+mod rows;
+pub(crate) mod view_cache;
+
+pub use index::Usage;
+pub(crate) use rows::{
+    awaits_removal, blackout_of, cloud_init_bytes, forbids_return, second_host, spec_bytes, spec_of, specs_of,
+};
+pub use rows::{
+    content_to_fill, epoch_of, host_of, is_committed, is_ended, is_importing, migration_number, occupies,
+};
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, VmSpec,
-    VmState, Volume,
+    Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, Volume,
 };
 use rpds::QueueSync;
 
-use crate::desired::host_view::ViewCache;
-use crate::networks::peers::second_host;
 use crate::state::collections::{CopyOnWrite, Map, Table};
 use crate::state::index::VmBy;
+use crate::state::view_cache::ViewCache;
 
 /// Old contents to remove: volume and content id, with the pool.
 pub(crate) type Removals = Table<(String, u64), String>;
@@ -109,17 +118,6 @@ impl PartialEq for Pieces {
 pub(crate) struct Requests {
     pub(crate) order: QueueSync<String>,
     pub(crate) by_id: Map<String, RequestRecord>,
-}
-
-/// Used capacity of a host: its VMs, and those that are migrating to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Guest memory, MiB.
-    pub memory_mib: u64,
-    /// vCPUs.
-    pub vcpus: u32,
-    /// VMs on the host, without those that are still migrating to it.
-    pub vms: u32,
 }
 
 impl Default for State {
@@ -253,6 +251,16 @@ impl State {
         self.vms.get(name)
     }
 
+    /// All networks, by name, without the VMs and hosts that use them: see [`State::networks_with_users`].
+    pub fn networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values()
+    }
+
+    /// One network.
+    pub fn network(&self, name: &str) -> Option<&Network> {
+        self.networks.get(name)
+    }
+
     /// All stored migrations, oldest first.
     pub fn migrations(&self) -> impl DoubleEndedIterator<Item = &Migration> {
         self.migrations.values()
@@ -318,13 +326,6 @@ impl State {
     }
 }
 
-impl Usage {
-    pub(crate) fn add(&mut self, spec: &VmSpec) {
-        self.memory_mib = self.memory_mib.saturating_add(spec.memory_mib);
-        self.vcpus = self.vcpus.saturating_add(spec.vcpus);
-    }
-}
-
 /// The default settings of a cluster.
 pub fn default_settings() -> Settings {
     Settings {
@@ -339,68 +340,6 @@ pub fn default_settings() -> Settings {
         start_delay_ms: 0,
         migration_policy: None,
     }
-}
-
-/// The number in a migration's id, `None` when it is not of the form "m7".
-pub fn migration_number(id: &str) -> Option<u64> {
-    let digits = id.strip_prefix('m')?;
-    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if canonical { digits.parse().ok() } else { None }
-}
-
-/// The VM's run epoch.
-pub fn epoch_of(vm: &Vm) -> u64 {
-    vm.placement.as_ref().map_or(0, |placement| placement.epoch)
-}
-
-/// The VM's host; empty if it never started.
-pub fn host_of(vm: &Vm) -> &str {
-    vm.placement
-        .as_ref()
-        .map_or("", |placement| placement.host.as_str())
-}
-
-pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
-    vm.spec
-        .as_ref()
-        .expect("every VM in the state was created with a spec")
-}
-
-/// The VM's specification, and the one that returns if its pending restore is cancelled. The volumes and addresses of both
-/// belong to it.
-pub(crate) fn specs_of(vm: &Vm) -> impl Iterator<Item = &VmSpec> {
-    vm.spec.iter().chain(&vm.spec_before_restore)
-}
-
-/// Whether the VM uses capacity on its host: a VMM may exist there.
-pub fn occupies(vm: &Vm) -> bool {
-    matches!(
-        vm.state(),
-        VmState::Starting | VmState::Running | VmState::Paused | VmState::Stopping | VmState::Unknown
-    )
-}
-
-/// Whether balancing must not move the VM back to this migration's source.
-pub(crate) fn forbids_return(migration: &Migration, now_ms: u64) -> bool {
-    /// Longer than a daily cycle of load.
-    const WEEK_MS: u64 = 7 * 24 * 3_600_000;
-    is_committed(migration)
-        && !migration.is_upgrade()
-        && !migration.source_cordoned
-        && now_ms.saturating_sub(migration.changed_ms) < WEEK_MS
-}
-
-/// Whether the hand-over is in the log and cannot be undone.
-pub fn is_committed(migration: &Migration) -> bool {
-    matches!(
-        migration.phase(),
-        MigrationPhase::Committed | MigrationPhase::PostCopy | MigrationPhase::Done
-    )
-}
-
-/// Whether the migration is done or aborted.
-pub fn is_ended(migration: &Migration) -> bool {
-    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
 /// The migration that brings the VM to this host, once the target should exist.

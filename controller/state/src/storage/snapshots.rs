@@ -150,14 +150,6 @@ impl State {
     }
 }
 
-/// Whether a host must remove the snapshot's data.
-pub(crate) fn awaits_removal(snapshot: &Snapshot) -> bool {
-    match snapshot.phase() {
-        SnapshotPhase::Failed => !snapshot.cleared,
-        phase => phase == SnapshotPhase::Deleting,
-    }
-}
-
 /// The labels of the snapshot's VM, or those that it had if it was deleted. A clone gets them.
 pub fn labels_of_snapshot<'a>(state: &'a State, snapshot: &'a Snapshot) -> &'a [String] {
     match state.vm_of_snapshot(snapshot) {

@@ -13,7 +13,7 @@ use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
 use crate::state::index::By;
-use crate::state::{State, spec_of, specs_of};
+use crate::state::{State, is_importing, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
 use crate::storage::volume_moves::check_not_moving;
 
@@ -117,21 +117,6 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
         }
     }
     Ok(())
-}
-
-/// Whether the image is being imported, and has not failed.
-pub fn is_importing(volume: &Volume) -> bool {
-    volume.importing && volume.reason.is_none()
-}
-
-/// The content that a host is to fill for the volume: from an image, or as the copy of a move.
-pub fn content_to_fill(volume: &Volume) -> Option<u64> {
-    let moving = volume
-        .moving
-        .as_ref()
-        .filter(|moving| moving.migration.is_empty());
-    let moving = moving.map(|moving| moving.content_id);
-    moving.or(is_importing(volume).then_some(volume.content_id))
 }
 
 /// Refuses a volume that is being moved, or whose image import is not complete.

@@ -16,7 +16,7 @@ use crate::limits::{
     SSH_KEYS_BYTES_MAX, USER_DATA_BYTES_MAX,
 };
 use crate::networks::addresses;
-use crate::state::{State, spec_of};
+use crate::state::{State, cloud_init_bytes, spec_bytes, spec_of};
 
 /// Formats of user data that cloud-init accepts (its documentation, "User-data formats"); it silently ignores others.
 const KINDS: [&[u8]; 10] = [
@@ -124,16 +124,6 @@ fn ssh_key(key: &str) -> Result<(), ApiError> {
     Err(invalid(SSH_KEYS, message))
 }
 
-/// Bytes of the cloud-init data in a specification.
-pub(crate) fn spec_bytes(spec: &VmSpec) -> usize {
-    spec.cloud_init.as_ref().map_or(0, bytes_of)
-}
-
-fn bytes_of(cloud: &CloudInit) -> usize {
-    let keys: usize = cloud.ssh_keys.iter().map(String::len).sum();
-    cloud.user_data.len() + keys + cloud.network_config.len()
-}
-
 /// Whether all controllers can store the cloud-init data of another VM.
 ///
 /// # Errors
@@ -146,7 +136,7 @@ pub(crate) fn check_total_bytes(state: &State, spec: &VmSpec, field: &str) -> Re
     if state.feature_level() < SSH_KEY_OPTIONS {
         cloud.ssh_keys.iter().try_for_each(|key| ssh_key(key))?;
     }
-    check_space(state, bytes_of(cloud), field)
+    check_space(state, cloud_init_bytes(cloud), field)
 }
 
 /// Whether the cluster has space for the cloud-init data of `spec` instead of that of `now`.

@@ -1,0 +1,115 @@
+//! Facts about a single row of a table. They need no other row, so the indexes can use them.
+
+use drover_proto::v1::{
+    Blackout, CloudInit, Migration, MigrationPhase, Snapshot, SnapshotPhase, Vm, VmSpec, VmState, Volume,
+};
+
+/// The VM's run epoch.
+pub fn epoch_of(vm: &Vm) -> u64 {
+    vm.placement.as_ref().map_or(0, |placement| placement.epoch)
+}
+
+/// The VM's host; empty if it never started.
+pub fn host_of(vm: &Vm) -> &str {
+    vm.placement
+        .as_ref()
+        .map_or("", |placement| placement.host.as_str())
+}
+
+pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
+    vm.spec
+        .as_ref()
+        .expect("every VM in the state was created with a spec")
+}
+
+/// The VM's specification, and the one that returns if its pending restore is cancelled. The volumes and addresses of both
+/// belong to it.
+pub(crate) fn specs_of(vm: &Vm) -> impl Iterator<Item = &VmSpec> {
+    vm.spec.iter().chain(&vm.spec_before_restore)
+}
+
+/// Whether the VM uses capacity on its host: a VMM may exist there.
+pub fn occupies(vm: &Vm) -> bool {
+    matches!(
+        vm.state(),
+        VmState::Starting | VmState::Running | VmState::Paused | VmState::Stopping | VmState::Unknown
+    )
+}
+
+/// The number in a migration's id, `None` when it is not of the form "m7".
+pub fn migration_number(id: &str) -> Option<u64> {
+    let digits = id.strip_prefix('m')?;
+    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if canonical { digits.parse().ok() } else { None }
+}
+
+/// Whether balancing must not move the VM back to this migration's source.
+pub(crate) fn forbids_return(migration: &Migration, now_ms: u64) -> bool {
+    /// Longer than a daily cycle of load.
+    const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+    is_committed(migration)
+        && !migration.is_upgrade()
+        && !migration.source_cordoned
+        && now_ms.saturating_sub(migration.changed_ms) < WEEK_MS
+}
+
+/// Whether the hand-over is in the log and cannot be undone.
+pub fn is_committed(migration: &Migration) -> bool {
+    matches!(
+        migration.phase(),
+        MigrationPhase::Committed | MigrationPhase::PostCopy | MigrationPhase::Done
+    )
+}
+
+/// Whether the migration is done or aborted.
+pub fn is_ended(migration: &Migration) -> bool {
+    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
+}
+
+/// The host with the migration's VMM that does not own the run: the prepared target, or the source of a post-copy.
+pub(crate) fn second_host(migration: &Migration) -> Option<&str> {
+    match migration.phase() {
+        MigrationPhase::PostCopy => Some(&migration.from),
+        phase if phase < MigrationPhase::Preparing || is_committed(migration) || is_ended(migration) => None,
+        _ => Some(&migration.to),
+    }
+}
+
+/// The blackout in the migration's receipt.
+pub(crate) fn blackout_of(migration: &Migration) -> Option<&Blackout> {
+    migration.receipt.as_ref()?.blackout_us.as_ref()
+}
+
+/// Whether the image is being imported, and has not failed.
+pub fn is_importing(volume: &Volume) -> bool {
+    volume.importing && volume.reason.is_none()
+}
+
+/// The content that a host is to fill for the volume: from an image, or as the copy of a move.
+pub fn content_to_fill(volume: &Volume) -> Option<u64> {
+    let moving = volume
+        .moving
+        .as_ref()
+        .filter(|moving| moving.migration.is_empty());
+    let moving = moving.map(|moving| moving.content_id);
+    moving.or(is_importing(volume).then_some(volume.content_id))
+}
+
+/// Whether a host must remove the snapshot's data.
+pub(crate) fn awaits_removal(snapshot: &Snapshot) -> bool {
+    match snapshot.phase() {
+        SnapshotPhase::Failed => !snapshot.cleared,
+        phase => phase == SnapshotPhase::Deleting,
+    }
+}
+
+/// Bytes of the cloud-init data in a specification.
+pub(crate) fn spec_bytes(spec: &VmSpec) -> usize {
+    spec.cloud_init.as_ref().map_or(0, cloud_init_bytes)
+}
+
+/// Bytes of cloud-init data.
+pub(crate) fn cloud_init_bytes(cloud: &CloudInit) -> usize {
+    let keys: usize = cloud.ssh_keys.iter().map(String::len).sum();
+    cloud.user_data.len() + keys + cloud.network_config.len()
+}

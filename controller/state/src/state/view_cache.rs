@@ -1,0 +1,84 @@
+//! The cached parts of the hosts' desired states. `desired::host_view` computes them, and drops them when an entry touches
+//! them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use drover_proto::v1::VmRef;
+
+use crate::state::collections::Map;
+use crate::state::digest::digest;
+
+/// Values by name. Copies of the state share a cell as long as its value is the same for them.
+pub(crate) type Cells<T> = Map<String, Arc<OnceLock<Arc<T>>>>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ViewCache {
+    pub(crate) bases: Cells<Base>,
+    pub(crate) peers: Cells<Peers>,
+}
+
+/// A cache is no part of the state's value.
+impl PartialEq for ViewCache {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+pub(crate) fn cached<T>(cells: &Cells<T>, name: &str, compute: impl FnOnce() -> T) -> Arc<T> {
+    match cells.get(name) {
+        Some(cell) => cell.get_or_init(|| Arc::new(compute())).clone(),
+        None => Arc::new(compute()),
+    }
+}
+
+pub(crate) fn reset<T>(cells: &mut Cells<T>, name: &str, exists: bool) {
+    match exists {
+        true => cells.insert(name.to_owned(), Arc::default()),
+        false => drop(cells.remove(name)),
+    }
+}
+
+/// The part of a host's desired state that heartbeats need.
+#[derive(Debug)]
+pub(crate) struct Base {
+    pub(crate) revision: u64,
+    pub(crate) grants: Vec<VmRef>,
+    pub(crate) tunnel: Option<IpAddr>,
+    /// The host's VXLAN networks.
+    pub(crate) networks: BTreeSet<String>,
+}
+
+/// The tunnel endpoints of one network. All its hosts share this list.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    /// One for each host, sorted, with its text.
+    addresses: Vec<(IpAddr, String)>,
+    pub(crate) digest: u64,
+}
+
+impl Peers {
+    pub(crate) fn new(network: &str, tunnels: impl Iterator<Item = IpAddr>) -> Self {
+        let mut addresses: Vec<_> = tunnels.map(|address| (address, address.to_string())).collect();
+        addresses.sort_unstable();
+        let words: Vec<&str> = addresses
+            .iter()
+            .map(|(_, text)| &**text)
+            .chain([network])
+            .collect();
+        Self {
+            digest: digest(words.join(" ").as_bytes()),
+            addresses,
+        }
+    }
+
+    /// The other hosts' addresses that the host with the address `own` can reach.
+    pub(crate) fn seen_from(&self, own: Option<IpAddr>) -> Vec<String> {
+        let Some(own) = own else { return Vec::new() };
+        let distinct = self.addresses.chunk_by(|one, next| one.0 == next.0);
+        let others = distinct
+            .filter(|same| same[0].0.is_ipv4() == own.is_ipv4() && (same[0].0 != own || same.len() > 1));
+        others.map(|same| same[0].1.clone()).collect()
+    }
+}
