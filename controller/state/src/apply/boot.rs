@@ -15,7 +15,6 @@ use drover_proto::boot::Firmware;
 use drover_proto::v1::{BootMode, Host, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
 use drover_proto::{ApiError, Code, slots};
 
-use super::devices::{assign_slots, check_changeable};
 use super::{Tx, reason};
 use crate::fields::invalid;
 use crate::hosts::has_pool;
@@ -27,6 +26,8 @@ use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::local_pools::is_local;
 use crate::storage::volumes::check_pool_of;
 use crate::vms::boot;
+use crate::vms::checks::check_changeable;
+use crate::vms::slots::assign_slots;
 
 /// The kinds of firmware with which a failed run could boot, the preferred one first.
 fn firmware_needed(why: &Reason) -> &'static [Firmware] {

@@ -16,10 +16,10 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
 
-use super::devices::assign_slots;
 use super::{Tx, is_permanent, may_restart, reason};
 use crate::levels::SAFE_RESTORES;
 use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
+use crate::vms::slots::assign_slots;
 
 /// Whether the VM is known only from the backup, or from an outdated report.
 pub(super) fn is_unconfirmed(vm: &Vm) -> bool {

@@ -11,7 +11,6 @@
 //! the VMM had received the request: each change has a revision, the VMM refuses older ones, and its report names the
 //! newest it has seen. The end of a run also completes all detaches.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use drover_proto::v1::{
@@ -32,25 +31,9 @@ use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
 use crate::storage::volumes;
-use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
+use crate::vms::checks::{check_changeable, check_not_deleting};
 use crate::vms::serials;
-
-/// The slots of all disks and NICs, in the order in which unnumbered ones are assigned.
-fn slots_mut(spec: &mut VmSpec) -> impl Iterator<Item = &mut u32> {
-    let disks = spec.disks.iter_mut().map(|disk| &mut disk.slot);
-    disks.chain(spec.nics.iter_mut().map(|nic| &mut nic.slot))
-}
-
-/// Assigns the slots that were implicit so far, without moving a device, and returns the lowest free one.
-pub(crate) fn assign_slots(spec: &mut VmSpec) -> Option<u32> {
-    let given = assignable_slots(spec);
-    let mut taken: BTreeSet<u32> = slots_mut(spec).map(|slot| *slot).collect();
-    for slot in slots_mut(spec).filter(|slot| **slot == 0) {
-        *slot = (1..=given).find(|free| !taken.contains(free))?;
-        taken.insert(*slot);
-    }
-    (1..=given).find(|free| !taken.contains(free))
-}
+use crate::vms::slots::assign_slots;
 
 /// The revision and the slot for a new device.
 fn next_revision_and_slot(spec: &mut VmSpec) -> Result<(u64, u32), ApiError> {
@@ -99,21 +82,6 @@ fn find_nic<'a>(vm: &'a Vm, asked: &str) -> Result<&'a VmNic, ApiError> {
             Err(ApiError::new(Code::InvalidArgument, message).field("nic"))
         }
     }
-}
-
-/// Refuses if the VM's devices cannot be changed now.
-pub(super) fn check_changeable(vm: &Vm) -> Result<(), ApiError> {
-    check_not_deleting("vm", vm)?;
-    if !vm.migration.is_empty() {
-        let message = format!(
-            "{} is being migrated by {}; change its devices before or after the migration",
-            spec_of(vm).name,
-            vm.migration
-        );
-        return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
-    }
-    check_no_snapshot("vm", vm)?;
-    check_no_restore("vm", vm)
 }
 
 impl Tx<'_> {
@@ -258,7 +226,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
         }
         if let Some(volume) = self.state.volume(volume) {
-            crate::storage::volume_moves::check_not_moving("volume", volume)?;
+            volumes::check_not_moving("volume", volume)?;
         }
         self.keep_volumes(name, |disk| disk.volume == *volume);
         self.request_detach(name, &format!("volume {volume}"), |spec, revision| {

@@ -49,8 +49,6 @@ mod vms;
 mod volume_moves;
 mod volumes;
 
-pub(crate) use devices::assign_slots;
-
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use bmc::{PowerChange, PowerOrder, power_orders};
 pub use bmc_checks::{BmcAccess, bmc_access};

@@ -8,7 +8,6 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::boot::new_variables_name;
-use super::devices::assign_slots;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool};
@@ -25,6 +24,7 @@ use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::snapshots::{self, is_unchanged, snapshot_number, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
+use crate::vms::slots::assign_slots;
 use crate::vms::{cloud, cpu};
 
 impl Tx<'_> {

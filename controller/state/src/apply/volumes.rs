@@ -12,10 +12,9 @@ use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
 use crate::requests::validate;
 use crate::state::dependents::{check_volume_resizable, check_volume_unused};
-use crate::state::{spec_of, specs_of};
+use crate::state::{content_to_fill, spec_of, specs_of};
 use crate::storage::local_pools::{has_local_disks, instead_of_default, local_pool};
-use crate::storage::volume_moves::check_not_moving;
-use crate::storage::volumes::{self, check_ready};
+use crate::storage::volumes::{self, check_not_moving, check_ready};
 use crate::vms::checks::{check_no_restore, check_no_snapshot};
 
 /// The feature level from which on events give sizes in MiB. Events are replicated state.
@@ -140,7 +139,7 @@ impl Tx<'_> {
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
         let name = &report.volume;
         let moving = self.state.volume(name).filter(|volume| volume.moving.is_some());
-        if moving.and_then(volumes::content_to_fill) == Some(report.content_id) {
+        if moving.and_then(content_to_fill) == Some(report.content_id) {
             return self.report_move(report);
         }
         let awaited = |volume: &&mut Volume| volume.importing && volume.content_id == report.content_id;

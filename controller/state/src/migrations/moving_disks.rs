@@ -3,16 +3,16 @@
 use drover_proto::v1::{Host, MovedDisk, RestartPolicy, VmDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
-use crate::apply::assign_slots;
 use crate::fields::quoted;
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
 use crate::state::State;
 use crate::storage::local_pools::{is_local, local_pool};
 use crate::storage::volume_moves::{
-    check_no_snapshots, check_no_vm_stranded, check_not_moving, check_unused_by_others, supports_moves,
+    check_no_snapshots, check_no_vm_stranded, check_unused_by_others, supports_moves,
 };
-use crate::storage::volumes::{check_pool_of, check_pools};
+use crate::storage::volumes::{check_not_moving, check_pool_of, check_pools};
+use crate::vms::slots::assign_slots;
 
 /// The disks that a migration may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

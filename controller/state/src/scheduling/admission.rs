@@ -12,7 +12,7 @@ use crate::fields::invalid;
 use crate::hosts::host_name;
 use crate::limits::FAILURES_MAX;
 use crate::scheduling::affinity::Rules;
-use crate::scheduling::drain::simulate_drains;
+use crate::scheduling::leaving::{assign_to, simulate_drains};
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, occupies, spec_of};
@@ -29,15 +29,6 @@ const NAMED_MAX: usize = 8;
 /// Host failures to simulate: the policy's number, or 1 if there is none.
 fn tolerated_failures(state: &State) -> u32 {
     state.policy().failures_to_tolerate.max(1)
-}
-
-/// Assigns the VM to the host in a simulated state.
-pub(crate) fn assign_to(state: &mut State, vm: &str, host: &str) {
-    let placement = state.vms.get_mut(vm).and_then(|vm| vm.placement.as_mut());
-    if let Some(placement) = placement {
-        host.clone_into(&mut placement.host);
-    }
-    state.vms.close();
 }
 
 fn is_open(host: &Host) -> bool {

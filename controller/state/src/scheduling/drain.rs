@@ -1,25 +1,20 @@
 //! Drain dry run: makes the leader's decisions on a copy of the state. Also tells whether the policy allows the drain.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{
-    Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, PlannedMove, RestartPolicy, Vm,
-};
+use drover_proto::v1::{Cordon, DrainPlan, Migration, MigrationNeed, PlannedMove, Vm};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
-use crate::hosts::{drain_phase, host_name};
 use crate::limits::{DRAIN_MS, DRAIN_MS_MAX};
 use crate::migrations::former_limits::FormerLimits;
 use crate::migrations::host_bandwidth::{host_limit, limit_alone};
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
-use crate::scheduling::admission::{assign_to, enforce, missing_capacity};
-use crate::scheduling::affinity::are_together;
-use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
-use crate::state::{State, host_of, occupies, spec_of};
+use crate::scheduling::admission::{enforce, missing_capacity};
+pub use crate::scheduling::leaving::leave_order;
+use crate::scheduling::leaving::{assign_to, simulate_drains};
+use crate::state::{State, spec_of};
 use crate::storage::local_pools::is_local;
 
 /// Recent migrations that the estimate is based on.
@@ -38,59 +33,6 @@ pub fn migrations_at_once(state: &State, host: &str) -> usize {
     let capacity = state.host(host).and_then(|host| host.spec.as_ref()?.capacity);
     let cpus = capacity.map_or(0, |capacity| capacity.cpus);
     (cpus / CPUS_PER_MIGRATION).clamp(AT_ONCE_MIN, AT_ONCE_MAX) as usize
-}
-
-/// Finishes the drains in progress in a simulated state, so that their VMs count on their future hosts.
-pub(crate) fn simulate_drains(state: &mut State, except: Option<&str>) {
-    let draining = state
-        .hosts_with_drains()
-        .filter(|host| drain_phase(host) == DrainPhase::Moving);
-    let mut leaving: Vec<Vm> = draining
-        .map(host_name)
-        .filter(|host| Some(*host) != except)
-        .flat_map(|host| leave_order(state, host))
-        .filter(|vm| vm.desired_running)
-        .cloned()
-        .collect();
-    // Those that have a target come first.
-    leaving.sort_by_key(|vm| vm.migration.is_empty());
-    for vm in &leaving {
-        let (spec, from) = (spec_of(vm), host_of(vm));
-        let to = match state
-            .migration(&vm.migration)
-            .filter(|migration| migration.to != from)
-        {
-            Some(migration) => Some(migration.to.clone()),
-            None => placement::select_host(state, spec, Purpose::Migrate { from }).ok(),
-        };
-        if let (Some(to), Some(moved)) = (to, state.vms.get_mut(&spec.name)) {
-            moved.migration.clear();
-            assign_to(state, &spec.name, &to);
-        }
-    }
-}
-
-/// The VMs of a host in the order in which they leave: highly available ones first, then the largest, which are hardest
-/// to place.
-pub fn leave_order<'a>(state: &'a State, host: &str) -> Vec<&'a Vm> {
-    let mut vms: Vec<&Vm> = state.vms_on(host).filter(|vm| occupies(vm)).collect();
-    vms.sort_by_key(|vm| {
-        let spec = spec_of(vm);
-        (
-            spec.restart() != RestartPolicy::OnFailure,
-            Reverse(spec.memory_mib),
-        )
-    });
-    let mut ordered: Vec<&Vm> = Vec::with_capacity(vms.len());
-    while !vms.is_empty() {
-        // VMs with affinity leave one after the other, before others take the capacity next to them.
-        let first = vms.remove(0);
-        let (group, rest) = vms.into_iter().partition(|vm| are_together(first, vm));
-        ordered.push(first);
-        ordered.extend::<Vec<&Vm>>(group);
-        vms = rest;
-    }
-    ordered
 }
 
 /// Duration and size of recent migrations.

@@ -33,37 +33,12 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{Event, Migration, Snapshot, Vm};
+use drover_proto::v1::{Snapshot, Vm};
 
 use crate::levels::IDENTITIES;
 use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
 use crate::storage::snapshots::{is_usable, snapshot_spec};
 use crate::vms::uuid::{self, uuid_of};
-
-impl State {
-    /// The VM that the snapshot was taken of; `None` if it was deleted.
-    pub fn vm_of_snapshot(&self, snapshot: &Snapshot) -> Option<&Vm> {
-        let uuid = snapshot.spec.as_ref().map_or("", |spec| spec.uuid.as_str());
-        self.owner(&snapshot.vm, uuid, snapshot.created_ms)
-    }
-
-    /// The VM that the migration moved; `None` if it was deleted.
-    pub fn vm_of_migration(&self, migration: &Migration) -> Option<&Vm> {
-        self.owner(&migration.vm, &migration.vm_uuid, migration.created_ms)
-    }
-
-    /// The VM that is the event's subject; `None` if it was deleted, or the subject is not a VM.
-    pub fn vm_of_event(&self, event: &Event) -> Option<&Vm> {
-        self.owner(event.subject.strip_prefix("vm/")?, &event.vm_uuid, event.time_ms)
-    }
-
-    fn owner(&self, name: &str, uuid: &str, made_ms: u64) -> Option<&Vm> {
-        self.vm(name).filter(|vm| match uuid_of(vm) {
-            "" => vm.created_ms <= made_ms,
-            own => own == uuid,
-        })
-    }
-}
 
 /// Describes each reference that resolves to another object than the one that it was made for, or that dangles although
 /// it must not. A reference without an identity can resolve to a successor only after it has dangled, so callers check

@@ -4,5 +4,6 @@ pub(crate) mod images;
 pub(crate) mod local_pools;
 pub(crate) mod snapshots;
 pub(crate) mod volume_content;
+mod volume_lists;
 pub(crate) mod volume_moves;
 pub(crate) mod volumes;

@@ -58,21 +58,6 @@ fn no_host(volume: &Volume, to: &str) -> String {
     format!("no host that is up has both pool {} and pool {to}", volume.pool)
 }
 
-/// Refuses a volume that is being moved.
-///
-/// # Errors
-/// `volume_moving`, of `field`.
-pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
-    let Some(moving) = &volume.moving else {
-        return Ok(());
-    };
-    let message = format!(
-        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
-        volume.name, moving.pool
-    );
-    Err(ApiError::new(Code::VolumeMoving, message).field(field))
-}
-
 /// Whether the volume may move to the pool `to`. Returns the VM that runs with it, if there is one: then a migration must move
 /// it, which has further checks.
 pub(crate) fn check_move<'a>(

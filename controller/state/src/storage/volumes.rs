@@ -15,35 +15,11 @@ use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
 use crate::state::index::By;
 use crate::state::{State, is_importing, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
-use crate::storage::volume_moves::check_not_moving;
 
 impl State {
     /// One volume, without its VMs: see [`State::volumes_with_users`].
     pub fn volume(&self, name: &str) -> Option<&Volume> {
         self.volumes.get(name)
-    }
-
-    /// All volumes, by name, with the VMs that use them.
-    pub fn volumes_with_users(&self) -> Vec<Volume> {
-        self.volumes_after("").collect()
-    }
-
-    /// The volumes whose names sort after `name`, with the VMs that use them.
-    pub fn volumes_after(&self, name: &str) -> impl Iterator<Item = Volume> + use<'_> {
-        self.volumes
-            .after(name.to_owned())
-            .map(|volume| self.with_users(volume))
-    }
-
-    /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
-    pub fn with_users(&self, volume: &Volume) -> Volume {
-        let users = self.vms_with_volume(&volume.name);
-        Volume {
-            vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
-            pending_reason: (self.move_pending_reason(volume))
-                .unwrap_or_else(|| self.import_pending_reason(volume)),
-            ..volume.clone()
-        }
     }
 
     /// The image imports of this host. Each volume is assigned to one suitable host that is up.
@@ -55,17 +31,6 @@ impl State {
             .filter(|volume| is_importing(volume));
         let volumes = volumes.filter(by_this);
         volumes.take(HOST_TASKS_MAX).cloned().collect()
-    }
-
-    /// Why an import waits for a host; empty if it does not.
-    fn import_pending_reason(&self, volume: &Volume) -> String {
-        if !is_importing(volume) || self.import_host(volume).is_some() {
-            return String::new();
-        }
-        format!(
-            "no host that is up has pool {} and the original image {}",
-            volume.pool, volume.image
-        )
     }
 
     /// The host that imports the image into the volume.
@@ -138,6 +103,21 @@ pub(crate) fn check_ready(field: &str, volume: &Volume) -> Result<(), ApiError> 
         ),
     };
     Err(ApiError::new(Code::VolumeNotReady, message).field(field))
+}
+
+/// Refuses a volume that is being moved.
+///
+/// # Errors
+/// `volume_moving`, of `field`.
+pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    let Some(moving) = &volume.moving else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
+        volume.name, moving.pool
+    );
+    Err(ApiError::new(Code::VolumeMoving, message).field(field))
 }
 
 /// The host's image, if it is a disk image.

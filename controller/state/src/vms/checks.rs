@@ -103,3 +103,18 @@ pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
 pub(crate) fn is_unresponsive(vm: &Vm) -> bool {
     (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
 }
+
+/// Refuses if the VM's devices cannot be changed now.
+pub(crate) fn check_changeable(vm: &Vm) -> Result<(), ApiError> {
+    check_not_deleting("vm", vm)?;
+    if !vm.migration.is_empty() {
+        let message = format!(
+            "{} is being migrated by {}; change its devices before or after the migration",
+            spec_of(vm).name,
+            vm.migration
+        );
+        return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
+    }
+    check_no_snapshot("vm", vm)?;
+    check_no_restore("vm", vm)
+}

@@ -9,4 +9,5 @@ mod host_only_flags;
 pub(crate) mod power;
 pub(crate) mod run_cpu;
 pub(crate) mod serials;
+pub(crate) mod slots;
 pub(crate) mod uuid;

@@ -1,6 +1,7 @@
-//! UUIDs of VMs: RFC 9562, version 8, from a hash of values that all replicas agree on.
+//! UUIDs of VMs: RFC 9562, version 8, from a hash of values that all replicas agree on. They decide which VM a
+//! snapshot, migration or event belongs to.
 
-use drover_proto::v1::Vm;
+use drover_proto::v1::{Event, Migration, Snapshot, Vm};
 
 use crate::state::State;
 
@@ -52,6 +53,31 @@ pub(crate) fn is_valid(text: &str) -> bool {
         _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
     };
     text.len() == TEXT_BYTES && text.bytes().enumerate().all(fits)
+}
+
+impl State {
+    /// The VM that the snapshot was taken of; `None` if it was deleted.
+    pub fn vm_of_snapshot(&self, snapshot: &Snapshot) -> Option<&Vm> {
+        let uuid = snapshot.spec.as_ref().map_or("", |spec| spec.uuid.as_str());
+        self.owner(&snapshot.vm, uuid, snapshot.created_ms)
+    }
+
+    /// The VM that the migration moved; `None` if it was deleted.
+    pub fn vm_of_migration(&self, migration: &Migration) -> Option<&Vm> {
+        self.owner(&migration.vm, &migration.vm_uuid, migration.created_ms)
+    }
+
+    /// The VM that is the event's subject; `None` if it was deleted, or the subject is not a VM.
+    pub fn vm_of_event(&self, event: &Event) -> Option<&Vm> {
+        self.owner(event.subject.strip_prefix("vm/")?, &event.vm_uuid, event.time_ms)
+    }
+
+    fn owner(&self, name: &str, uuid: &str, made_ms: u64) -> Option<&Vm> {
+        self.vm(name).filter(|vm| match uuid_of(vm) {
+            "" => vm.created_ms <= made_ms,
+            own => own == uuid,
+        })
+    }
 }
 
 #[cfg(test)]

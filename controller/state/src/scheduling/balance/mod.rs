@@ -13,8 +13,8 @@ use drover_proto::Code;
 use drover_proto::v1::{BalanceMove, BalancePlan, HostState, Vm, VmState};
 
 pub use self::cpu::{CpuUse, CpuUses, SUSTAINED_MINUTES};
-use crate::scheduling::admission::assign_to;
 use crate::scheduling::affinity::broken_rules;
+use crate::scheduling::leaving::assign_to;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, forbids_return, host_of, is_committed, is_ended, spec_of};

@@ -1,0 +1,41 @@
+//! Volumes as clients see them: with their VMs, and with the reason why an import or a move waits.
+
+use drover_proto::v1::Volume;
+
+use crate::state::{State, is_importing, spec_of};
+
+impl State {
+    /// All volumes, by name, with the VMs that use them.
+    pub fn volumes_with_users(&self) -> Vec<Volume> {
+        self.volumes_after("").collect()
+    }
+
+    /// The volumes whose names sort after `name`, with the VMs that use them.
+    pub fn volumes_after(&self, name: &str) -> impl Iterator<Item = Volume> + use<'_> {
+        self.volumes
+            .after(name.to_owned())
+            .map(|volume| self.with_users(volume))
+    }
+
+    /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
+    pub fn with_users(&self, volume: &Volume) -> Volume {
+        let users = self.vms_with_volume(&volume.name);
+        Volume {
+            vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
+            pending_reason: (self.move_pending_reason(volume))
+                .unwrap_or_else(|| self.import_pending_reason(volume)),
+            ..volume.clone()
+        }
+    }
+
+    /// Why an import waits for a host; empty if it does not.
+    fn import_pending_reason(&self, volume: &Volume) -> String {
+        if !is_importing(volume) || self.import_host(volume).is_some() {
+            return String::new();
+        }
+        format!(
+            "no host that is up has pool {} and the original image {}",
+            volume.pool, volume.image
+        )
+    }
+}
