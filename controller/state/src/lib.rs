@@ -58,10 +58,10 @@ pub use state::dependents::{check_image_unused, snapshot_reads};
 pub use state::references::broken_references;
 pub use state::{
     State, Usage, content_to_fill, default_settings, epoch_of, host_of, is_committed, is_ended, is_importing,
-    migration_number, occupies,
+    migration_number, occupies, snapshot_number,
 };
 pub use storage::images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
-pub use storage::snapshots::{labels_of_snapshot, snapshot_number, start_purpose};
+pub use storage::snapshots::{labels_of_snapshot, start_purpose};
 pub use storage::volume_content::{
     check_content_unchanged, content_hosts, exported_snapshot, volume_content,
 };

@@ -7,9 +7,8 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::grace_period::applied;
 use super::restarts::explain_restart;
-use super::{Applied, Tx, reason};
+use super::{Applied, Tx, applied, reason};
 use crate::fields::invalid;
 use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step};
 use crate::hosts::{drain_phase, host_name};

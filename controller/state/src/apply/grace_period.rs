@@ -11,29 +11,18 @@
 //! What it does not do: it measures no time. The leader does, and ends each period with an entry.
 
 use drover_proto::Code;
-use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, HostState, MassLoss, Vm, VmState};
+use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, MassLoss, Vm, VmState};
 
-use super::{Applied, Tx, reason};
+use super::{Applied, Tx, applied, reason};
 use crate::hosts::fencing::explain_wait;
 use crate::state::{State, host_of};
 use crate::vms::checks::fails_over;
 
 impl State {
-    /// The id of the current grace period, if there is one.
-    pub fn grace_period(&self) -> Option<u64> {
-        self.mass_loss.map(|loss| loss.grace_period).filter(|id| *id != 0)
-    }
-
     /// The length of a grace period, ms. It elapses only while the leader hears of some host. Longer than the host timeout, so
     /// that all silent hosts are declared down within it, also by a new leader.
     pub fn grace_period_ms(&self) -> u64 {
         self.host_timeout_ms().saturating_mul(2)
-    }
-
-    pub(crate) fn hosts_down(&self) -> usize {
-        self.hosts()
-            .filter(|host| host.state() == HostState::Down)
-            .count()
     }
 }
 
@@ -109,11 +98,4 @@ pub(super) fn host_down_message(state: &State, vm: &Vm) -> String {
         "{host} is down, and most hosts were lost together: the VM continues if {host} returns, or starts elsewhere {} s after the first host is back",
         state.grace_period_ms().div_ceil(1_000)
     )
-}
-
-pub(super) fn applied() -> CommandResponse {
-    CommandResponse {
-        current: true,
-        ..CommandResponse::default()
-    }
 }

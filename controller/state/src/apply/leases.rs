@@ -14,7 +14,6 @@ use drover_proto::v1::{ConfirmHostOffRequest, HostState, RestartPolicy, Vm, VmSt
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
-use crate::hosts::id_changed;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
@@ -143,28 +142,6 @@ impl Tx<'_> {
             name,
             format!("{name} may start on another host: {host} is off"),
         );
-    }
-}
-
-impl State {
-    /// The installation id of the host's agent; empty if it reports none.
-    pub(crate) fn installation_of(&self, host: &str) -> &str {
-        let spec = self.host(host).and_then(|host| host.spec.as_ref());
-        spec.map_or("", |spec| spec.installation.as_str())
-    }
-
-    /// Whether the host's current agent installation is the one that started the run.
-    pub(crate) fn agent_has_run(&self, vm: &Vm) -> bool {
-        let of_run = vm
-            .placement
-            .as_ref()
-            .map_or("", |placement| placement.installation.as_str());
-        !id_changed(of_run, self.installation_of(host_of(vm)))
-    }
-
-    /// Whether an agent can report the state of the VM's run now.
-    pub(crate) fn agent_is_reachable(&self, vm: &Vm) -> bool {
-        self.host_is_up(host_of(vm)) && self.agent_has_run(vm)
     }
 }
 

@@ -351,3 +351,11 @@ fn bounded(reason: &Reason) -> Reason {
 fn reason(code: Code, message: impl Into<String>) -> Reason {
     ApiError::new(code, message).into()
 }
+
+/// The response to a command that took effect and returns no object.
+fn applied() -> CommandResponse {
+    CommandResponse {
+        current: true,
+        ..CommandResponse::default()
+    }
+}

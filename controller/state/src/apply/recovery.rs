@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CommandResponse, DrainPhase, EndRecoveryRequest, HostState, Lineage, Recovery, RestoreClusterRequest,
+    CommandResponse, DrainPhase, EndRecoveryRequest, HostState, Recovery, RestoreClusterRequest,
     RestoredBackup, SnapshotPhase, VmState,
 };
 use drover_proto::{ApiError, Code, feature_hold};
@@ -26,16 +26,6 @@ use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BAC
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 
 impl State {
-    /// Identifies the cluster.
-    pub fn lineage(&self) -> Lineage {
-        self.lineage
-    }
-
-    /// The recovery in progress, if there is one.
-    pub fn recovery(&self) -> Option<&Recovery> {
-        self.recovery.as_ref()
-    }
-
     /// Whether the host must still report its VMs after the restore.
     pub fn awaits_report_of(&self, host: &str) -> bool {
         let restores = self.lineage.restores;

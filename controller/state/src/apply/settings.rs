@@ -9,8 +9,7 @@
 
 use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequest};
 
-use super::grace_period::applied;
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields::{check_range, invalid};
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;

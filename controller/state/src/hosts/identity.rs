@@ -7,10 +7,11 @@
 //!
 //! An empty id, from an older agent, matches any.
 
+use drover_proto::v1::Vm;
 use drover_proto::{ApiError, Code};
 
 use crate::hosts::id_changed;
-use crate::state::State;
+use crate::state::{State, host_of};
 
 /// Whether an agent with these ids may become the host: only if VMs of a previous one can no longer run.
 ///
@@ -44,4 +45,26 @@ pub fn check_host_ids(state: &State, host: &str, boot_id: &str, installation: &s
         state.host_timeout_ms().div_ceil(1_000)
     );
     Err(ApiError::new(Code::HostNameTaken, message).field("host"))
+}
+
+impl State {
+    /// The installation id of the host's agent; empty if it reports none.
+    pub(crate) fn installation_of(&self, host: &str) -> &str {
+        let spec = self.host(host).and_then(|host| host.spec.as_ref());
+        spec.map_or("", |spec| spec.installation.as_str())
+    }
+
+    /// Whether the host's current agent installation is the one that started the run.
+    pub(crate) fn agent_has_run(&self, vm: &Vm) -> bool {
+        let of_run = vm
+            .placement
+            .as_ref()
+            .map_or("", |placement| placement.installation.as_str());
+        !id_changed(of_run, self.installation_of(host_of(vm)))
+    }
+
+    /// Whether an agent can report the state of the VM's run now.
+    pub(crate) fn agent_is_reachable(&self, vm: &Vm) -> bool {
+        self.host_is_up(host_of(vm)) && self.agent_has_run(vm)
+    }
 }

@@ -17,8 +17,7 @@ use crate::limits::{
 };
 use crate::state::collections::Table;
 use crate::state::view_cache::ViewCache;
-use crate::state::{Pieces, Removals, Requests, State, migration_number};
-use crate::storage::snapshots::snapshot_number;
+use crate::state::{Pieces, Removals, Requests, State, migration_number, snapshot_number};
 
 /// Why the bytes are not a valid state.
 #[derive(Debug, thiserror::Error)]

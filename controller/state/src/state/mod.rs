@@ -17,6 +17,7 @@ pub(crate) use rows::{
 };
 pub use rows::{
     content_to_fill, epoch_of, host_of, is_committed, is_ended, is_importing, migration_number, occupies,
+    snapshot_number,
 };
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Recovery, RequestRecord, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm, Volume,
+    Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm,
+    Volume,
 };
 use rpds::QueueSync;
 
@@ -188,6 +190,21 @@ impl State {
         self.shutdown.as_ref()
     }
 
+    /// Identifies the cluster.
+    pub fn lineage(&self) -> Lineage {
+        self.lineage
+    }
+
+    /// The recovery in progress, if there is one.
+    pub fn recovery(&self) -> Option<&Recovery> {
+        self.recovery.as_ref()
+    }
+
+    /// The id of the current grace period, if there is one.
+    pub fn grace_period(&self) -> Option<u64> {
+        self.mass_loss.map(|loss| loss.grace_period).filter(|id| *id != 0)
+    }
+
     /// The policy for placing VMs.
     pub fn policy(&self) -> Policy {
         self.policy
@@ -236,6 +253,12 @@ impl State {
         self.host(name).is_some_and(|host| host.state() == HostState::Up)
     }
 
+    pub(crate) fn hosts_down(&self) -> usize {
+        self.hosts()
+            .filter(|host| host.state() == HostState::Down)
+            .count()
+    }
+
     /// All VMs, by name.
     pub fn vms(&self) -> impl Iterator<Item = &Vm> {
         self.vms.values()
@@ -251,6 +274,11 @@ impl State {
         self.vms.get(name)
     }
 
+    /// One volume, without its VMs: see [`State::volumes_with_users`].
+    pub fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(name)
+    }
+
     /// All networks, by name, without the VMs and hosts that use them: see [`State::networks_with_users`].
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values()
@@ -259,6 +287,22 @@ impl State {
     /// One network.
     pub fn network(&self, name: &str) -> Option<&Network> {
         self.networks.get(name)
+    }
+
+    /// All snapshots, oldest first.
+    pub fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.values()
+    }
+
+    /// One snapshot, by its id ("s7").
+    pub fn snapshot(&self, id: &str) -> Option<&Snapshot> {
+        self.snapshots.get(&snapshot_number(id)?)
+    }
+
+    /// The snapshot from which the VM's next run will start.
+    pub(crate) fn restore_source<'s, 'v>(&'s self, vm: &'v Vm) -> Option<(&'v Restore, &'s Snapshot)> {
+        let restore = vm.restore.as_ref()?;
+        Some((restore, self.snapshot(&restore.snapshot)?))
     }
 
     /// All stored migrations, oldest first.

@@ -95,6 +95,13 @@ pub fn content_to_fill(volume: &Volume) -> Option<u64> {
     moving.or(is_importing(volume).then_some(volume.content_id))
 }
 
+/// The number in a snapshot's id, `None` when it is not of the form "s7".
+pub fn snapshot_number(id: &str) -> Option<u64> {
+    let digits = id.strip_prefix('s')?;
+    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if canonical { digits.parse().ok() } else { None }
+}
+
 /// Whether a host must remove the snapshot's data.
 pub(crate) fn awaits_removal(snapshot: &Snapshot) -> bool {
     match snapshot.phase() {
@@ -112,4 +119,27 @@ pub(crate) fn spec_bytes(spec: &VmSpec) -> usize {
 pub(crate) fn cloud_init_bytes(cloud: &CloudInit) -> usize {
     let keys: usize = cloud.ssh_keys.iter().map(String::len).sum();
     cloud.user_data.len() + keys + cloud.network_config.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_read_in_one_spelling_only() {
+        assert_eq!(snapshot_number("s7"), Some(7));
+        for bad in [
+            "",
+            "s",
+            "s07",
+            "7",
+            "s7x",
+            "m7",
+            "s-7",
+            "s+7",
+            "s99999999999999999999999",
+        ] {
+            assert_eq!(snapshot_number(bad), None, "{bad}");
+        }
+    }
 }

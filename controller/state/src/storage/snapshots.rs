@@ -25,24 +25,7 @@ use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, spec_of};
 use crate::vms::cloud;
 
-/// The number in a snapshot's id, `None` when it is not of the form "s7".
-pub fn snapshot_number(id: &str) -> Option<u64> {
-    let digits = id.strip_prefix('s')?;
-    let canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if canonical { digits.parse().ok() } else { None }
-}
-
 impl State {
-    /// All snapshots, oldest first.
-    pub fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots.values()
-    }
-
-    /// One snapshot, by its id ("s7").
-    pub fn snapshot(&self, id: &str) -> Option<&Snapshot> {
-        self.snapshots.get(&snapshot_number(id)?)
-    }
-
     /// Finds a snapshot by the name of its VM, and its own name or id. A name means a snapshot of the VM that exists now;
     /// only if there is no such VM, it means that of a deleted one.
     ///
@@ -93,12 +76,6 @@ impl State {
             vm_deleted: self.is_orphan(snapshot),
             ..cloud::snapshot_without_secrets(snapshot)
         }
-    }
-
-    /// The snapshot from which the VM's next run will start.
-    pub(crate) fn restore_source<'s, 'v>(&'s self, vm: &'v Vm) -> Option<(&'v Restore, &'s Snapshot)> {
-        let restore = vm.restore.as_ref()?;
-        Some((restore, self.snapshot(&restore.snapshot)?))
     }
 
     /// The snapshot that is being taken of the VM's current run.
@@ -257,27 +234,4 @@ pub(crate) fn restore_for_agent(state: &State, vm: &Vm) -> Option<Restore> {
         source: Some(cloud::snapshot_for_agent(snapshot)),
         ..restore.clone()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_id_is_read_in_one_spelling_only() {
-        assert_eq!(snapshot_number("s7"), Some(7));
-        for bad in [
-            "",
-            "s",
-            "s07",
-            "7",
-            "s7x",
-            "m7",
-            "s-7",
-            "s+7",
-            "s99999999999999999999999",
-        ] {
-            assert_eq!(snapshot_number(bad), None, "{bad}");
-        }
-    }
 }

@@ -17,11 +17,6 @@ use crate::state::{State, is_importing, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
 
 impl State {
-    /// One volume, without its VMs: see [`State::volumes_with_users`].
-    pub fn volume(&self, name: &str) -> Option<&Volume> {
-        self.volumes.get(name)
-    }
-
     /// The image imports of this host. Each volume is assigned to one suitable host that is up.
     pub(crate) fn imports_for(&self, host: &str) -> Vec<Volume> {
         let by_this = |volume: &&Volume| self.import_host(volume) == Some(host);

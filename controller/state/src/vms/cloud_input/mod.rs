@@ -13,7 +13,7 @@ mod yaml;
 use drover_proto::ApiError;
 use drover_proto::v1::VmSpec;
 
-use self::yaml::{Node, Outline};
+use self::yaml::{Node, Outline, position};
 use crate::fields::{invalid, quoted};
 use crate::vms::cloud::{NETWORK_CONFIG, SSH_KEYS, USER_DATA, check_sizes};
 
@@ -251,14 +251,6 @@ fn decode(data: &[u8]) -> Result<&str, String> {
             ))
         }
     }
-}
-
-/// Line and character of a byte offset, both from 1.
-fn position(text: &str, offset: usize) -> (usize, usize) {
-    let before = text.get(..offset).unwrap_or(text);
-    let line = before.matches('\n').count() + 1;
-    let character = before.chars().rev().take_while(|char| *char != '\n').count() + 1;
-    (line, character)
 }
 
 #[cfg(test)]

@@ -8,8 +8,6 @@ use std::ops::Range;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
-use super::position;
-
 /// Line and character, both from 1.
 pub(super) type Position = (usize, usize);
 
@@ -273,4 +271,12 @@ fn explain(text: &str, verbatim: &[Range<usize>], error: &ScanError) -> String {
         _ => "correct the indentation or the quotes, here or in the line before",
     };
     problem(at, &format!("{}; {remedy}", error.kind()))
+}
+
+/// Line and character of a byte offset, both from 1.
+pub(super) fn position(text: &str, offset: usize) -> (usize, usize) {
+    let before = text.get(..offset).unwrap_or(text);
+    let line = before.matches('\n').count() + 1;
+    let character = before.chars().rev().take_while(|char| *char != '\n').count() + 1;
+    (line, character)
 }
