@@ -12,6 +12,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `session` | the handshake and the viewer's messages |
+//! | `viewer_error` | why a viewer is disconnected |
 //! | `painter` | which parts of the picture the viewer lacks; its updates |
 //! | `pixel_format`, `zrle` | the encodings of pixels |
 //! | `picture` | the copy of the VMM's picture; PNG |
@@ -29,11 +30,13 @@ mod picture;
 mod pixel_format;
 mod session;
 mod typing;
+mod viewer_error;
 mod zrle;
 
 pub use self::input::InputQueue;
 pub use self::layout::Layout;
 pub use self::painter::{Painter, Wanted};
 pub use self::picture::{InvalidPicture, Picture, Size};
-pub use self::session::{GREETING, Session, ViewerError};
+pub use self::session::{GREETING, Session};
 pub use self::typing::{Keystroke, TypingError, combination, text};
+pub use self::viewer_error::ViewerError;

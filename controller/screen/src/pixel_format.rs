@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::session::ViewerError;
+use crate::viewer_error::ViewerError;
 
 /// The format of `ServerInit`, which is that of the VMM: 32 bits, little-endian, 0x00RRGGBB.
 pub(crate) const NATIVE: [u8; 16] = [32, 24, 0, 1, 0, 255, 0, 255, 0, 255, 16, 8, 0, 0, 0, 0];

@@ -16,6 +16,7 @@ use crate::layout::Layout;
 use crate::painter::{Encodings, Wanted};
 use crate::picture::{Area, Size};
 use crate::pixel_format::{NATIVE, PixelFormat};
+use crate::viewer_error::{CUT_TEXT_BYTES_MAX, ENCODINGS_MAX, ViewerError};
 
 /// The first bytes that the server sends.
 pub const GREETING: &[u8; 12] = b"RFB 003.008\n";
@@ -29,43 +30,10 @@ const KEY: u8 = 4;
 const POINTER: u8 = 5;
 const CUT_TEXT: u8 = 6;
 const QEMU: u8 = 255;
-/// Viewers send their clipboard unasked. It is skipped without being stored.
-const CUT_TEXT_BYTES_MAX: u32 = 16 << 20;
-/// Viewers list a few dozen.
-const ENCODINGS_MAX: usize = 1024;
 /// The position of the right and the bottom edge in a `PointerEvent`.
 const POSITION_MAX: usize = 32767;
 /// Three buttons and the wheel.
 const BUTTONS: u8 = 0x1f;
-
-/// The reason why a viewer is disconnected.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ViewerError {
-    /// The first bytes are not a version 3.x of RFB.
-    #[error("the client does not speak RFB 3.3, 3.7 or 3.8; connect with a VNC viewer")]
-    Version,
-    /// The viewer has chosen a security type that was not offered.
-    #[error("the viewer has chosen the security type {0}, expected 1 (None)")]
-    Security(u8),
-    /// The viewer wants indexed colours.
-    #[error("the viewer asks for a colour map, which is not supported; set it to full colour")]
-    ColourMap,
-    /// The pixel format is invalid.
-    #[error("invalid pixel format of {0} bits, expected 8, 16 or 32 bits that hold all three colours")]
-    PixelFormat(u8),
-    /// The message is unknown, and so is its length.
-    #[error("the viewer has sent a message of the unsupported type {0}")]
-    Message(u8),
-    /// The list of encodings is too long.
-    #[error("the viewer lists {0} encodings, at most {ENCODINGS_MAX} are allowed")]
-    Encodings(usize),
-    /// The clipboard is too large.
-    #[error("the viewer's clipboard has {0} bytes, at most {CUT_TEXT_BYTES_MAX} are allowed")]
-    CutText(u32),
-    /// The queue of input is full.
-    #[error("the guest does not read its keyboard, so further input would be lost")]
-    InputFull,
-}
 
 #[derive(Clone, Copy)]
 enum Phase {

@@ -2,8 +2,6 @@
 
 use std::fmt::Write;
 
-use super::route::ROOT;
-
 const DMTF: &str = "http://redfish.dmtf.org/schemas/v1";
 
 /// The schema of a resource.
@@ -89,8 +87,8 @@ impl Schema {
     }
 }
 
-/// The `$metadata` document.
-pub(crate) fn metadata() -> String {
+/// The `$metadata` document. The service has its own schemas at the path `oem_folder`.
+pub(crate) fn metadata(oem_folder: &str) -> String {
     let mut references = String::new();
     let mut refer = |folder: &str, name: &str, version: Option<&str>| {
         let versioned = version.map(|version| format!(r#"<edmx:Include Namespace="{name}.{version}"/>"#));
@@ -105,7 +103,7 @@ pub(crate) fn metadata() -> String {
     }
     refer(DMTF, "Resource", Some("v1_0_0"));
     for (name, _) in OEM {
-        refer(&format!("{ROOT}/Schemas"), name, Some("v1_0_0"));
+        refer(oem_folder, name, Some("v1_0_0"));
     }
     format!(
         r#"<?xml version="1.0" encoding="UTF-8"?>

@@ -1,12 +1,9 @@
 //! The boot override of a VM. `Once` is its one-time boot device; `Continuous` is a boot order other than the default.
 
-use axum::response::IntoResponse;
 use drover_proto::boot::DEFAULT_ORDER;
 use drover_proto::v1::{BootDevice, BootMode, UpdateVmRequest, VmSpec};
 use serde_json::{Value, json};
 
-use super::vms;
-use crate::protocol::call::{Answer, Call};
 use crate::protocol::fault::Fault;
 use crate::protocol::input::{Fields, no_operation, word_of, words};
 
@@ -59,20 +56,8 @@ pub(super) fn properties(spec: &VmSpec) -> Value {
     })
 }
 
-/// PATCH of a VM's system.
-pub(super) async fn change(call: &Call<'_>, name: &str) -> Answer {
-    let found = vms::find(call, name).await?;
-    let system = vms::system(call, &found)?;
-    let mut fields = call.properties()?;
-    let boot = fields.object("Boot")?;
-    fields.finish(&system.body)?;
-    let request = update(&found.spec, boot.ok_or_else(no_operation)?)?;
-    call.api.update_vm(call.change(&system, request)?).await?;
-    Ok(vms::system(call, &vms::find(call, name).await?)?.into_response())
-}
-
 /// Names only what changes, because lasting changes need a higher role than the next boot.
-fn update(spec: &VmSpec, mut boot: Fields) -> Result<UpdateVmRequest, Fault> {
+pub(super) fn update(spec: &VmSpec, mut boot: Fields) -> Result<UpdateVmRequest, Fault> {
     let target = boot.choice(TARGET, &TARGETS)?;
     let enabled = boot.choice(ENABLED, &DURATIONS)?;
     let mode = boot.choice(MODE, &MODES)?;

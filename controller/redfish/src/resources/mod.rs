@@ -11,6 +11,7 @@ mod migrations;
 mod power;
 mod root;
 mod sessions;
+mod task_service;
 mod tasks;
 mod vms;
 
@@ -46,7 +47,7 @@ pub(crate) async fn answer(call: &Call<'_>, route: Route<'_>) -> Answer {
 
 async fn dispatch(call: &Call<'_>, route: Route<'_>) -> Answer {
     let resource = match (route, &call.head.method) {
-        (Route::Vm(vm, VmPart::System), &Method::PATCH) => return boot::change(call, vm).await,
+        (Route::Vm(vm, VmPart::System), &Method::PATCH) => return vms::change(call, vm).await,
         (Route::Vm(vm, VmPart::Reset), _) => return power::reset(call, vm).await,
         (Route::Vm(vm, VmPart::Migrate), _) => return migrations::start(call, vm).await,
         (Route::Vm(vm, VmPart::InsertMedia), _) => return media::insert(call, vm).await,
@@ -57,8 +58,10 @@ async fn dispatch(call: &Call<'_>, route: Route<'_>) -> Answer {
         (Route::Accounts, &Method::POST) => return accounts::create(call).await,
         (Route::Account(name), &Method::PATCH) => return accounts::change(call, name).await,
         (Route::Account(name), &Method::DELETE) => return accounts::delete(call, name).await,
-        (Route::Task(id) | Route::TaskMonitor(id), &Method::DELETE) => return tasks::cancel(call, id).await,
-        (Route::TaskMonitor(id), _) => return tasks::find(call, id).await?.monitor(),
+        (Route::Task(id) | Route::TaskMonitor(id), &Method::DELETE) => {
+            return task_service::cancel(call, id).await;
+        }
+        (Route::TaskMonitor(id), _) => return task_service::find(call, id).await?.monitor(),
         (Route::EventStream, _) => return events::stream(call).await,
 
         (Route::Systems, _) => vms::collection(call).await?,
@@ -75,10 +78,10 @@ async fn dispatch(call: &Call<'_>, route: Route<'_>) -> Answer {
         (Route::Account(name), _) => accounts::account(&accounts::find(call, name).await?),
         (Route::Roles, _) => accounts::roles(),
         (Route::Role(id), _) => accounts::role(id).ok_or_else(|| call.missing("no role has this id"))?,
-        (Route::TaskService, _) => tasks::service(),
-        (Route::Tasks, _) => tasks::collection(call).await?,
-        (Route::Task(id), _) => tasks::find(call, id).await?.resource(),
-        (Route::SubTasks(id), _) => tasks::find(call, id).await?.subtask_collection(),
+        (Route::TaskService, _) => task_service::service(),
+        (Route::Tasks, _) => task_service::collection(call).await?,
+        (Route::Task(id), _) => task_service::find(call, id).await?.resource(),
+        (Route::SubTasks(id), _) => task_service::find(call, id).await?.subtask_collection(),
         (Route::EventService, _) => events::service(),
         (Route::Versions | Route::Root | Route::ServiceDocument | Route::Metadata | Route::Schema(_), _) => {
             return Ok(root::document(route, &call.head.headers));

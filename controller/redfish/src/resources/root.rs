@@ -30,7 +30,7 @@ pub(super) fn document(route: Route<'_>, headers: &HeaderMap) -> Response {
     let xml = [(CONTENT_TYPE, "application/xml;charset=utf-8")];
     match route {
         Route::Versions => Json(json!({"v1": format!("{ROOT}/")})).into_response(),
-        Route::Metadata => (xml, schema::metadata()).into_response(),
+        Route::Metadata => (xml, schema::metadata(&format!("{ROOT}/Schemas"))).into_response(),
         Route::Schema(content) => (xml, content).into_response(),
         Route::ServiceDocument => {
             let entries = [("Service", "/redfish/v1/"), ("Sessions", SESSIONS)]

@@ -1,15 +1,13 @@
-//! Tasks: views of migrations, drains and restores. DELETE cancels a task that is running.
+//! Tasks: views of migrations, drains and restores.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::host_tasks::{self, HostTask};
-use super::migrations;
-use crate::protocol::call::{Answer, Call};
+use crate::protocol::call::Answer;
 use crate::protocol::fault::{Fault, message};
-use crate::protocol::resource::{Resource, date_time, link, status};
-use crate::protocol::route::{TASK_MONITORS, TASK_SERVICE, TASKS};
+use crate::protocol::resource::{Resource, date_time, link};
+use crate::protocol::route::{TASK_MONITORS, TASKS};
 use crate::protocol::schema;
 
 pub(super) struct Task {
@@ -111,61 +109,4 @@ impl Task {
             },
         }
     }
-}
-
-pub(super) fn service() -> Resource {
-    let properties = json!({
-        "ServiceEnabled": true,
-        "CompletedTaskOverWritePolicy": "Oldest",
-        "LifeCycleEventOnTaskStateChange": true,
-        "Tasks": link(TASKS),
-        "Status": status("Enabled", "OK"),
-    });
-    Resource::new(
-        schema::TASK_SERVICE,
-        TASK_SERVICE,
-        "Migrations, drains and restores",
-        properties,
-    )
-}
-
-pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
-    let mut ids = host_tasks::current_ids(call).await?;
-    ids.extend(
-        migrations::list(call)
-            .await?
-            .into_iter()
-            .map(|migration| migration.id),
-    );
-    Ok(Resource::collection(
-        schema::TASKS,
-        TASKS,
-        "Tasks",
-        ids.iter().map(|id| task_uri(id)),
-    ))
-}
-
-pub(super) async fn find(call: &Call<'_>, id: &str) -> Result<Task, Fault> {
-    match HostTask::parse(id) {
-        Some(task) => task.find(call).await,
-        None => migrations::find(call, id).await,
-    }
-}
-
-pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Answer {
-    // The id of an ended drain must not cancel a later one.
-    if let Progress::Ended { .. } = find(call, id).await?.progress {
-        let text = "the task has ended; the cluster removes its record later";
-        return Err(Fault::new(
-            StatusCode::CONFLICT,
-            "ResourceCannotBeDeleted",
-            &[],
-            text,
-        ));
-    }
-    match HostTask::parse(id) {
-        Some(task) => task.cancel(call).await?,
-        None => migrations::cancel(call, id).await?,
-    }
-    Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -1,5 +1,6 @@
 //! VMs as virtual systems, and the collection of all systems.
 
+use axum::response::IntoResponse;
 use drover_proto::v1::{GetVmRequest, ListHostsRequest, ListVmsRequest, RestartPolicy, Role, Vm, VmSpec};
 use drover_state::{Revised, host_of, occupies};
 use drover_views::vm_state_word;
@@ -7,8 +8,9 @@ use serde_json::{Value, json};
 
 use super::root::VENDOR;
 use super::{boot, power};
-use crate::protocol::call::Call;
+use crate::protocol::call::{Answer, Call};
 use crate::protocol::fault::Fault;
+use crate::protocol::input::no_operation;
 use crate::protocol::resource::{Resource, link};
 use crate::protocol::route::{DeviceKind, MANAGER, SYSTEMS, host_uri, vm_uri};
 use crate::protocol::schema;
@@ -126,4 +128,16 @@ pub(super) fn system(call: &Call<'_>, Found { vm, spec }: &Found) -> Result<Reso
         properties["Links"]["HostingComputerSystem"] = link(host_uri(host));
     }
     Ok(Resource::new(schema::SYSTEM, uri, &spec.name, properties).with_revision(spec.revision()))
+}
+
+/// PATCH of a VM's system.
+pub(super) async fn change(call: &Call<'_>, name: &str) -> Answer {
+    let found = find(call, name).await?;
+    let before = system(call, &found)?;
+    let mut fields = call.properties()?;
+    let asked = fields.object("Boot")?;
+    fields.finish(&before.body)?;
+    let request = boot::update(&found.spec, asked.ok_or_else(no_operation)?)?;
+    call.api.update_vm(call.change(&before, request)?).await?;
+    Ok(system(call, &find(call, name).await?)?.into_response())
 }
