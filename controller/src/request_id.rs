@@ -3,19 +3,9 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
-use axum::http::HeaderValue;
-use axum::middleware::Next;
-use axum::response::Response;
 pub(crate) use drover_proto::request_id::HEADER;
-use drover_proto::request_id::named;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tracing::Instrument;
-
-use crate::api::Api;
-
-/// What the paths of users' calls begin with.
-const USERS_CALLS: &str = "/drover.v1.Controller/";
 
 tokio::task_local! {
     static CURRENT: Arc<str>;
@@ -50,24 +40,6 @@ pub(crate) fn pass_on(metadata: &mut MetadataMap) {
     if let Some(id) = current().and_then(|id| MetadataValue::try_from(&*id).ok()) {
         metadata.insert(HEADER, id);
     }
-}
-
-/// Middleware: a user's call continues under the id that a forwarding controller names, or gets a new one. Heartbeats and
-/// Raft get none.
-pub(crate) async fn identify(State(api): State<Api>, request: Request, next: Next) -> Response {
-    if !request.uri().path().starts_with(USERS_CALLS) {
-        return next.run(request).await;
-    }
-    let id = named(request.headers()).map_or_else(|| api.new_request_id(), str::to_owned);
-    let mut response = scope(&id, async {
-        tracing::debug!(path = request.uri().path(), "called");
-        next.run(request).await
-    })
-    .await;
-    if let Ok(id) = HeaderValue::from_str(&id) {
-        response.headers_mut().insert(HEADER, id);
-    }
-    response
 }
 
 #[cfg(test)]

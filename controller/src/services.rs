@@ -4,8 +4,12 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::middleware::{from_fn, from_fn_with_state, map_response_with_state};
+use axum::extract::{Request, State};
+use axum::http::HeaderValue;
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response_with_state};
+use axum::response::Response;
 use drover_pki::Credentials;
+use drover_proto::request_id::named;
 use drover_storage::{LogStore, StorageError};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -24,6 +28,8 @@ use crate::{bmc, certificate, metrics, reconcile, request_id};
 
 /// How long a stopping leader waits for the next one.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// What the paths of users' calls begin with.
+const USERS_CALLS: &str = "/drover.v1.Controller/";
 
 /// What a controller needs from its machine.
 pub struct Resources {
@@ -124,7 +130,7 @@ impl Services {
         let for_users = metrics
             .route_service("/drover.v1.Controller/{*method}", self.api.controller())
             .route_layer(limits.clone())
-            .route_layer(from_fn_with_state(self.api.clone(), request_id::identify))
+            .route_layer(from_fn_with_state(self.api.clone(), identify_request))
             .route_layer(from_fn(on_users_threads));
         let for_machines = Routes::new(self.consensus.raft_service()).add_service(self.api.fleet());
         let routes = for_machines
@@ -195,4 +201,22 @@ async fn note_memory(consensus: Consensus, folder: Arc<Mutex<DataFolder>>) {
     if let Err(error) = noted {
         tracing::error!("{error:#}");
     }
+}
+
+/// Middleware: a user's call continues under the id that a forwarding controller names, or gets a new one. Heartbeats and
+/// Raft get none.
+async fn identify_request(State(api): State<Api>, request: Request, next: Next) -> Response {
+    if !request.uri().path().starts_with(USERS_CALLS) {
+        return next.run(request).await;
+    }
+    let id = named(request.headers()).map_or_else(|| api.new_request_id(), str::to_owned);
+    let mut response = request_id::scope(&id, async {
+        tracing::debug!(path = request.uri().path(), "called");
+        next.run(request).await
+    })
+    .await;
+    if let Ok(id) = HeaderValue::from_str(&id) {
+        response.headers_mut().insert(request_id::HEADER, id);
+    }
+    response
 }

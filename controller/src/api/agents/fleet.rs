@@ -200,7 +200,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     call.api.memory.host_problems.note(host, request.problem.take());
     let lease_ms_max = note_contact(&call, host);
     call.api.memory.leases.note_pools(call.term, host, &request.pools);
-    call.linearize_together().await?;
+    call.api.pacing.linearize_together(&call.api.consensus).await?;
     may_answer(&call, host)?;
     let (down, boot_id) = call.api.consensus.read(|state| {
         let host = state.host(host);

@@ -6,7 +6,7 @@ use drover_proto::ApiError;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::api::calls::on_leader::Call;
+use crate::consensus::Consensus;
 
 /// Clusters with fewer hosts are not paced.
 const HOSTS_MIN: u64 = 50;
@@ -31,33 +31,33 @@ impl Default for Pacing {
     }
 }
 
-impl Call {
-    fn paced_hosts(&self) -> Option<u64> {
-        Some(self.api.consensus.read(|state| state.host_count() as u64)).filter(|hosts| *hosts >= HOSTS_MIN)
-    }
+fn paced_hosts(consensus: &Consensus) -> Option<u64> {
+    Some(consensus.read(|state| state.host_count() as u64)).filter(|hosts| *hosts >= HOSTS_MIN)
+}
 
-    /// [`Call::linearize`] at the same instant as other agents' calls, so that they share one round of messages.
-    pub(super) async fn linearize_together(&self) -> Result<(), ApiError> {
-        if let Some(hosts) = self.paced_hosts() {
+impl Pacing {
+    /// [`Consensus::linearize`] at the same instant as other agents' calls, so that they share one round of messages.
+    pub(super) async fn linearize_together(&self, consensus: &Consensus) -> Result<(), ApiError> {
+        if let Some(hosts) = paced_hosts(consensus) {
             let round_us = hosts * ROUND_US_PER_HOST;
-            let elapsed_us = self.api.pacing.started.elapsed().as_micros() as u64;
+            let elapsed_us = self.started.elapsed().as_micros() as u64;
             sleep(Duration::from_micros(round_us - elapsed_us % round_us)).await;
         }
-        self.linearize().await
+        consensus.linearize().await
     }
 
     /// Lets one watch continue at a time, after the other tasks that are ready. So a busy leader delays watches, not heartbeats.
-    pub(super) async fn turn_for_watch(&self) {
-        if self.paced_hosts().is_some() {
-            let _turn = self.api.pacing.watches.lock().await;
+    pub(super) async fn turn_for_watch(&self, consensus: &Consensus) {
+        if paced_hosts(consensus).is_some() {
+            let _turn = self.watches.lock().await;
             tokio::task::yield_now().await;
         }
     }
 
     /// Waits for this call's turn to answer with new peers. Further changes meanwhile go into the same answer.
-    pub(super) async fn turn_for_peers(&self) {
-        if self.paced_hosts().is_some() {
-            let mut next = self.api.pacing.next_peer_answer.lock().await;
+    pub(super) async fn turn_for_peers(&self, consensus: &Consensus) {
+        if paced_hosts(consensus).is_some() {
+            let mut next = self.next_peer_answer.lock().await;
             sleep_until(*next).await;
             *next = (*next + PEER_ANSWER_INTERVAL).max(Instant::now());
         }

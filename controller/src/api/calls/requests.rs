@@ -23,7 +23,7 @@ use super::on_leader::Call;
 use super::shown::cluster;
 use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::cluster::admission::{AdmissionCheck, check_admission};
+use crate::api::cluster::admission::{AdmissionCheck, Turn};
 use crate::api::{Api, Shared, wait_of};
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
@@ -224,5 +224,24 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         api.shared
             .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
             .await
+    }
+}
+
+/// Checks the request, if the policy is enforced.
+pub(crate) async fn check_admission<Req>(
+    call: &Call,
+    request: &Req,
+    check: AdmissionCheck<Req>,
+) -> Result<Option<Turn>, ApiError> {
+    let consensus = &call.api.consensus;
+    let check = check.filter(|_| consensus.read(|state| state.policy().enforce));
+    match check.and_then(|demand| demand(request)) {
+        Some(demand) => call
+            .api
+            .admission
+            .admit(&call.caller.audit_name(), demand, || consensus.read(State::clone))
+            .await
+            .map(Some),
+        None => Ok(None),
     }
 }

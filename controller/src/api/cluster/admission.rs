@@ -14,7 +14,6 @@ use drover_proto::v1::{
 use drover_state::{State, admission, drain_phase};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::api::calls::on_leader::Call;
 use crate::api::calls::turns::Turns;
 use crate::threads::compute;
 
@@ -48,27 +47,8 @@ impl Default for Admission {
     }
 }
 
-/// Checks the request, if the policy is enforced.
-pub(crate) async fn check_admission<Req>(
-    call: &Call,
-    request: &Req,
-    check: AdmissionCheck<Req>,
-) -> Result<Option<Turn>, ApiError> {
-    let consensus = &call.api.consensus;
-    let check = check.filter(|_| consensus.read(|state| state.policy().enforce));
-    match check.and_then(|demand| demand(request)) {
-        Some(demand) => call
-            .api
-            .admission
-            .admit(&call.caller.audit_name(), demand, || consensus.read(State::clone))
-            .await
-            .map(Some),
-        None => Ok(None),
-    }
-}
-
 impl Admission {
-    async fn admit(
+    pub(crate) async fn admit(
         &self,
         caller: &str,
         demand: Demand,

@@ -13,8 +13,9 @@ use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
+use crate::api::calls::requests::check_admission;
 use crate::api::calls::shown::not_found;
-use crate::api::cluster::admission::{self, check_admission};
+use crate::api::cluster::admission;
 use crate::api::storage::images::check_boot_images;
 
 /// Creates a VM from what its guest can boot and read.

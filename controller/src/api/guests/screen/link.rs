@@ -20,7 +20,7 @@ use drover_state::{State, uuid_of};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
-use super::off_runtime;
+use super::pixel_threads::off_runtime;
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::channels::{Agent, agent_at};
 use crate::api::calls::places::Place;

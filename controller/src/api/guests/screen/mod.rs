@@ -5,22 +5,24 @@
 //! | `mod.rs` | screenshots and typing |
 //! | `session` | a viewer's RFB stream |
 //! | `link` | calls to the VM's current VMM, and the reasons why they end |
+//! | `pixel_threads` | bounds the work on pixels |
 
 mod link;
+mod pixel_threads;
 pub(crate) mod session;
 
-use std::sync::{LazyLock, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use drover_proto::v1::{GetScreenshotRequest, KeyboardLayout, Screenshot, SendKeysRequest, SendKeysResponse};
 use drover_proto::{ApiError, Code, TYPING_TIMEOUT, rpc};
 use drover_screen::{InputQueue, Keystroke, Layout, TypingError};
 use prost::Message;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response};
 
 use self::link::{Delivery, Link, RETRY_INTERVAL, is_passing, lock};
+use self::pixel_threads::off_runtime;
 use crate::api::Api;
 use crate::api::calls::requests::Answer;
 
@@ -31,12 +33,6 @@ const DEFAULT_DELAY_MS: u32 = 20;
 const KEYSTROKES_MAX: usize = 4096;
 /// The sum of a request's delays, which leaves a part of [`TYPING_TIMEOUT`] for a migration.
 const DELAYS_MS_MAX: u64 = 30_000;
-
-/// Threads that work on pixels at the same time. Consensus keeps the other three quarters of the cores.
-static PIXEL_THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    Semaphore::new((cores / 4).max(1))
-});
 
 pub(crate) async fn screenshot(api: &Api, request: Request<GetScreenshotRequest>) -> Answer<Screenshot> {
     let (metadata, extensions, asked) = request.into_parts();
@@ -157,16 +153,4 @@ fn layout(number: i32) -> Result<Layout, ApiError> {
         let message = format!("this controller does not know the keyboard layout {number}; upgrade it");
         ApiError::new(Code::InvalidArgument, message).field("layout")
     })
-}
-
-/// Runs work on pixels, which takes long enough to delay heartbeats.
-async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    // The semaphore is never closed. The thread holds the permit, because it continues if the caller has gone.
-    let permit = PIXEL_THREADS.acquire().await.ok();
-    let limited = move || {
-        let _permit = permit;
-        work()
-    };
-    let done = tokio::task::spawn_blocking(limited).await;
-    done.map_err(|error| ApiError::new(Code::Internal, format!("cannot process the picture: {error}")))
 }

@@ -26,8 +26,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
+use super::layout;
 use super::link::{Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing, lock};
-use super::{layout, off_runtime};
+use super::pixel_threads::off_runtime;
 use crate::api::Api;
 use crate::api::calls::requests::Answer;
 use crate::request_id;
