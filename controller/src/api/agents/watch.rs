@@ -12,7 +12,7 @@ use crate::api::wait_of;
 pub(super) async fn watch_desired(call: Call, request: WatchDesiredRequest) -> Result<HostDesired, ApiError> {
     let (host, consensus) = (request.host.as_str(), &call.api.consensus);
     call.caller.check_speaks_for(host)?;
-    call.api.pacing.linearize_together(&call.api.consensus).await?;
+    call.api.pacing.linearize_together(consensus).await?;
     known_host(&call, host)?;
     if consensus.read(|state| state.recovery().is_some()) {
         let message = "the cluster is being restored from a backup and waits for reports of its hosts";
@@ -33,7 +33,7 @@ pub(super) async fn watch_desired(call: Call, request: WatchDesiredRequest) -> R
             let is_due = (may_answer && !is_seen(&view)) || Instant::now() >= until;
             Ok::<_, ApiError>(is_due.then(|| view.answer(&request)))
         };
-        call.api.pacing.turn_for_watch(&call.api.consensus).await;
+        call.api.pacing.turn_for_watch(consensus).await;
         if let Some(answer) = consensus.read(look)? {
             return Ok(answer);
         }
@@ -42,7 +42,7 @@ pub(super) async fn watch_desired(call: Call, request: WatchDesiredRequest) -> R
             if consensus.read(|state| is_seen(&HostView::new(state, host))) {
                 change.wait().await;
             }
-            call.api.pacing.turn_for_peers(&call.api.consensus).await;
+            call.api.pacing.turn_for_peers(consensus).await;
         };
         has_turn = tokio::select! {
             () = peers_change => true,

@@ -13,18 +13,12 @@ use super::{Applied, Tx, applied};
 use crate::fields::{check_range, invalid};
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;
-use crate::state::State;
+use crate::state::{State, timeout_ms};
 
 /// Heartbeats within the shortest lease, so that one may be lost. Agents learn the interval only when they register.
 const HEARTBEATS_MIN: u64 = 3;
 
 impl State {
-    /// How long a host may be silent before it is declared down, ms.
-    pub fn host_timeout_ms(&self) -> u64 {
-        let earlier_ms = self.lease_change.map_or(0, |change| change.earlier_timeout_ms);
-        timeout_ms(self.settings).max(earlier_ms)
-    }
-
     /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
     /// is no bound: the lost cluster may have raised it since.
     pub fn host_timeout_ms_max(&self) -> u64 {
@@ -95,10 +89,6 @@ impl Tx<'_> {
         }
         Ok(applied())
     }
-}
-
-fn timeout_ms(settings: Settings) -> u64 {
-    settings.lease_ms.saturating_add(settings.drift_margin_ms)
 }
 
 /// Clocks drift in proportion to the lease, so the margin is at least a tenth of it. A larger margin shrinks with the lease.

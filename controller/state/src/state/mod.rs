@@ -180,6 +180,12 @@ impl State {
         &self.settings
     }
 
+    /// How long a host may be silent before it is declared down, ms.
+    pub fn host_timeout_ms(&self) -> u64 {
+        let earlier_ms = self.lease_change.map_or(0, |change| change.earlier_timeout_ms);
+        timeout_ms(self.settings).max(earlier_ms)
+    }
+
     /// The feature level that all controllers support: see [`crate::levels`].
     pub fn feature_level(&self) -> u32 {
         self.feature_level
@@ -368,6 +374,11 @@ impl State {
             .find(VmBy::Migrating, "")
             .filter_map(|vm| self.migration(&vm.migration))
     }
+}
+
+/// The host timeout that follows from these settings, ms.
+pub(crate) fn timeout_ms(settings: Settings) -> u64 {
+    settings.lease_ms.saturating_add(settings.drift_margin_ms)
 }
 
 /// The default settings of a cluster.
