@@ -1,6 +1,6 @@
 """Clients that are idle, slow or too many, and certificates that have expired.
 
-Wrong bodies, content types, origins and foreign certificates are in controller/tests and pki/tests.
+Wrong bodies, content types, origins and foreign certificates are in controller/tests and lib/pki/tests.
 """
 
 import resource
