@@ -1,4 +1,4 @@
-//! The benchmark's set-up; what it measures and how is in `bench/` and docs/internals/bench.md.
+//! The benchmark's set-up; what it measures and how is in `chaos-tests/bench/` and docs/internals/bench.md.
 //!
 //! The daemons are built as they are installed (deploy/INSTALL.md), as QEMU is, and put aside so that a build meanwhile does not
 //! change what is measured.

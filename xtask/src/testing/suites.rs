@@ -247,7 +247,7 @@ pub const SUITES: &[Suite] = &[
         name: "cluster-devices",
         tier: Tier::Rotating,
         minutes: 5,
-        paths: &["vmm/", "node-agent/", "guest/", "controller/state/"],
+        paths: &["vmm/", "node-agent/", "chaos-tests/probe/", "controller/state/"],
         content: Content::Tests(&[
             cluster!("balloon::"),
             cluster!("boot_disk::"),
@@ -270,7 +270,11 @@ pub const SUITES: &[Suite] = &[
         name: "validate",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["ctl/src/commands/", "node-agent/src/checks/", "guest/"],
+        paths: &[
+            "ctl/src/commands/",
+            "node-agent/src/checks/",
+            "chaos-tests/probe/",
+        ],
         content: Content::Tests(&[cluster!("validate::", Guest)]),
     },
     Suite {
@@ -415,7 +419,7 @@ pub const SUITES: &[Suite] = &[
         name: "qemu",
         tier: Tier::Rotating,
         minutes: 2,
-        paths: &["bench/", "guest/"],
+        paths: &["chaos-tests/bench/", "chaos-tests/probe/"],
         content: Content::Tests(&[
             Entry::new("drover-probe::qemu ", Load::Guest),
             alone("drover-bench::smoke "),
@@ -460,7 +464,7 @@ pub const SUITES: &[Suite] = &[
         name: "emulated-vmm",
         tier: Tier::Rotating,
         minutes: 10,
-        paths: &["vmm/", "migration/", "guest/"],
+        paths: &["vmm/", "migration/", "chaos-tests/probe/"],
         content: Content::WithoutKvm(&[
             "drover-vmm::guests snapshot::a_guest_that_writes_flat_out_loses_nothing",
             "drover-vmm::guests hand_over_kills::",
@@ -493,7 +497,7 @@ pub const SUITES: &[Suite] = &[
         paths: &[
             "vmm/",
             "migration/",
-            "guest/",
+            "chaos-tests/probe/",
             "node-agent/src/host/hardware.rs",
             "node-agent/src/vmm/installed.rs",
             "controller/state/src/vms/cpu",
