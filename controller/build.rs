@@ -1,9 +1,9 @@
 //! Embeds the web console in the controller.
 //!
-//! By default the files come from `web/dist`, and npm is not needed. With `DROVER_BUILD_CONSOLE=1`, which is meant for
+//! By default the files come from `controller/web/dist`, and npm is not needed. With `DROVER_BUILD_CONSOLE=1`, which is meant for
 //! `cargo install`, this script builds the console itself, in `OUT_DIR`.
 
-#[path = "../web/scripts/builder.rs"]
+#[path = "web/scripts/builder.rs"]
 mod builder;
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use builder::Files;
 const BUILD_CONSOLE: &str = "DROVER_BUILD_CONSOLE";
 /// Relative to the package, where Cargo runs this script. An absolute path would be wrong for a second checkout that shares
 /// the target folder.
-const WEB: &str = "../web";
+const WEB: &str = "web";
 
 fn main() -> ExitCode {
     match embed() {
@@ -68,7 +68,7 @@ fn read_dist() -> Result<Files, String> {
         return Ok(files);
     }
     println!(
-        "cargo::warning=web/dist is empty, so this controller has no web console; \
+        "cargo::warning=controller/web/dist is empty, so this controller has no web console; \
          to include it, install Node.js and npm and build again with {BUILD_CONSOLE}=1"
     );
     Ok(Files::new())

@@ -1,4 +1,4 @@
-"""Runs the browser tests in web/tests/cluster."""
+"""Runs the browser tests in controller/web/tests/cluster."""
 
 import os
 import shutil
@@ -26,4 +26,4 @@ def playwright(cluster: Cluster, *files: str, **variables: str) -> None:
     variables = {"DROVER_URL": cluster.url, "DROVER_USER": USER, "DROVER_PASSWORD": PASSWORD} | variables
     words = [*TIED, "node_modules/.bin/playwright", "test", "--project=cluster"]
     words += [f"--output=test-results/{files[0]}", *(f"{file}.spec.ts" for file in files)]
-    subprocess.run(words, cwd=ROOT / "web", env=os.environ | variables, check=True)
+    subprocess.run(words, cwd=ROOT / "controller/web", env=os.environ | variables, check=True)

@@ -1,4 +1,4 @@
-"""Starts clusters for the browser tests in web/tests/cluster."""
+"""Starts clusters for the browser tests in controller/web/tests/cluster."""
 
 from pathlib import Path
 

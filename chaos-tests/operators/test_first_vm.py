@@ -1,4 +1,4 @@
-"""Provides an empty cluster behind nginx for web/tests/cluster/first-vm.spec.ts."""
+"""Provides an empty cluster behind nginx for controller/web/tests/cluster/first-vm.spec.ts."""
 
 import os
 import shutil

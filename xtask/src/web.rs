@@ -1,6 +1,6 @@
 //! The web console: its build, which the controller embeds, and the packages for its checks and tests.
 
-#[path = "../../web/scripts/builder.rs"]
+#[path = "../../controller/web/scripts/builder.rs"]
 mod builder;
 
 use std::fs;
@@ -13,7 +13,7 @@ use self::builder::{Files, failed_at};
 use crate::tool::ask;
 use crate::{Outcome, artifacts};
 
-/// Writes `web/dist`, which the next build of the controller embeds. Does nothing if it is up to date.
+/// Writes `controller/web/dist`, which the next build of the controller embeds. Does nothing if it is up to date.
 pub fn build() -> Outcome<()> {
     static BUILDING: Mutex<()> = Mutex::new(());
     let _guard = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -35,7 +35,7 @@ fn update(sources: &Files, dist: &Path, stamp: &Path, build: impl FnOnce() -> Ou
     write_stamp(stamp, (sources, console))
 }
 
-/// Installs all packages of the lock file in `web/node_modules`, including the development ones, unless they are there.
+/// Installs all packages of the lock file in `controller/web/node_modules`, including the development ones, unless they are there.
 pub fn install_all() -> Outcome<()> {
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,7 +51,7 @@ pub fn install_all() -> Outcome<()> {
     write_stamp(&stamp, &packages)
 }
 
-/// npm in the folder `web/`.
+/// npm in the folder `controller/web/`.
 pub fn npm() -> Command {
     let mut npm = Command::new("npm");
     npm.current_dir(folder());
@@ -59,7 +59,7 @@ pub fn npm() -> Command {
 }
 
 fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../web")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../controller/web")
 }
 
 fn is_stamped(stamp: &Path, content: impl Hash) -> bool {

@@ -10,7 +10,7 @@ include!(concat!(env!("OUT_DIR"), "/web_console.rs"));
 
 /// The page that shows all paths of the console.
 const INDEX: &str = "index.html";
-/// The patterns of those paths, one per line (web/scripts/addresses.ts).
+/// The patterns of those paths, one per line (controller/web/scripts/addresses.ts).
 const ADDRESSES: &str = "addresses.txt";
 /// The folder of files whose names change with their content.
 const HASHED: &str = "assets/";
@@ -19,7 +19,7 @@ const NOT_BUILT: &str = "<!doctype html>
 <html lang=\"en\"><title>Drover</title>
 <h1>The web console is not part of this controller</h1>
 <p>To add it, run this in the source folder and install the controller again:</p>
-<pre>cd web && npm ci && npm run build && cd ..\ncargo build --release -p drover-controller</pre>
+<pre>cd controller/web && npm ci && npm run build && cd ../..\ncargo build --release -p drover-controller</pre>
 <p>The REST interface at <code>/api/v1</code> works without it.</p>
 ";
 
@@ -44,7 +44,7 @@ pub(super) fn file(request: &Request) -> Response {
     }
 }
 
-/// Whether `path` fits a pattern such as `/vms/:vm`, as in web/src/lib/path.ts.
+/// Whether `path` fits a pattern such as `/vms/:vm`, as in controller/web/src/lib/path.ts.
 fn matches(pattern: &str, path: &str) -> bool {
     let [mut wanted, mut given] = [pattern, path].map(|text| text.split('/').filter(|part| !part.is_empty()));
     wanted.all(|wanted| {

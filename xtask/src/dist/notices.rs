@@ -141,7 +141,7 @@ impl Dependencies {
 
 /// The notices of the npm packages in the web console, which its build collects.
 pub fn of_console() -> Outcome<String> {
-    let file = source("web/dist/licenses.txt");
+    let file = source("controller/web/dist/licenses.txt");
     if !file.exists() {
         web::build()?;
     }

@@ -378,7 +378,7 @@ pub const SUITES: &[Suite] = &[
         name: "web",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["web/"],
+        paths: &["controller/web/"],
         content: Content::Jobs(checks::web_pages),
     },
     Suite {
@@ -386,7 +386,7 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 5,
         paths: &[
-            "web/",
+            "controller/web/",
             "controller/src/",
             "controller/oidc/",
             "lib/views/",

@@ -13,7 +13,7 @@ use crate::report::Report;
 use crate::users::{Client, Users};
 use crate::{http, process, specs};
 
-/// The requests that web/src/pages/overview.tsx waits for. One page holds all hosts.
+/// The requests that controller/web/src/pages/overview.tsx waits for. One page holds all hosts.
 const OVERVIEW: [&str; 6] = [
     "/api/v1/session",
     "/api/v1/cluster?spare=true",

@@ -56,7 +56,7 @@ function usedOperations(): Set<string> {
 }
 
 function allOperations(): string[] {
-  const text = readFileSync(new URL("../../../docs/openapi.json", import.meta.url), "utf8");
+  const text = readFileSync(new URL("../../../../docs/openapi.json", import.meta.url), "utf8");
   const { paths } = JSON.parse(text) as { paths: Record<string, object> };
   return Object.entries(paths).flatMap(([path, methods]) =>
     Object.keys(methods)

@@ -10,5 +10,5 @@ test("screenshot for the README", async ({ page }) => {
   // The page's other parts load independently.
   await page.waitForTimeout(3000);
   await page.mouse.move(0, 0);
-  await page.screenshot({ path: "../docs/images/console.png" });
+  await page.screenshot({ path: "../../docs/images/console.png" });
 });

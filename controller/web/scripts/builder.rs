@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-/// The files and folders in `web/` that the build reads.
+/// The files and folders in `controller/web/` that the build reads.
 pub const SOURCES: [&str; 9] = [
     ".npmrc",
     "index.html",
