@@ -32,7 +32,7 @@ const LIBCLANG: Package = ["libclang-dev", "clang-devel", "clang"];
 /// The library that controllers keep their log with.
 const ROCKSDB: Package = ["librocksdb-dev", "rocksdb-devel", "rocksdb"];
 
-/// The oldest release of it that fits (`controller/storage/build/system.rs` has the same).
+/// The oldest release of it that fits (`controller/raft-log/build/system.rs` has the same).
 const ROCKSDB_OLDEST: (u32, u32) = (7, 8);
 
 /// Without these, and those to demonstrate, no host with KVM can be emulated.

@@ -190,7 +190,7 @@ pub const SUITES: &[Suite] = &[
             "lib/failpoints/",
             "migration/",
             "controller/state/",
-            "controller/storage/",
+            "controller/raft-log/",
         ],
         content: Content::Jobs(seeded::jobs),
     },
@@ -330,7 +330,7 @@ pub const SUITES: &[Suite] = &[
         name: "slow-disks",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["controller/src/consensus/", "controller/storage/"],
+        paths: &["controller/src/consensus/", "controller/raft-log/"],
         content: Content::Tests(&[
             light("drover-controller::controller slow_disks::"),
             cluster!("slow_syncs::"),
