@@ -7,7 +7,6 @@ pub mod config;
 mod connection_limits;
 pub mod consensus;
 pub mod data_folder;
-mod http_client;
 mod metrics;
 mod pieces;
 pub mod reconcile;

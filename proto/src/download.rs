@@ -1,5 +1,5 @@
-//! When the download of an image continues after a broken connection (RFC 9110 §13.1.5 and §14). Without IO: `ctl` and the
-//! controllers have different HTTP clients.
+//! When the download of an image continues after a broken connection (RFC 9110 §13.1.5 and §14). Without IO: the
+//! requests are made by `drover-http`.
 //!
 //! The bytes so far are already on the hosts, so a download cannot start over. It continues only with the rest of the same
 //! file. Errors complete the sentence "the server …".

@@ -3,16 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_http::{Client, HttpError, Proxies};
 use openidconnect::url::{Host, Url};
 use openidconnect::{HttpRequest, HttpResponse, SyncHttpClient};
 use rustls::ClientConfig;
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
-
-use crate::tls::Tls;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Whether nobody else can read or change what is sent there.
 pub(crate) fn is_private(url: &Url) -> bool {
@@ -25,42 +22,32 @@ pub(crate) fn is_private(url: &Url) -> bool {
     url.scheme() == "https" || url.scheme() == "http" && is_local
 }
 
-pub(crate) struct Http(ureq::Agent);
+pub(crate) struct Http(Client);
 
 impl Http {
     pub(crate) fn new(tls: Arc<ClientConfig>) -> Self {
-        let settings = ureq::Agent::config_builder()
-            .timeout_global(Some(TIMEOUT))
-            .max_redirects(0)
-            .max_idle_connections(0)
-            .http_status_as_error(false);
-        let connector =
-            ().chain(ConnectProxyConnector::default())
-                .chain(TcpConnector::default())
-                .chain(Tls(tls));
-        Self(ureq::Agent::with_parts(
-            settings.build(),
-            connector,
-            DefaultResolver::default(),
-        ))
+        Self(Client {
+            tls: Some(tls),
+            proxies: Proxies::from_env(),
+        })
     }
 }
 
 impl SyncHttpClient for Http {
-    type Error = ureq::Error;
+    type Error = HttpError;
 
-    fn call(&self, request: HttpRequest) -> Result<HttpResponse, ureq::Error> {
-        let url = request.uri().to_string();
-        if !Url::parse(&url).is_ok_and(|url| is_private(&url)) {
-            return Err(ureq::Error::RequireHttpsOnly(url));
-        }
-        let answer = if request.body().is_empty() {
-            self.0.run(request.map(drop))
-        } else {
-            self.0.run(request)
-        };
-        let (head, body) = answer?.into_parts();
-        let body = body.into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
-        Ok(HttpResponse::from_parts(head, body))
+    fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let url = Url::parse(&request.uri().to_string()).ok().filter(is_private);
+        let url = url.ok_or_else(|| HttpError::Request(format!("{} is not an https URL", request.uri())))?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| HttpError::Request(error.to_string()))?;
+        let response =
+            runtime.block_on(
+                self.0
+                    .fetch(&url, request.map(Into::into), ANSWER_BYTES_MAX, TIMEOUT),
+            );
+        // Dropping it would wait for a name lookup that has timed out.
+        runtime.shutdown_background();
+        Ok(response?.map(Vec::from))
     }
 }

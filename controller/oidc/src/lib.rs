@@ -1,6 +1,8 @@
 //! Single sign-on: the authorization code flow of OpenID Connect Core 1.0, section 3.1, with PKCE (RFC 7636).
 //!
-//! It says who has logged in and in which groups they are; users, roles and sessions are the controller's. Calls block.
+//! It says who has logged in and in which groups they are; users, roles and sessions are the controller's. Calls block,
+//! so async code must use `spawn_blocking`.
+//!
 //! It is a crate of its own so that the library's generic code is not compiled with every change of the controller.
 
 mod config;
@@ -8,7 +10,6 @@ mod error;
 mod http;
 mod person;
 mod provider;
-mod tls;
 
 pub use config::Config;
 pub use error::OidcError;

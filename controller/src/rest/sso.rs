@@ -18,6 +18,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use drover_http::trusting;
 use drover_oidc::{CALLBACK_PATH, Config, OidcError, Person, Provider};
 use drover_pki::neighbourhood;
 use drover_proto::v1::{LogInRequest, RoleBinding, SingleSignOn};
@@ -29,7 +30,6 @@ use tokio::time::timeout;
 use super::access::open_session;
 use super::auth::{cookie_in, host_in};
 use super::{Peer, Rest};
-use crate::http_client::trusting;
 
 const START_PATH: &str = "/sso/start";
 const ATTEMPT_COOKIE: &str = "__Host-drover-sso";

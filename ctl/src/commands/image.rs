@@ -3,7 +3,7 @@
 //! ```text
 //! file ─► digest ─┐
 //!                 ├─► pieces ─► a controller ─► all hosts that are up
-//! URL ──► curl ───┘
+//! URL ────────────┘
 //! ```
 //!
 //! A file is read twice: its digest goes first, so that hosts that have it are left out. A download is sent as it arrives,
@@ -63,7 +63,7 @@ pub enum ImageCommand {
 /// `ctl image import …`
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// File, or http:// or https:// URL (requires curl)
+    /// File, or http:// or https:// URL
     #[arg(value_name = "FILE|URL")]
     pub source: String,
     /// Name on the hosts [default: name of the file]

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use drover_capabilities::{Capability, require};
+use drover_forward_proxy::ForwardProxy;
 use drover_pki::WebCertificate;
 use drover_proto::v1;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -47,20 +47,26 @@ fn serve(tls: Option<Arc<ServerConfig>>, responses: &[&str]) -> (String, mpsc::R
     (url, requests)
 }
 
-fn controller() -> Option<Fake> {
-    let fake = require(&[Capability::Curl]).then(Fake::start)?;
+fn controller() -> Fake {
+    let fake = Fake::start();
     fake.state().on_hosts = vec![v1::ImageOnHost {
         host: "host1".into(),
         ..Default::default()
     }];
-    Some(fake)
+    fake
 }
 
 /// The content that has arrived, or the error message.
 fn import(fake: &Fake, url: &str) -> Result<String, String> {
+    import_with(fake, url, &[("no_proxy", "*")])
+}
+
+fn import_with(fake: &Fake, url: &str, variables: &[(&str, &str)]) -> Result<String, String> {
     let mut ctl = fake.ctl(&format!("image import {url}"));
-    ctl.env("no_proxy", "*")
-        .env("CURL_HOME", fake.dir.path())
+    for name in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
+        ctl.env_remove(name).env_remove(name.to_uppercase());
+    }
+    ctl.envs(variables.iter().copied())
         .env("CURL_CA_BUNDLE", fake.dir.path().join("web.pem"));
     let ended = Ended::new(ctl.output().unwrap());
     let arrived = fake.state().images.pop();
@@ -71,17 +77,45 @@ fn import(fake: &Fake, url: &str) -> Result<String, String> {
 }
 
 #[test]
-fn curlrc_is_ignored_and_brackets_are_literal() {
-    let Some(fake) = controller() else { return };
-    std::fs::write(fake.dir.path().join(".curlrc"), "include\n").unwrap();
+fn brackets_are_literal() {
+    let fake = controller();
     let (url, requests) = serve(None, &[WHOLE]);
     assert_eq!(import(&fake, &format!("{url}?v=[1-2]")).unwrap(), "abcdef");
     assert!(requests.recv().unwrap().starts_with("GET /a.raw?v=[1-2] "));
 }
 
 #[test]
+fn a_download_uses_the_proxy_of_the_environment() {
+    let fake = controller();
+    let (url, _) = serve(None, &[WHOLE]);
+    let proxy = ForwardProxy::start(url.split('/').nth(2).unwrap().parse().unwrap());
+    let address = format!("http://a:b@{}", proxy.addr);
+    assert_eq!(
+        import_with(&fake, &url, &[("http_proxy", address.as_str())]).unwrap(),
+        "abcdef"
+    );
+    let head = proxy.requests().concat();
+    assert!(
+        head.starts_with(&format!("GET {url} ")) && head.contains("Proxy-Authorization: Basic YTpi"),
+        "{head}"
+    );
+}
+
+#[test]
+fn credentials_in_the_url_go_only_to_its_server() {
+    let fake = controller();
+    let (mirror, at_mirror) = serve(None, &[WHOLE]);
+    let redirect = |to: &str| format!("302 Found\nLocation: {to}\nContent-Length: 0\n\n");
+    let (url, requests) = serve(None, &[&redirect("/b.raw"), &redirect(&mirror)]);
+    assert_eq!(import(&fake, &url.replace("://", "://a:%40@")).unwrap(), "abcdef");
+    let authorized = |head: &String| head.contains("Authorization: Basic YTpA");
+    assert_eq!(requests.iter().filter(authorized).count(), 2);
+    assert!(!at_mirror.recv().unwrap().contains("Authorization"));
+}
+
+#[test]
 fn redirects_lead_to_https_but_not_back_to_http() {
-    let Some(fake) = controller() else { return };
+    let fake = controller();
     let certificate =
         WebCertificate::self_signed(&fake.dir.path().join("mirror"), vec!["127.0.0.1".into()]).unwrap();
     let mut tls = Arc::unwrap_or_clone(certificate.server());
@@ -108,7 +142,7 @@ fn redirects_lead_to_https_but_not_back_to_http() {
 
 #[test]
 fn a_broken_download_is_resumed() {
-    let Some(fake) = controller() else { return };
+    let fake = controller();
     let date = "Sun, 01 Nov 2026 10:00:00 GMT";
     let chunked = format!(
         "200 OK\nDate: Fri, 01 Jan 2100 00:00:00 GMT\nLast-Modified: {date}\nTransfer-Encoding: chunked\n\n2\nab\n"
@@ -126,7 +160,7 @@ fn a_broken_download_is_resumed() {
         assert_eq!(import(&fake, &url).unwrap(), "abcdef");
         let last = requests.iter().last().unwrap();
         assert!(
-            last.contains(&format!("range: bytes=4-\nif-range: {version}")),
+            last.contains(&format!("Range: bytes=4-\nIf-Range: {version}")),
             "{last}"
         );
     }
@@ -134,7 +168,7 @@ fn a_broken_download_is_resumed() {
 
 #[test]
 fn only_the_rest_of_the_same_file_is_appended() {
-    let Some(fake) = controller() else { return };
+    let fake = controller();
     for (responses, cause) in [
         ([BROKEN, WHOLE], "does not support resuming"),
         (
@@ -166,7 +200,7 @@ fn only_the_rest_of_the_same_file_is_appended() {
 
 #[test]
 fn the_import_is_kept_alive_while_the_server_pauses() {
-    let Some(fake) = controller() else { return };
+    let fake = controller();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/a.raw", listener.local_addr().unwrap());
     std::thread::scope(|threads| {
@@ -183,7 +217,7 @@ fn the_import_is_kept_alive_while_the_server_pauses() {
 
 #[test]
 fn a_download_resumes_at_its_mirror_until_that_url_expires() {
-    let Some(fake) = controller() else { return };
+    let fake = controller();
     let (mirror, _) = serve(
         None,
         &[

@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-use drover_capabilities::{Capability, require};
 use drover_proto::{ApiError, Code, v1};
 use serde_json::json;
 
@@ -116,9 +115,6 @@ fn serve_once(found: bool) -> String {
 
 #[test]
 fn a_download_is_passed_on_and_a_broken_or_wrong_one_is_not() {
-    if !require(&[Capability::Curl]) {
-        return;
-    }
     let fake = Fake::start();
     fake.state().on_hosts = vec![on_host("host1", false, None)];
     let import = |found, digest: &str| {

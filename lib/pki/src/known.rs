@@ -106,17 +106,22 @@ impl KnownServers {
             let problem = "expected PEM format, beginning with -----BEGIN CERTIFICATE-----";
             return Err(PkiError::Certificate(problem.to_owned()));
         }
+        Ok(Self::from_certificates(certificates))
+    }
+
+    /// Like [`KnownServers::from_pem`], for certificates that are already decoded.
+    pub fn from_certificates(certificates: Vec<CertificateDer<'static>>) -> Self {
         let known = certificates.iter().map(Fingerprint::of).collect();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let has_short_key =
             matches!(&certificates[..], [only] if ServerKey::of(only).is_ok_and(|key| key.is_short_rsa()));
-        Ok(Self(Arc::new(Verifier {
+        Self(Arc::new(Verifier {
             known,
             has_short_key,
             authorities: trusting(certificates, &provider),
             sent_authority: None,
             provider,
-        })))
+        }))
     }
 
     /// Servers whose certificates have these SHA-256 fingerprints.

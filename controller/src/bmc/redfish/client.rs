@@ -11,22 +11,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::Bytes;
 use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION};
-use axum::http::{Method, Response, StatusCode};
+use axum::http::{Method, Request, Response, StatusCode};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use drover_http::{HttpError, Proxies, authority};
 use drover_pki::KnownServers;
 use drover_proto::{ApiError, Code};
-use rustls::ClientConfig;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use url::Url;
 
 use crate::bmc::driver::BmcError;
-use crate::http_client::{self, HttpError, authority};
 
+/// The usual variables do not apply: BMCs are on a management network, and fencing must not depend on a proxy by accident.
+const PROXY_VARIABLE: &str = "DROVER_BMC_PROXY";
 const ROOT: &str = "/redfish/v1/";
 /// If the root names no other path.
 const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
@@ -44,7 +45,7 @@ pub(super) struct Client {
     pub(super) url: Url,
     pub(super) user: String,
     password: String,
-    tls: Option<Arc<ClientConfig>>,
+    http: drover_http::Client,
     login: Mutex<Login>,
 }
 
@@ -108,7 +109,10 @@ impl Client {
             url,
             user: user.to_owned(),
             password: password.to_owned(),
-            tls,
+            http: drover_http::Client {
+                tls,
+                proxies: Proxies::tunnel_from_variable(PROXY_VARIABLE, |name| std::env::var(name).ok()),
+            },
             login: Mutex::new(Login::Basic),
         })
     }
@@ -237,7 +241,7 @@ impl Client {
     fn resolve(&self, base: &Url, link: &str) -> Result<Url, BmcError> {
         let invalid = |_| self.error(&format!("returned the invalid link {:?}", printable(link)));
         let named = base.join(link).map_err(invalid)?;
-        if named.scheme() == "https" && self.tls.is_none() {
+        if named.scheme() == "https" && self.http.tls.is_none() {
             return Err(self.error("redirects to HTTPS: use an https URL and the BMC's certificate"));
         }
         let mut url = self.url.clone();
@@ -253,7 +257,8 @@ impl Client {
         url: &Url,
         body: Option<&Value>,
     ) -> Result<Response<Bytes>, BmcError> {
-        let request = http_client::request(method.clone(), url)
+        let request = Request::builder()
+            .method(method)
             .header(ACCEPT, "application/json")
             .header("odata-version", "4.0");
         let request = match login {
@@ -269,21 +274,17 @@ impl Client {
             }
         };
         let request = match body {
-            None => request.body(Body::empty()),
+            None => request.body(Bytes::new()),
             Some(body) => request
                 .header(CONTENT_TYPE, "application/json")
                 .body(body.to_string().into()),
         };
         let request = request.map_err(|error| self.error(&format!("cannot be asked: {error}")))?;
-        let exchange = async {
-            let answer = http_client::send(url, self.tls.as_ref(), request).await;
-            let (head, body) = answer.map_err(|error| self.unreachable(&error))?.into_parts();
-            let body = to_bytes(body, ANSWER_BYTES_MAX).await;
-            let body = body.map_err(|error| self.error(&format!("sent an unusable response: {error}")))?;
-            Ok(Response::from_parts(head, body))
-        };
-        let late = |_| self.error(&format!("did not answer within {} s", REQUEST_TIMEOUT.as_secs()));
-        timeout(REQUEST_TIMEOUT, exchange).await.map_err(late)?
+        let answer = self
+            .http
+            .fetch(url, request, ANSWER_BYTES_MAX, REQUEST_TIMEOUT)
+            .await;
+        answer.map_err(|error| self.unreachable(&error))
     }
 
     fn unreachable(&self, error: &HttpError) -> BmcError {
@@ -291,8 +292,31 @@ impl Client {
             HttpError::Tls(_) => {
                 "; specify its current certificate, and enable TLS 1.2 with ECDHE and AES-GCM there"
             }
-            HttpError::Connect(_) | HttpError::Http(_) => "",
+            _ => "",
         };
         self.error(&format!("{error}{remedy}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_forward_proxy::ForwardProxy;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_bmc_is_reached_through_a_tunnel_of_its_own_proxy() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = ForwardProxy::start(listener.local_addr().unwrap());
+        let routes = axum::Router::new().route(ROOT, axum::routing::get(|| async { r#"{"Id": "a"}"# }));
+        tokio::spawn(async { axum::serve(listener, routes).await });
+        let mut client = Client::new("http://bmc.invalid", "ada", "secret", "").unwrap();
+        client.http.proxies = Proxies::tunnel_from_variable(PROXY_VARIABLE, |_| Some(proxy.addr.to_string()));
+        assert_eq!(client.call(Method::GET, ROOT, None).await, Ok(json!({"Id": "a"})));
+        assert_eq!(
+            proxy.requests(),
+            ["CONNECT bmc.invalid:80 HTTP/1.1\r\nHost: bmc.invalid:80\r\n\r\n"]
+        );
     }
 }

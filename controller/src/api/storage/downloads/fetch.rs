@@ -1,29 +1,23 @@
-//! Turns a URL into the messages of an import. It reads only when the hosts can take more, and resumes as
-//! [`drover_proto::download`] allows.
+//! Turns a URL into the messages of an import. It reads only when the hosts can take more.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream, Bytes};
-use axum::http::header::{LOCATION, USER_AGENT};
-use axum::http::{Method, Response};
+use axum::body::Bytes;
+use drover_http::{Client, Download, DownloadPolicy, Proxies, trusting};
 use drover_pki::transfer_time;
-use drover_proto::download::{DOWNGRADE, Interruption, KEEP_ALIVE_INTERVAL, Progress, STALL_TIMEOUT};
+use drover_proto::download::KEEP_ALIVE_INTERVAL;
 use drover_proto::v1::ImportImageRequest;
 use drover_proto::{ApiError, Code};
 use futures_util::StreamExt;
 use futures_util::stream::{once, unfold};
-use rustls::ClientConfig;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 use url::Url;
 
 use super::allowed::{MediaConfig, shown};
 use crate::api::Api;
 use crate::api::storage::images::Pieces;
-use crate::http_client::{self, HttpError};
 
-const REDIRECTS_MAX: usize = 5;
 /// How long a download may take in addition to the [`transfer_time`] of the bytes received.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -31,18 +25,31 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 #[derive(Clone)]
 pub(super) struct Fetcher {
     pub(super) config: MediaConfig,
-    tls: Arc<ClientConfig>,
+    client: Client,
 }
 
-fn failed(url: &Url, problem: &str) -> ApiError {
-    let message = format!("cannot download {}: the server {problem}", shown(url));
-    ApiError::new(Code::ImageUnusable, message).field("cdrom")
+impl DownloadPolicy for MediaConfig {
+    type Error = ApiError;
+    const REDIRECTS_MAX: usize = 5;
+    const TRUST_SETTING: &'static str = "media.ca";
+
+    fn redirect(&self, from: &Url, location: &str) -> Result<Url, ApiError> {
+        self.allow(location, Some(from))
+    }
+
+    fn failed(url: &Url, problem: &str) -> ApiError {
+        let message = format!("cannot download {}: the server {problem}", shown(url));
+        ApiError::new(Code::ImageUnusable, message).field("cdrom")
+    }
 }
 
 impl Fetcher {
     pub(super) fn new(config: MediaConfig) -> anyhow::Result<Self> {
-        let tls = http_client::trusting("media.ca", config.ca.as_deref())?;
-        Ok(Self { config, tls })
+        let client = Client {
+            tls: Some(trusting("media.ca", config.ca.as_deref())?),
+            proxies: Proxies::from_env(),
+        };
+        Ok(Self { config, client })
     }
 
     /// The messages that import the file at `url`, which is allowed. `first` names the image.
@@ -51,20 +58,18 @@ impl Fetcher {
         url: Url,
         first: ImportImageRequest,
     ) -> Result<impl Pieces + use<>, ApiError> {
-        let mut download = Download {
-            fetcher: self.clone(),
-            mirror: None,
-            url,
+        let import = Import {
             until: Instant::now() + TOTAL_TIMEOUT,
-            progress: Progress::default(),
-            chunks: Body::empty().into_data_stream(),
+            download: Download::open(self.client.clone(), self.config.clone(), url.clone()).await?,
+            url,
+            size_max_mib: self.config.size_max_mib,
             unread: Bytes::new(),
             hasher: blake3::Hasher::new(),
         };
-        download.connect().await?;
+        import.check_size()?;
         // The import stops reading at an error, or at the message with `finished`.
-        let rest = unfold(download, |mut download| async {
-            Some((download.next_message().await.map_err(Status::from), download))
+        let rest = unfold(import, |mut import| async {
+            Some((import.next_message().await.map_err(Status::from), import))
         });
         let mut silence = interval(KEEP_ALIVE_INTERVAL);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -72,132 +77,35 @@ impl Fetcher {
             .map(|message| message.unwrap_or_else(|_| Ok(ImportImageRequest::default())));
         Ok(Box::pin(once(async { Ok(first) }).chain(rest)))
     }
-
-    /// The response after all redirects, which change `url`. The outer error is a redirect that must not be followed.
-    async fn follow(&self, url: &mut Url, progress: &Progress) -> Result<Attempt, ApiError> {
-        for _ in 0..=REDIRECTS_MAX {
-            let attempt = self.get(url, progress).await;
-            let redirect = attempt
-                .as_ref()
-                .ok()
-                .filter(|answer| answer.status().is_redirection());
-            let Some(target) = redirect.and_then(|answer| answer.headers().get(LOCATION)?.to_str().ok())
-            else {
-                return Ok(attempt);
-            };
-            let target = self.config.allow(target, Some(&*url))?;
-            if url.scheme() == "https" && target.scheme() != "https" {
-                return Err(failed(url, DOWNGRADE));
-            }
-            *url = target;
-        }
-        Err(failed(
-            url,
-            &format!("redirected more than {REDIRECTS_MAX} times"),
-        ))
-    }
-
-    async fn get(&self, url: &Url, progress: &Progress) -> Attempt {
-        let mut request = http_client::request(Method::GET, url).header(USER_AGENT, "drover");
-        for (name, value) in progress.request_headers() {
-            request = request.header(name, value);
-        }
-        let request = request.body(Body::empty());
-        let request =
-            request.map_err(|error| Interruption::Permanent(format!("cannot be asked: {error}")))?;
-        let tls = (url.scheme() == "https").then_some(&self.tls);
-        let answer = timeout(STALL_TIMEOUT, http_client::send(url, tls, request)).await;
-        answer.map_err(|_| Interruption::stalled())?.map_err(|error| {
-            Interruption::Transient(match error {
-                HttpError::Tls(_) => format!("{error}; media.ca names the certificates to trust"),
-                _ => error.to_string(),
-            })
-        })
-    }
 }
 
-type Attempt = Result<Response<Body>, Interruption>;
-
-struct Download {
-    fetcher: Fetcher,
+struct Import {
+    download: Download<MediaConfig>,
     url: Url,
-    /// The last target of its redirects. It is tried first, because another mirror would have another ETag.
-    mirror: Option<Url>,
     until: Instant,
-    progress: Progress,
-    chunks: BodyDataStream,
+    size_max_mib: u64,
     /// The rest of the last chunk.
     unread: Bytes,
     hasher: blake3::Hasher,
 }
 
-impl Download {
-    /// Requests the missing bytes.
-    async fn connect(&mut self) -> Result<(), ApiError> {
-        loop {
-            let tried = self.mirror.take();
-            let mut target = tried.clone().unwrap_or_else(|| self.url.clone());
-            let attempt = self.fetcher.follow(&mut target, &self.progress).await?;
-            let accepted = attempt.and_then(|answer| {
-                self.progress.on_response(answer.status(), answer.headers())?;
-                self.chunks = answer.into_body().into_data_stream();
-                Ok(())
-            });
-            match accepted {
-                Ok(()) => {
-                    self.mirror = (target != self.url).then_some(target);
-                    return self.check_size(self.progress.total().unwrap_or(0));
-                }
-                // Its URL may have expired.
-                Err(_) if tried.is_some() => {}
-                Err(interruption) => self.pause_after(interruption).await?,
-            }
-        }
-    }
-
-    async fn pause_after(&mut self, interruption: Interruption) -> Result<(), ApiError> {
-        // Closes a stalled connection.
-        self.chunks = Body::empty().into_data_stream();
-        let pause = self.progress.on_interruption(interruption);
-        sleep(pause.map_err(|problem| failed(&self.url, &problem))?).await;
-        Ok(())
-    }
-
-    /// `None` at the end of the file.
-    async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
-        loop {
-            let interruption = match timeout(STALL_TIMEOUT, self.chunks.next()).await {
-                Ok(Some(Ok(chunk))) => {
-                    self.progress.on_data(chunk.len());
-                    return Ok(Some(chunk));
-                }
-                Ok(None) => match self.progress.on_end() {
-                    Ok(()) => return Ok(None),
-                    Err(interruption) => interruption,
-                },
-                Ok(Some(Err(_))) => Interruption::cut_off(),
-                Err(_) => Interruption::stalled(),
-            };
-            self.pause_after(interruption).await?;
-            self.connect().await?;
-        }
-    }
-
-    fn check_size(&self, bytes: u64) -> Result<(), ApiError> {
-        if bytes <= self.fetcher.config.size_max_mib.saturating_mul(1 << 20) {
+impl Import {
+    fn check_size(&self) -> Result<(), ApiError> {
+        let bytes = self.download.total().unwrap_or(0).max(self.hasher.count());
+        if bytes <= self.size_max_mib.saturating_mul(1 << 20) {
             return Ok(());
         }
         let problem = format!(
             "has a file of more than {} MiB, the limit media.size_max_mib",
-            self.fetcher.config.size_max_mib
+            self.size_max_mib
         );
-        Err(failed(&self.url, &problem))
+        Err(MediaConfig::failed(&self.url, &problem))
     }
 
     async fn next_message(&mut self) -> Result<ImportImageRequest, ApiError> {
         let received = usize::try_from(self.hasher.count()).unwrap_or(usize::MAX);
         if Instant::now() >= self.until + transfer_time(received) {
-            return Err(failed(
+            return Err(MediaConfig::failed(
                 &self.url,
                 &format!(
                     "is too slow: it sent only {received} bytes in over {} s",
@@ -206,7 +114,7 @@ impl Download {
             ));
         }
         if self.unread.is_empty() {
-            let Some(chunk) = self.next_chunk().await? else {
+            let Some(chunk) = self.download.next_chunk().await? else {
                 return Ok(ImportImageRequest {
                     finished: true,
                     bytes: self.hasher.count(),
@@ -220,7 +128,7 @@ impl Download {
             .unread
             .split_to(self.unread.len().min(Api::IMAGE_PIECE_BYTES_MAX));
         self.hasher.update(&data);
-        self.check_size(self.hasher.count())?;
+        self.check_size()?;
         Ok(ImportImageRequest {
             data: data.into(),
             ..ImportImageRequest::default()
@@ -230,7 +138,9 @@ impl Download {
 
 #[cfg(test)]
 mod tests {
+    use drover_forward_proxy::ForwardProxy;
     use drover_pki::WebCertificate;
+    use drover_proto::download::DOWNGRADE;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsAcceptor;
@@ -275,6 +185,37 @@ mod tests {
     async fn a_redirect_from_https_to_an_allowed_http_url_is_refused() {
         let (opened, _server) = open("HTTP/1.1 302 Found\r\nLocation: http://ADDR/a\r\n\r\n").await;
         assert!(opened.err().unwrap().message.contains(DOWNGRADE));
+    }
+
+    #[tokio::test]
+    async fn a_proxy_is_asked_only_for_allowed_urls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = ForwardProxy::start(listener.local_addr().unwrap());
+        let redirect = || async { axum::response::Redirect::temporary("http://other.invalid/a") };
+        let routes = axum::Router::new()
+            .route("/a", axum::routing::get(|| async { "ab" }))
+            .fallback(redirect);
+        tokio::spawn(async { axum::serve(listener, routes).await });
+        let config = serde_json::from_str(r#"{"url_prefixes": ["http://mirror.invalid"]}"#).unwrap();
+        let mut fetcher = Fetcher::new(config).unwrap();
+        fetcher.client.proxies =
+            Proxies::from_variables(|name| (name == "http_proxy").then(|| proxy.addr.to_string()));
+        let open = |url: &str| fetcher.open(url.parse().unwrap(), ImportImageRequest::default());
+
+        let pieces = open("http://mirror.invalid/a").await.unwrap().map(Result::unwrap);
+        let mut last = pieces.filter(|piece| std::future::ready(piece.finished));
+        assert_eq!(last.next().await.unwrap().bytes, 2);
+        let message = open("http://mirror.invalid/b").await.err().unwrap().message;
+        assert!(
+            message.contains("http://other.invalid/a is not allowed"),
+            "{message}"
+        );
+        let requests = proxy.requests();
+        let urls: Vec<_> = requests
+            .iter()
+            .filter_map(|head| head.split(' ').nth(1))
+            .collect();
+        assert_eq!(urls, ["http://mirror.invalid/a", "http://mirror.invalid/b"]);
     }
 
     #[tokio::test]

@@ -1,0 +1,138 @@
+//! Sends one request, directly or through a proxy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::{Request, Response, Uri};
+use percent_encoding::percent_decode_str;
+use rustls::ClientConfig;
+use tokio::time::timeout;
+use url::{Position, Url};
+
+use crate::connection::{Stream, connect, encrypt, exchange, socks, tunnel};
+use crate::error::HttpError;
+use crate::proxies::{Proxies, Proxy};
+use crate::trust::trust_of_system;
+
+/// The settings with which requests are sent.
+#[derive(Clone)]
+pub struct Client {
+    /// For servers and HTTPS proxies; `None` trusts the system's CAs.
+    pub tls: Option<Arc<ClientConfig>>,
+    /// The proxies.
+    pub proxies: Proxies,
+}
+
+/// The host of the URL, with the port unless that is the scheme's default.
+pub fn authority(url: &Url) -> &str {
+    &url[Position::BeforeHost..Position::AfterPort]
+}
+
+fn invalid(error: impl std::error::Error) -> HttpError {
+    HttpError::Request(error.to_string())
+}
+
+impl Client {
+    /// Sends the method, headers and body of `request` to `url`, and reads the whole response within `time_max`.
+    ///
+    /// # Errors
+    /// There is no complete response of at most `bytes_max` bytes. Its status may be any.
+    pub async fn fetch(
+        &self,
+        url: &Url,
+        request: Request<Bytes>,
+        bytes_max: usize,
+        time_max: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let whole = async {
+            let (head, body) = self.send(url, request).await?.into_parts();
+            let body = Limited::new(body, bytes_max).collect().await;
+            let body = body.map_err(|error| HttpError::Body(error.to_string()))?;
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        timeout(time_max, whole)
+            .await
+            .map_err(|_| HttpError::Timeout(time_max))?
+    }
+
+    /// The caller limits time and size.
+    pub(crate) async fn send(
+        &self,
+        url: &Url,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, HttpError> {
+        let path = &url[Position::BeforePath..Position::AfterQuery];
+        let absolute =
+            Uri::try_from(format!("{}://{}{path}", url.scheme(), authority(url))).map_err(invalid)?;
+        *request.uri_mut() = path.parse().map_err(invalid)?;
+        let headers = request.headers_mut();
+        headers.insert(HOST, authority(url).parse().map_err(invalid)?);
+        headers.insert(USER_AGENT, HeaderValue::from_static("drover"));
+        if !url.username().is_empty() || url.password().is_some() {
+            let credentials = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+            let encoded = BASE64_STANDARD.encode(percent_decode_str(&credentials).collect::<Vec<_>>());
+            headers
+                .entry(AUTHORIZATION)
+                .or_insert(format!("Basic {encoded}").parse().map_err(invalid)?);
+        }
+        let host = url.host_str().unwrap_or_default();
+        let port = url.port_or_known_default().unwrap_or_default();
+        let mut stream = match self.proxies.select(url, &absolute)? {
+            None => connect(host, port).await?,
+            Some(proxy) => {
+                let server = format!("{host}:{port}");
+                let opened = self.open_through(&proxy, &server, absolute, &mut request).await;
+                let variable = proxy.variable;
+                opened.map_err(|problem| HttpError::Proxy { variable, problem })?
+            }
+        };
+        if url.scheme() == "https" {
+            stream = encrypt(stream, host, self.tls()).await?;
+        }
+        exchange(stream, request).await
+    }
+
+    /// The connection on which to send `request`. Most proxies allow CONNECT only to port 443, so a request without TLS is
+    /// rewritten for the proxy to forward.
+    async fn open_through(
+        &self,
+        proxy: &Proxy,
+        server: &str,
+        absolute: Uri,
+        request: &mut Request<Bytes>,
+    ) -> Result<Stream, String> {
+        let intercept = &proxy.intercept;
+        let scheme = intercept.uri().scheme_str().unwrap_or_default();
+        let host = intercept.uri().host().unwrap_or_default();
+        let mut stream = connect(host, proxy.port)
+            .await
+            .map_err(|error| error.to_string())?;
+        if scheme.starts_with("socks") {
+            return socks(stream, intercept, server).await;
+        }
+        if scheme == "https" {
+            stream = encrypt(stream, host, self.tls())
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        if self.proxies.always_tunnels || absolute.scheme_str() == Some("https") {
+            return tunnel(stream, intercept, server).await;
+        }
+        *request.uri_mut() = absolute;
+        if let Some(credentials) = intercept.basic_auth() {
+            request
+                .headers_mut()
+                .insert(PROXY_AUTHORIZATION, credentials.clone());
+        }
+        Ok(stream)
+    }
+
+    fn tls(&self) -> Arc<ClientConfig> {
+        self.tls.clone().unwrap_or_else(trust_of_system)
+    }
+}

@@ -1,0 +1,19 @@
+//! The HTTP client of `ctl` and the controller, for images, identity providers and BMCs.
+//!
+//! Each request has an HTTP/1.1 connection of its own, which closes when the caller drops the request or its response. Only a
+//! [`Download`] follows redirects.
+
+mod client;
+mod connection;
+mod download;
+mod error;
+mod proxies;
+#[cfg(test)]
+mod tests;
+mod trust;
+
+pub use client::{Client, authority};
+pub use download::{Download, DownloadPolicy};
+pub use error::HttpError;
+pub use proxies::Proxies;
+pub use trust::{trust_of_user, trusting};
