@@ -18,6 +18,7 @@ mod download;
 mod failure;
 mod help;
 mod interrupt;
+mod name;
 mod output;
 mod setup;
 mod support;

@@ -30,6 +30,7 @@ use clap::Args;
 use crate::client::Client;
 use crate::context::{self, Context};
 use crate::failure::Result;
+pub use crate::name::parse_name;
 use crate::output::{Format, Output};
 use crate::setup::root_context;
 use crate::wait::POLL_INTERVAL;
@@ -89,16 +90,4 @@ impl Session {
 /// Keeps a long poll that came back empty-handed at once from becoming a busy loop.
 async fn not_too_soon(asked: Instant) {
     tokio::time::sleep(POLL_INTERVAL.saturating_sub(asked.elapsed())).await;
-}
-
-/// The name of a cluster, machine, pool or network: a DNS label.
-pub fn parse_name(text: &str) -> std::result::Result<String, String> {
-    const BYTES_MAX: usize = 63;
-    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    if (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
-        return Ok(text.to_owned());
-    }
-    Err(format!(
-        "invalid name {text:?}, expected 1 to {BYTES_MAX} characters of a-z, 0-9 and -"
-    ))
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
-use drover_views::ClusterPoolView;
+use drover_views::{ClusterPoolView, VolumeView};
 
 use super::{Global, Session, parse_name, pool_ceph};
 use crate::client::RetryPolicy;
@@ -101,6 +101,24 @@ pub fn init(folder: &Path, name: &str, cluster: &str) -> Result<Mark> {
         .and_then(|()| fs::rename(&temp, &path))
         .map_err(failed)?;
     Ok(mark)
+}
+
+/// Warns a person if the volumes of the pool may grow beyond its size. The volume was changed, so errors do not matter here.
+pub async fn warn_if_promised(session: &Session, changed: &VolumeView) {
+    if !session.out.is_verbose() || changed.export.is_some() {
+        return;
+    }
+    let asked = async {
+        let volumes = session.client.volumes().await?;
+        let views: Vec<_> = volumes.into_iter().map(VolumeView::from).collect();
+        let hosts = session.client.hosts(RetryPolicy::default()).await?;
+        Ok::<_, CliError>(VolumeView::pool_space(hosts, &views))
+    };
+    if let Ok(space) = asked.await
+        && let Some(warning) = space.warning(&changed.pool)
+    {
+        session.out.note(&warning);
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
-use super::{Session, volume_export, volume_move};
+use super::{Session, pool, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::parse_mib;
@@ -82,7 +82,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
             let view = VolumeView::from(client.ask::<rpc::ResizeVolume>(request).await?);
             let sentence = format!("{} resized to {}", view.name, view.size());
             session.out.done(&view, &sentence)?;
-            warn_if_promised(session, &view).await;
+            pool::warn_if_promised(session, &view).await;
             Ok(())
         }
         VolumeCommand::List => {
@@ -174,7 +174,7 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         view = imported(session, &view, timeout.deadline()).await?;
     }
     session.out.done(&view, &view.sentence())?;
-    warn_if_promised(session, &view).await;
+    pool::warn_if_promised(session, &view).await;
     Ok(())
 }
 
@@ -186,24 +186,6 @@ pub async fn delete(session: &Session, name: &str, remove_content: bool) -> Resu
         remove_content,
     };
     Ok(session.client.ask::<rpc::DeleteVolume>(request).await?.into())
-}
-
-/// Warns a person if the volumes of the pool may grow beyond its size. The volume was changed, so errors do not matter here.
-pub async fn warn_if_promised(session: &Session, changed: &VolumeView) {
-    if !session.out.is_verbose() || changed.export.is_some() {
-        return;
-    }
-    let asked = async {
-        let volumes = session.client.volumes().await?;
-        let views: Vec<_> = volumes.into_iter().map(VolumeView::from).collect();
-        let hosts = session.client.hosts(RetryPolicy::default()).await?;
-        Ok::<_, CliError>(VolumeView::pool_space(hosts, &views))
-    };
-    if let Ok(space) = asked.await
-        && let Some(warning) = space.warning(&changed.pool)
-    {
-        session.out.note(&warning);
-    }
 }
 
 /// Waits until the image is copied into the volume. Ctrl-C ends that, and deletes the volume.

@@ -6,7 +6,7 @@ use clap::Args;
 use drover_proto::{Code, rpc, v1};
 use drover_views::VolumeView;
 
-use super::{Session, pool, volume};
+use super::{Session, pool};
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
@@ -49,7 +49,7 @@ pub async fn run(session: &Session, args: MoveArgs) -> Result<()> {
     } else {
         let view = moved(session, &begun, args.timeout.deadline()).await?;
         session.out.done(&view, &format!("{name} moved to pool {pool}"))?;
-        volume::warn_if_promised(session, &view).await;
+        pool::warn_if_promised(session, &view).await;
     }
     warn_if_local(session, &pool).await;
     Ok(())

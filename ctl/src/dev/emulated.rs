@@ -18,7 +18,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_emulated_host::{
-    Address, Connection, Copied, Error, Host, HostSpec, Lifetime, Tools, cache_dir, command, wait_ready,
+    Address, Connection, Copied, Host, HostSpec, Lifetime, Tools, cache_dir, command, wait_ready,
 };
 use drover_proto::pool_mark::MARK_FILE;
 use serde::de::DeserializeOwned;
@@ -27,7 +27,7 @@ use serde_json::json;
 
 use super::answers::{Ended, ProcessView};
 use super::daemons::{Kind, Programs};
-use super::folder::{Folder, dev, make_dir, write_json};
+use super::folder::{Folder, dev, emulation_failed, make_dir, write_json};
 use super::memory::mem_total_mib;
 use super::process::{self, ProcessId, not_ending};
 use super::{linux, network};
@@ -98,7 +98,7 @@ impl<'a> EmulatedHosts<'a> {
             Some(running) => running,
             None => self.boot(programs, out)?,
         };
-        wait_ready(&self.console(), || !running.process.alive()).map_err(failed)?;
+        wait_ready(&self.console(), || !running.process.alive()).map_err(emulation_failed)?;
         let root = text(&self.folder.root)?;
         // Its first disk is the cluster's folder there; what is made on it tells that it is mounted.
         let mount = "test -d \"$0/pool\" || { mkdir -p \"$0\" && mount -t ext4 /dev/vda \"$0\" && \
@@ -114,8 +114,8 @@ impl<'a> EmulatedHosts<'a> {
     }
 
     fn boot(&self, programs: &Programs, out: Output) -> Result<Running> {
-        let cache = cache_dir().map_err(failed)?;
-        let (kernel, tools) = (linux::kernel(out)?, Tools::get(&cache).map_err(failed)?);
+        let cache = cache_dir().map_err(emulation_failed)?;
+        let (kernel, tools) = (linux::kernel(out)?, Tools::get(&cache).map_err(emulation_failed)?);
         let nft = command::find(network::NFT).map(|nft| Copied::new(nft, "/usr/sbin/nft"));
         // Agents import VMDK and other foreign disk formats with it.
         let qemu_img = command::find("qemu-img").map(|program| Copied::new(program, "/usr/bin/qemu-img"));
@@ -133,7 +133,7 @@ impl<'a> EmulatedHosts<'a> {
             log: self.console(),
         };
         out.note("booting the emulated machine for the hosts");
-        let host = Host::spawn(&kernel, &tools, &spec, Lifetime::Detached).map_err(failed)?;
+        let host = Host::spawn(&kernel, &tools, &spec, Lifetime::Detached).map_err(emulation_failed)?;
         if let Some(warning) = host.warning() {
             out.note(&format!("warning: {warning}"));
         }
@@ -161,7 +161,7 @@ impl<'a> EmulatedHosts<'a> {
         let mut format = Command::new(mke2fs);
         format.args(["-q", "-F", "-t", "ext4", "-J", "size=32"]);
         format.args(["-E", "lazy_itable_init=1,lazy_journal_init=1"]);
-        command::output(format.arg(&staged)).map_err(failed)?;
+        command::output(format.arg(&staged)).map_err(emulation_failed)?;
         fs::rename(&staged, &disk).map_err(|error| CliError::io(disk.display(), &error))?;
         Ok(disk)
     }
@@ -211,7 +211,7 @@ impl<'a> EmulatedHosts<'a> {
         let path = self.folder.root.join(file);
         Connection::open(&running.address)
             .and_then(|connection| connection.store(&path, &path, mode))
-            .map_err(failed)
+            .map_err(emulation_failed)
     }
 
     /// Ends agents and VMMs, and switches the machine off.
@@ -253,7 +253,7 @@ impl<'a> EmulatedHosts<'a> {
         };
         Connection::open(&running.address)
             .and_then(|connection| connection.run(Path::new("/bin/sh"), &arguments, print))
-            .map_err(failed)
+            .map_err(emulation_failed)
     }
 
     /// What `ctl dev hosts` answers there.
@@ -278,7 +278,7 @@ impl<'a> EmulatedHosts<'a> {
                     said.extend_from_slice(bytes)
                 })
             })
-            .map_err(failed)?;
+            .map_err(emulation_failed)?;
         if status == 0 {
             return Ok(said);
         }
@@ -316,11 +316,6 @@ fn text(path: &Path) -> Result<&str> {
             path.display()
         ))
     })
-}
-
-/// An error of the emulated host or its parts, as one about the development cluster.
-pub fn failed(error: Error) -> CliError {
-    dev(error.to_string())
 }
 
 #[cfg(test)]

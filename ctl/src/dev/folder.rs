@@ -257,6 +257,11 @@ pub fn dev(message: impl Into<String>) -> CliError {
     CliError::new(Exit::Failed, "dev", message)
 }
 
+/// An error of the emulated host or its parts, as one about the development cluster.
+pub fn emulation_failed(error: drover_emulated_host::Error) -> CliError {
+    dev(error.to_string())
+}
+
 /// Makes a folder that is the user's alone.
 pub fn make_dir(path: &Path) -> Result<()> {
     fs::DirBuilder::new()

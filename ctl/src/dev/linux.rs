@@ -7,8 +7,7 @@ use std::path::Path;
 
 use drover_emulated_host::{Kernel, busybox, cache_dir, guest};
 
-use super::emulated::failed;
-use super::folder::{Folder, NamedImage, dev};
+use super::folder::{Folder, NamedImage, dev, emulation_failed};
 use crate::commands::vm::VmCommand;
 use crate::context;
 use crate::failure::Result;
@@ -29,14 +28,14 @@ pub fn offer(folder: &Folder, out: Output) -> Result<Vec<String>> {
         return Err(dev(PVM));
     }
     if !folder.images().join(KERNEL).exists() {
-        let cache = cache_dir().map_err(failed)?;
+        let cache = cache_dir().map_err(emulation_failed)?;
         let kernel = kernel(out)?;
         let initrd = busybox(&cache).and_then(|busybox| guest::interactive(&kernel, &busybox));
         let image = NamedImage {
             name: KERNEL.to_owned(),
             path: kernel.image,
         };
-        install(folder, &image, &initrd.map_err(failed)?)?;
+        install(folder, &image, &initrd.map_err(emulation_failed)?)?;
     }
     if !folder.images().join(INITRD).exists() {
         return Err(name_taken(KERNEL));
@@ -59,11 +58,11 @@ pub fn warn_if_unbootable(command: &VmCommand, context_file: Option<&Path>, out:
 
 /// The distribution's kernel, which is downloaded the first time.
 pub fn kernel(out: Output) -> Result<Kernel> {
-    let cache = cache_dir().map_err(failed)?;
+    let cache = cache_dir().map_err(emulation_failed)?;
     if !cache.join("kernel").exists() {
         out.note("downloading the distribution's Linux kernel");
     }
-    Kernel::get(&cache).map_err(failed)
+    Kernel::get(&cache).map_err(emulation_failed)
 }
 
 /// Writes the kernel last: it marks the pair as complete.

@@ -14,9 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::daemon_files::{add_learned, read_untrusted};
 use super::machine::{AGENT_PORT, API_PORT, CONTROLLER_PORT, Machine, is_unused, unfit};
-use super::options::HostOptions;
-use super::root_context::{add_learned, read_untrusted};
 use crate::client::Client;
 use crate::context::{Context, Identity, MACHINE_CONTEXT};
 use crate::failure::{CliError, Result};
@@ -126,9 +125,9 @@ pub struct Member {
     #[serde(default, skip_serializing)]
     controllers: Vec<String>,
     #[serde(default, skip_serializing)]
-    pools: Value,
+    pub pools: Value,
     #[serde(default, skip_serializing)]
-    networks: Value,
+    pub networks: Value,
     #[serde(skip_deserializing)]
     pub controller: bool,
     #[serde(skip_deserializing)]
@@ -154,23 +153,6 @@ impl Member {
     /// The CAs that it trusts, PEM.
     pub fn authorities(&self) -> Result<String> {
         fs::read_to_string(&self.tls.ca).map_err(failed(self.tls.ca.display()))
-    }
-
-    /// The pools and bridges of its agent.
-    pub fn host_options(&self) -> HostOptions {
-        // `pointer` leads from each entry to its text.
-        let texts = |entries: &Value, pointer: &str| {
-            let entries = entries.as_object().into_iter().flatten();
-            entries
-                .filter_map(|(name, entry)| {
-                    Some((name.clone(), entry.pointer(pointer)?.as_str()?.to_owned()))
-                })
-                .collect::<BTreeMap<_, _>>()
-        };
-        HostOptions {
-            pools: texts(&self.pools, ""),
-            bridges: texts(&self.networks["bridges"], "/bridge"),
-        }
     }
 
     /// The cluster as its agent sees it.
@@ -205,7 +187,7 @@ impl fmt::Display for Member {
 /// The client of root on a controller's machine.
 pub fn admin_client() -> Result<Client> {
     let mut context = Context::load(Path::new(MACHINE_CONTEXT), None)?;
-    add_learned(&mut context);
+    add_learned(&mut context, DATA_DIR);
     Client::new(&context)
 }
 

@@ -11,8 +11,8 @@ use clap::Args;
 use drover_proto::pool_mark::MARK_FILE;
 use nix::unistd::{User, geteuid, gethostname};
 
-use crate::commands::parse_name;
 use crate::failure::{CliError, Exit, Result};
+use crate::name::parse_name;
 use crate::units::parse_duration;
 use crate::wait::WAIT_DEFAULT;
 

@@ -7,6 +7,7 @@
 //!
 //! After an interruption at any step the same command continues. They never change a configuration that is complete.
 
+mod daemon_files;
 mod daemons;
 mod files;
 mod machine;
@@ -29,9 +30,10 @@ use self::files::{Keys, Member};
 use self::machine::{API_PORT, CONTROLLER_PORT, Machine, MachineArgs};
 use crate::client::{Client, RetryPolicy, request_id};
 use crate::commands::token::join_hint;
-use crate::commands::{parse_name, password, pool, user};
+use crate::commands::{password, pool, user};
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
+use crate::name::parse_name;
 use crate::output::Output;
 
 /// The first user.
@@ -108,7 +110,7 @@ pub async fn init(args: &InitArgs, out: Output) -> Result<()> {
     let login = password
         .as_ref()
         .map(|password| format!(", user {ADMIN}, password {password}"));
-    let mut options = member.host_options();
+    let mut options = options::HostOptions::of(&member);
     if !member.host {
         options.pools.extend(args.machine.pools.iter().cloned());
         options.bridges.extend(args.machine.bridges.iter().cloned());

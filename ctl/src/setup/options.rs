@@ -5,6 +5,7 @@ use std::fs;
 
 use drover_pki::JoinText;
 use drover_proto::v1::Host;
+use serde_json::Value;
 
 use super::files::{DIR, Member};
 use super::machine::MachineArgs;
@@ -23,13 +24,30 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
+    /// The pools and bridges of a member's agent.
+    pub(super) fn of(member: &Member) -> Self {
+        // `pointer` leads from each entry to its text.
+        let texts = |entries: &Value, pointer: &str| {
+            let entries = entries.as_object().into_iter().flatten();
+            entries
+                .filter_map(|(name, entry)| {
+                    Some((name.clone(), entry.pointer(pointer)?.as_str()?.to_owned()))
+                })
+                .collect::<BTreeMap<_, _>>()
+        };
+        Self {
+            pools: texts(&member.pools, ""),
+            bridges: texts(&member.networks["bridges"], "/bridge"),
+        }
+    }
+
     /// Those of this machine, if it is a host of the token's cluster and this user may see them.
     pub fn of_this_machine(token: &str) -> Self {
         let found = || {
             let (member, token) = (Member::find().ok()??, token.parse::<JoinText>().ok()?);
             token
                 .is_of(&member.authorities().ok()?)
-                .then(|| member.host_options())
+                .then(|| Self::of(&member))
         };
         found().unwrap_or_default()
     }
@@ -104,7 +122,7 @@ pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
     if let Some(address) = args.address.filter(|address| *address != own) {
         differences.push(format!("--address {address}: it has {own}; {anew}"));
     }
-    let HostOptions { pools, bridges } = member.host_options();
+    let HostOptions { pools, bridges } = HostOptions::of(member);
     let (file, restart) = (format!("{DIR}/agent.json"), "`systemctl restart drover-agent`");
     if let (Some(address), Some(own)) = (args.migration_address, member.migration_ip)
         && address != own

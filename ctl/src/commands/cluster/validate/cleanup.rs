@@ -4,30 +4,12 @@ use std::collections::BTreeSet;
 
 use drover_proto::{Code, rpc, v1};
 
-use super::objects::{self, LOCK_VM, SECOND_VM, VM, VOLUME};
-use super::{Run, lock};
+use super::Run;
+use super::objects::{self, SECOND_VM, VM, VOLUME};
 use crate::client::RetryPolicy;
 use crate::commands::vm::{Goal, await_goal, snapshot};
 use crate::commands::{image, volume};
 use crate::failure::{CliError, Exit, Result};
-
-/// Removes the objects, and returns the first error. Without the lock only this run's image is removed.
-pub async fn remove_all(run: &Run) -> Result<()> {
-    if !lock::is_held(run).await? {
-        return remove_image(run, &run.image).await;
-    }
-    // Lets a request take effect that was on its way when Ctrl-C was pressed.
-    lock::commit_nothing(run).await?;
-    // The next run may import its image as soon as the lock is gone.
-    let images = temporary_images(run).await?;
-    // After a failure the lock stays, which tells the next run that the remaining objects are not a user's.
-    lock::holding(run, remove_probe(run)).await?;
-    let mut removed = remove_vm(run, LOCK_VM).await;
-    for name in images {
-        removed = removed.and(remove_image(run, &name).await);
-    }
-    removed
-}
 
 /// Removes everything but the lock and the images. The VM is first, because a pending restore keeps its snapshot.
 pub async fn remove_probe(run: &Run) -> Result<()> {
@@ -95,7 +77,7 @@ async fn remove_volume(run: &Run) -> Result<()> {
 }
 
 /// This run's image, and those of earlier runs on hosts that are up.
-async fn temporary_images(run: &Run) -> Result<BTreeSet<String>> {
+pub async fn temporary_images(run: &Run) -> Result<BTreeSet<String>> {
     let hosts = run.session.client.hosts(RetryPolicy::default()).await?;
     let up = hosts.into_iter().filter(|host| host.state() == v1::HostState::Up);
     let images = up.filter_map(|host| host.spec).flat_map(|spec| spec.images);
@@ -103,7 +85,7 @@ async fn temporary_images(run: &Run) -> Result<BTreeSet<String>> {
     Ok(names.filter(|name| objects::is_temporary_image(name)).collect())
 }
 
-async fn remove_image(run: &Run, name: &str) -> Result<()> {
+pub async fn remove_image(run: &Run, name: &str) -> Result<()> {
     let Some(deleted) = unless_missing(image::delete(&run.session, name).await)? else {
         return Ok(());
     };

@@ -8,15 +8,13 @@ use drover_views::{CheckResult, ClusterPoolView, HostCheckView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::Run;
-use super::hosts::{name_of, with_remedy};
+use super::hosts::{FENCING_CHECK, name_of, with_remedy};
 use super::objects::{self, Disk, SECOND_VM};
 use super::probe::Probe;
 use super::report::{Finding, Outcome, fault, skipped};
 use crate::commands::host::check::{CONCURRENT_MAX, inspect};
 use crate::failure::Result;
 
-/// The host check in which an agent reports its attempt to lock the volume.
-pub const HOST_CHECK: &str = "fencing";
 /// An agent reports nothing if its storage answers slowly, so it is asked again.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -58,7 +56,7 @@ async fn try_lock(run: &Run, host: &str, pool: &str) -> Result<Option<HostCheckV
     let prefix = format!("{pool}: ");
     for _ in 0..ATTEMPTS_MAX {
         let mut checks = inspect(&run.session.client, host).await?.checks.into_iter();
-        let found = checks.find(|check| check.check == HOST_CHECK && check.message.starts_with(&prefix));
+        let found = checks.find(|check| check.check == FENCING_CHECK && check.message.starts_with(&prefix));
         if found.is_some() {
             return Ok(found);
         }
@@ -101,7 +99,7 @@ mod tests {
     #[test]
     fn fencing_passes_only_if_each_host_was_refused() {
         let attempt = |result| HostCheckView {
-            check: HOST_CHECK.to_owned(),
+            check: FENCING_CHECK.to_owned(),
             result,
             message: String::new(),
             remedy: None,

@@ -4,10 +4,13 @@ use drover_proto::v1;
 use drover_views::{CheckResult, HostCheckView, HostChecksView};
 use futures_util::{StreamExt, stream};
 
+use super::Run;
 use super::report::{Check, Finding, Outcome, Report, Subject, skipped};
-use super::{Run, fencing};
 use crate::commands::host::check::{CONCURRENT_MAX, inspect};
 use crate::failure::Result;
+
+/// The host check in which an agent reports its attempt to lock a volume.
+pub const FENCING_CHECK: &str = "fencing";
 
 pub fn name_of(host: &v1::Host) -> &str {
     host.spec.as_ref().map_or("", |spec| &spec.name)
@@ -40,11 +43,7 @@ async fn check_one(run: &Run, host: &v1::Host) -> Result<Finding> {
 
 fn summarize(host: &HostChecksView) -> Finding {
     // The file of an earlier run's volume may still exist, and then nothing locks it.
-    let checks = || {
-        host.checks
-            .iter()
-            .filter(|check| check.check != fencing::HOST_CHECK)
-    };
+    let checks = || host.checks.iter().filter(|check| check.check != FENCING_CHECK);
     let with = |result: CheckResult| checks().filter(move |check| check.result == result);
     let failures: Vec<String> = with(CheckResult::Failed).map(with_remedy).collect();
     if !failures.is_empty() {

@@ -76,7 +76,25 @@ pub async fn acquire(run: &Run) -> Result<()> {
     }
 }
 
-pub async fn is_held(run: &Run) -> Result<bool> {
+/// Removes the objects and the lock, and returns the first error. Without the lock only this run's image is removed.
+pub async fn release(run: &Run) -> Result<()> {
+    if !is_held(run).await? {
+        return cleanup::remove_image(run, &run.image).await;
+    }
+    // Lets a request take effect that was on its way when Ctrl-C was pressed.
+    commit_nothing(run).await?;
+    // The next run may import its image as soon as the lock is gone.
+    let images = cleanup::temporary_images(run).await?;
+    // After a failure the lock stays, which tells the next run that the remaining objects are not a user's.
+    holding(run, cleanup::remove_probe(run)).await?;
+    let mut removed = cleanup::remove_vm(run, LOCK_VM).await;
+    for name in images {
+        removed = removed.and(cleanup::remove_image(run, &name).await);
+    }
+    removed
+}
+
+async fn is_held(run: &Run) -> Result<bool> {
     Ok(find(run).await?.is_some_and(|lock| lock.kernel == run.image))
 }
 

@@ -130,13 +130,13 @@ fn is_interrupted(ended: &Result<()>) -> bool {
 /// Only the run's second signal ends the cleanup.
 async fn clean_up(run: &Run, had_signal: bool, interrupts: &mut Interrupts, report: &Report) -> Result<()> {
     if !had_signal {
-        let removed = interrupts.during(Box::pin(cleanup::remove_all(run))).await;
+        let removed = interrupts.during(Box::pin(lock::release(run))).await;
         if !is_interrupted(&removed) {
             return removed;
         }
     }
     report.note("removing the temporary objects (Ctrl-C again: leave them to the next run)");
-    interrupts.during(Box::pin(cleanup::remove_all(run))).await
+    interrupts.during(Box::pin(lock::release(run))).await
 }
 
 async fn validate(
