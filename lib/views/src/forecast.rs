@@ -4,8 +4,8 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::MovedDiskView;
 use crate::enums::view_enum;
+use crate::moved_disk::MovedDiskView;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
 use crate::units::{bytes, micros, millis};

@@ -17,6 +17,7 @@ mod image;
 mod load;
 mod migration;
 mod migration_policy;
+mod moved_disk;
 mod network;
 mod openapi;
 mod options;
@@ -53,9 +54,10 @@ pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use load::{HostLoadView, LoadHistoryView, LoadMinuteView, LoadView, VmLoadView};
 pub use migration::{
     BlackoutView, CommitPartsView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView,
-    MovedDiskView, PostCopyView, ProgressView, ReceiptView, StreamView,
+    PostCopyView, ProgressView, ReceiptView, StreamView,
 };
 pub use migration_policy::MigrationPolicyView;
+pub use moved_disk::MovedDiskView;
 pub use network::{NetworkKind, NetworkView};
 pub use openapi::require_all_keys;
 pub use options::{Compression, OptionsView};

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use crate::BytesView;
 use crate::enums::view_enum;
 use crate::forecast::ForecastView;
+use crate::moved_disk::MovedDiskView;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
 use crate::units::{bytes, micros, millis};
@@ -157,30 +158,6 @@ impl From<v1::CommitParts> for CommitPartsView {
             log: parts.log,
             leader_sync: parts.leader_sync,
             delivery: parts.delivery,
-        }
-    }
-}
-
-/// A volume that changes its pool in a migration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct MovedDiskView {
-    /// Name of the volume.
-    pub volume: String,
-    /// Name of its pool before the migration.
-    pub from_pool: String,
-    /// Name of its pool after the migration.
-    pub to_pool: String,
-    /// Size of the volume, in bytes. Its holes are not copied.
-    pub size_bytes: u64,
-}
-
-impl From<v1::MovedDisk> for MovedDiskView {
-    fn from(disk: v1::MovedDisk) -> Self {
-        Self {
-            volume: disk.volume,
-            from_pool: disk.from_pool,
-            to_pool: disk.to_pool,
-            size_bytes: disk.size_bytes,
         }
     }
 }
