@@ -17,7 +17,8 @@ use rustls::{AlertDescription, CertificateError, CipherSuite, ClientConfig, Serv
 use rustls_pki_types::UnixTime;
 use tonic::transport::{Certificate, ClientTlsConfig, ServerTlsConfig};
 
-use crate::loaded::{Loaded, Validity, certificates};
+use crate::files::certificates;
+use crate::loaded::{Loaded, Validity};
 use crate::{
     ClusterCa, Identity, IdentityKind, Network, PkiError, TlsFiles, VerifiedPeer, check_descent, identity_of,
     renewal,

@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 use crate::PkiError;
@@ -109,4 +111,18 @@ pub fn write(path: &Path, mode: u32, content: &str) -> Result<(), PkiError> {
         action: "write",
         source,
     })
+}
+
+pub(crate) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PkiError> {
+    let bad = |problem: String| PkiError::Pem {
+        path: path.to_owned(),
+        problem,
+    };
+    let chain = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| bad(format!("no certificate in PEM form: {error}")))?;
+    if chain.is_empty() {
+        return Err(bad("no certificate in PEM form".to_owned()));
+    }
+    Ok(chain)
 }

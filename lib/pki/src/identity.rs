@@ -188,6 +188,15 @@ pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }
 
+/// Like [`validity`], with 0 for what is unreadable or negative.
+pub(crate) fn seconds(certificate: &CertificateDer<'_>) -> (u64, u64) {
+    let (from, until) = validity(certificate).unwrap_or_default();
+    (
+        u64::try_from(from).unwrap_or_default(),
+        u64::try_from(until).unwrap_or_default(),
+    )
+}
+
 /// The identity in the first certificate of `chain`, which TLS has already verified. Fails with `denied` for other clusters
 /// than `cluster`.
 pub fn identity_of(chain: &[CertificateDer<'_>], cluster: &str) -> Result<Identity, PkiError> {

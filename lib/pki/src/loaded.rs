@@ -10,7 +10,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
-use crate::identity::{issuer_key_id_of, key_id_of, validity};
+use crate::files::certificates;
+use crate::identity::{issuer_key_id_of, key_id_of, seconds};
 use crate::{Identity, PkiError, TlsFiles, VerifiedPeer, files};
 
 /// The ALPN name of HTTP/2, which gRPC uses (RFC 9113 §3.2).
@@ -182,15 +183,6 @@ fn still_valid(authorities: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<
     if valid.is_empty() { authorities } else { valid }
 }
 
-/// When the certificate becomes valid and when it expires, Unix seconds.
-pub(crate) fn seconds(certificate: &CertificateDer<'_>) -> (u64, u64) {
-    let (from, until) = validity(certificate).unwrap_or_default();
-    (
-        u64::try_from(from).unwrap_or_default(),
-        u64::try_from(until).unwrap_or_default(),
-    )
-}
-
 /// When the CA with this key expires; for an unknown key, the earliest expiry of all CAs.
 fn authority_until_s(authorities: &[CertificateDer<'_>], key_id: &[u8]) -> u64 {
     let issued = |authority: &&CertificateDer<'_>| key_id_of(authority).is_some_and(|id| id == key_id);
@@ -202,20 +194,6 @@ fn authority_until_s(authorities: &[CertificateDer<'_>], key_id: &[u8]) -> u64 {
             .min()
             .unwrap_or_default(),
     }
-}
-
-pub(crate) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PkiError> {
-    let bad = |problem: String| PkiError::Pem {
-        path: path.to_owned(),
-        problem,
-    };
-    let chain = CertificateDer::pem_slice_iter(pem)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| bad(format!("no certificate in PEM form: {error}")))?;
-    if chain.is_empty() {
-        return Err(bad("no certificate in PEM form".to_owned()));
-    }
-    Ok(chain)
 }
 
 fn roots(path: &Path, certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, PkiError> {

@@ -17,8 +17,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::ca::{CERT_VALIDITY, make_dir, params_for};
 use crate::credentials::is_old;
-use crate::files::{PRIVATE, PUBLIC};
-use crate::loaded::{certificates, refuse_exchanged, seconds};
+use crate::files::{PRIVATE, PUBLIC, certificates};
+use crate::identity::seconds;
+use crate::loaded::refuse_exchanged;
 use crate::{PkiError, files, install_provider};
 
 /// The fields of the controller's configuration that name the files, for error messages.
