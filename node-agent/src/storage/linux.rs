@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backend::{self, Backend, RestoreTarget};
 use super::ceph::{self, CephPool, CephPools, staging};
-use super::content::Content;
+use super::content::{Content, Sink};
 use super::pools::{Pool, PoolMonitor};
 use super::volumes::{self, Files};
 use super::{MayContinue, Storage};
@@ -252,7 +252,7 @@ impl Storage for LinuxStorage {
         blocking(move || {
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
                 // Only if the copy does not exist yet.
-                let read = |sink: backend::Sink<'_>| {
+                let read = |sink: Sink<'_>| {
                     if let Some((free, needed)) = to.free_bytes().zip(from.used_bytes(&volume)) {
                         drover_proto::check_free_space(&format!("pool {}", target.pool), free, needed)?;
                     }
