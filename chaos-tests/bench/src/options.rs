@@ -46,6 +46,7 @@ impl ClusterOptions {
             watched: false,
             sandbox: None,
             as_root: false,
+            raises_priority: true,
         }
     }
 

@@ -86,6 +86,8 @@ pub struct Cluster {
     binaries: PathBuf,
     /// Whether the agents query KVM. Otherwise no VM can start.
     uses_kvm: bool,
+    /// See [`Setup::raises_priority`].
+    raises_priority: bool,
     /// The agents' `LD_LIBRARY_PATH`.
     library_path: Option<OsString>,
     ca: ClusterCa,
@@ -257,6 +259,7 @@ impl Cluster {
             spawner,
             binaries: binaries.clone(),
             uses_kvm,
+            raises_priority: setup.raises_priority,
             library_path: None,
             ca,
             root,
@@ -345,7 +348,8 @@ impl Cluster {
     fn launch(&self, command: Command, endpoint: usize, privileges: Privileges) -> Daemon {
         let namespace = &self.network.endpoint(endpoint).namespace;
         let confine = |command: &mut Command| namespace.adopt_daemon(command, privileges);
-        Daemon::start_with_priority(&self.spawner, command, confine).expect("a daemon starts")
+        Daemon::start_confined(&self.spawner, command, self.raises_priority, confine)
+            .expect("a daemon starts")
     }
 
     /// Starts a program as root in a host's network namespace; it cannot outlive the cluster.

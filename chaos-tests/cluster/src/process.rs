@@ -157,14 +157,20 @@ impl Daemon {
         Self::start_in_session(spawner, command, || (), |_| Ok(()))
     }
 
-    /// The same for a controller or an agent, which gets the priority that its systemd unit would give it. `confine` then
-    /// takes away the privilege to raise it.
-    pub(crate) fn start_with_priority(
+    /// The same for a controller or an agent, which may get the priority that its systemd unit would give it. `confine`
+    /// then takes away the privilege to raise it.
+    pub(crate) fn start_confined(
         spawner: &Spawner,
         command: Command,
+        raises_priority: bool,
         confine: impl FnOnce(&mut Command) -> Result<()>,
     ) -> Result<Self> {
-        Self::start_in_session(spawner, command, drover_priority::raise, confine)
+        let prepare: fn() = if raises_priority {
+            drover_priority::raise
+        } else {
+            || ()
+        };
+        Self::start_in_session(spawner, command, prepare, confine)
     }
 
     fn start_in_session(

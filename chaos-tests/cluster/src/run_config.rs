@@ -66,6 +66,7 @@ impl RunConfig {
             watched: true,
             sandbox: None,
             as_root: false,
+            raises_priority: true,
         }
     }
 }

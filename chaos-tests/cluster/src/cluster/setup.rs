@@ -62,6 +62,9 @@ pub struct Setup {
     pub sandbox: Option<&'static str>,
     /// Whether the daemons run as root, instead of with the privileges of the packaged units.
     pub as_root: bool,
+    /// Whether the daemons get the CPU and I/O priority of the packaged units. Released agents had none, and would pass it
+    /// on to their guests.
+    pub raises_priority: bool,
 }
 
 impl Setup {
@@ -79,6 +82,7 @@ impl Setup {
             watched: true,
             sandbox,
             as_root: false,
+            raises_priority: true,
         }
     }
 }

@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
+use drover_chaos_cluster::process::find;
 use drover_chaos_cluster::{Client, Setup, await_some};
 use drover_proto::Code;
 use drover_proto::v1::{
     DrainPhase, OnStuck, RestartPolicy, ShutdownClusterRequest, UpdateVmRequest, VmPriority, VmSpec,
-    WhoAmIRequest,
+    VmmBuild, WhoAmIRequest,
 };
 use drover_state::levels::FEATURE_LEVEL;
 
@@ -54,6 +55,7 @@ fn start(released: &Path) -> Cluster {
         watched: true,
         sandbox: None,
         as_root: false,
+        raises_priority: false,
     };
     let mut cluster = Cluster::start(&setup).expect("the released version's cluster starts");
     for controller in 0..CONTROLLERS {
@@ -75,8 +77,45 @@ fn move_on(cluster: &Cluster, consoles: &mut [Console]) {
     }
 }
 
+/// The nice value of a process, such as "self".
+fn nice_of(process: &str) -> i32 {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("the process lives");
+    // Field 19 of proc_pid_stat(5). The program's name is field 2.
+    let (_, fields) = stat.rsplit_once(") ").expect("the name is in parentheses");
+    let nice = fields.split(' ').nth(16).and_then(|nice| nice.parse().ok());
+    nice.expect("the nice value is a number")
+}
+
+/// A guest with a raised priority would starve the controllers' threads for users, and the VMMs of this version.
+fn assert_guest_has_no_priority(cluster: &Cluster) {
+    let (host, _) = cluster.await_runs_exactly_once(VM);
+    let vmms = find("drover-vmm", &cluster.vm_dir(host, VM));
+    let [vmm] = vmms[..] else { panic!("{vmms:?}") };
+    let (nice, own) = (nice_of(&vmm.to_string()), nice_of("self"));
+    assert!(
+        nice >= own.min(0),
+        "the VMM has the nice value {nice}, the test {own}"
+    );
+}
+
+/// The build of the VMM that a host has registered.
+fn registered_vmm(client: &Client, host: usize) -> Result<Option<VmmBuild>, String> {
+    let hosts = client.hosts().map_err(|fault| fault.to_string())?;
+    let mut specs = hosts.into_iter().filter_map(|host| host.spec);
+    let spec = specs.find(|spec| spec.name == host_name(host));
+    Ok(spec.and_then(|spec| spec.vmm))
+}
+
 /// Upgrades one part while a migration copies, then keeps the VMs moving for this step's share of `DROVER_MIXED_MINUTES`.
-fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&mut Cluster)) {
+///
+/// The cluster is ready before the restarted part `is_back`, because its hosts stay up for a lease. The next migration's
+/// time limits must not include that start.
+fn step(
+    cluster: &mut Cluster,
+    consoles: &mut [Console],
+    upgrade: impl FnOnce(&mut Cluster),
+    is_back: impl Fn(&Client) -> Result<(), String>,
+) {
     let (source, _) = cluster.await_runs_exactly_once(VM);
     cluster.shape_host(source, SLOW_MBIT_S);
     let id = migrate_on(cluster, source).id;
@@ -88,6 +127,7 @@ fn step(cluster: &mut Cluster, consoles: &mut [Console], upgrade: impl FnOnce(&m
     cluster.await_ready();
     cluster.unshape_host(source);
     assert_done(&cluster.client.await_end(&id));
+    await_some("the upgraded part to be back", || is_back(&cluster.client));
     move_on(cluster, consoles);
 
     let minutes: u64 =
@@ -154,14 +194,19 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
     cluster.client.create_vm(&spec, true).expect("the VM is created");
     cluster.client.await_running(OTHER);
     consoles[1].await_more(&cluster.client, 1);
+    assert_guest_has_no_priority(&cluster);
     move_on(&cluster, &mut consoles);
 
     cluster.use_programs(&own);
     let leader = cluster.leader();
     for controller in [next(leader), next(next(leader)), leader] {
-        step(&mut cluster, &mut consoles, |cluster| {
+        let upgrade = |cluster: &mut Cluster| {
             cluster.kill_controller(controller);
             cluster.start_controller(controller);
+        };
+        step(&mut cluster, &mut consoles, upgrade, |client| {
+            let answer = client.cluster_at(controller);
+            answer.map(drop).map_err(|fault| fault.to_string())
         });
         if controller != leader {
             assert_newer_commands_are_refused(&cluster);
@@ -170,11 +215,21 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
     await_newest_level(&cluster.client);
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..HOSTS {
-        step(&mut cluster, &mut consoles, |cluster| {
+        let released_vmm = await_some("the host's VMM", || registered_vmm(&cluster.client, host));
+        let upgrade = |cluster: &mut Cluster| {
             cluster.install_vmm(host, &vmm);
             cluster.kill_agent(host);
             cluster.start_agent(host);
-        });
+        };
+        step(
+            &mut cluster,
+            &mut consoles,
+            upgrade,
+            |client| match registered_vmm(client, host)? {
+                now if now.is_some() && now != released_vmm => Ok(()),
+                now => Err(format!("{now:?}")),
+            },
+        );
     }
     for (vm, console) in [VM, OTHER].into_iter().zip(&mut consoles) {
         let upgraded = await_some("the upgrade to be planned", || {
