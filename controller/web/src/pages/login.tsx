@@ -1,6 +1,6 @@
 import "./login.css";
 
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 
 import { logIn, offersSingleSignOn } from "../api/session";
 import { useAction } from "../parts/action";
@@ -15,7 +15,7 @@ export function LoginPage({ ended }: { ended: boolean }) {
   const [singleSignOn, setSingleSignOn] = useState(false);
   const action = useAction({ quiet: true });
   const form = useRef<HTMLFormElement>(null);
-  useEffect(() => {
+  useLayoutEffect(() => {
     document.title = "Log in · Drover";
     form.current?.querySelector("input")?.focus();
     void offersSingleSignOn().then(setSingleSignOn);

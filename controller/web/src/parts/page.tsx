@@ -3,7 +3,7 @@
 import "./page.css";
 
 import type { ComponentChildren } from "preact";
-import { useEffect, useRef } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef } from "preact/hooks";
 
 export interface PageProps {
   title: string;
@@ -24,7 +24,8 @@ export function Page({ title, parent, state, actions, filling = false, children 
   useEffect(() => {
     document.title = `${title} · Drover`;
   }, [title]);
-  useEffect(() => {
+  // An effect after the paint would take the focus from a field that is already in use.
+  useLayoutEffect(() => {
     // A page that was just loaded begins where the browser puts the focus.
     if (!isFirst) heading.current?.focus({ preventScroll: true });
     isFirst = false;

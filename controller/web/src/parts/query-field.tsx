@@ -1,4 +1,4 @@
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 
 import { setQuery } from "../lib/router";
 
@@ -16,7 +16,8 @@ export function QueryField({
   value: string;
 }) {
   const [text, setText] = useState(value);
-  useEffect(() => setText(value), [value]);
+  // An effect after the paint would overwrite text that was typed before it.
+  useLayoutEffect(() => setText(value), [value]);
   useEffect(() => {
     if (text.trim() === value) return;
     const timer = setTimeout(() => setQuery({ [name]: text.trim() }), TYPING_MS);

@@ -1,6 +1,6 @@
 // The console goes on where it was cut off.
 
-import { expect, test } from "@playwright/test";
+import { expect, test, type WebSocketRoute } from "@playwright/test";
 
 import { serve } from "./fixtures";
 
@@ -9,13 +9,13 @@ test("after an interruption the console goes on at its offset, and says what is 
 }) => {
   await serve(page);
   const offsets: (string | null)[] = [];
+  const sockets: WebSocketRoute[] = [];
   await page.routeWebSocket("**/console*", (socket) => {
+    sockets.push(socket);
     offsets.push(new URL(socket.url()).searchParams.get("offset"));
     if (offsets.length === 1) {
       socket.send('{"offset": 1000}');
       socket.send(Buffer.from("first part"));
-      // As a controller that stops.
-      setTimeout(() => void socket.close({ code: 1001, reason: "this controller stops" }), 300);
     } else {
       socket.send('{"offset": 1510}');
       socket.send(Buffer.from("second part"));
@@ -23,6 +23,8 @@ test("after an interruption the console goes on at its offset, and says what is 
   });
   await page.goto("/vms/web-00000/console");
   const terminal = page.locator(".xterm-rows");
+  await expect(terminal).toContainText("first part");
+  await sockets[0]?.close({ code: 1001, reason: "this controller stops" });
   await expect(terminal).toContainText("second part");
   await expect(terminal).toContainText("first part");
   await expect(terminal).toContainText("[500 bytes of output were dropped]");

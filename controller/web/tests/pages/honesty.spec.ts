@@ -63,7 +63,7 @@ test("what guests and users write is text", async ({ page }) => {
   });
   await page.goto("/vms/evil");
   await expect(page.getByText("<b>bold</b>")).toBeVisible();
-  expect(await page.title()).toBe("evil · Drover");
+  await expect(page).toHaveTitle("evil · Drover");
 });
 
 test("moving to another page puts the focus on its heading", async ({ page }) => {

@@ -50,13 +50,13 @@ test("a session that ends leads to the log-in and back", async ({ page }) => {
   await serve(page);
   await page.goto("/access");
   await expect(page.getByRole("heading", { level: 1, name: "Access" })).toBeVisible();
-  await page.route("**/api/v1/**", (route) =>
-    route.request().method() === "POST" ? answer(route, admin) : answer(route, refused, 401),
-  );
+  // One route for both phases: removing a route lets its requests in flight pass to the server.
+  let hasEnded = true;
+  await page.route("**/api/v1/**", (route) => {
+    if (route.request().method() === "POST") hasEnded = false;
+    return hasEnded ? answer(route, refused, 401) : route.fallback();
+  });
   await expect(page.getByText("Your session has ended")).toBeVisible();
-  await page.unroute("**/api/v1/**");
-  await serve(page);
-  await page.route("**/api/v1/session", (route) => answer(route, admin));
   await page.getByLabel("User").fill("ada");
   await page.getByLabel("Password").fill("correct horse battery");
   await page.getByRole("button", { name: "Log in" }).click();
