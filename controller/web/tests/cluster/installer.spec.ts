@@ -81,7 +81,7 @@ test("the installer takes keys and clicks before and after a migration", async (
   expectSoon(await read()).toMatchObject({ state: "running", placement: { host: to } });
 
   await type(after, await textWidth(canvas));
-  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: "../docs/images/screen.png" });
+  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: "../../docs/images/screen.png" });
   await clickContinue(canvas);
   await expect.poll(showsField, "the installer leaves the question").toBe(false);
   expect(reconnections).toBe(0);

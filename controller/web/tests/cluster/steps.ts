@@ -20,7 +20,7 @@ export function failOnPageErrors(): void {
 }
 
 export async function picture(page: Page, name: string): Promise<void> {
-  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: `../docs/images/${name}.png` });
+  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: `../../docs/images/${name}.png` });
 }
 
 /** Where the VM runs, once it does and is not being moved. */
