@@ -11,6 +11,7 @@ mod desired;
 pub mod download;
 pub mod fd_passing;
 pub mod feature_hold;
+mod jobs;
 pub mod lineage;
 pub mod load;
 mod migration_policy;

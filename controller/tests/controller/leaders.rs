@@ -65,19 +65,25 @@ async fn a_leader_that_may_have_been_replaced_drops_no_final_report() {
         news: v1::VolumeUpdate::Filled.into(),
         ..Default::default()
     };
+    let job = v1::ReportJobRequest {
+        host: "host1".into(),
+        update: v1::JobUpdate::Done.into(),
+        ..Default::default()
+    };
     let report_all = async || {
-        let (mut first, mut second, mut third) = (client.clone(), client.clone(), client.clone());
-        let (done, removed, filled) = tokio::join!(
+        let [mut first, mut second, mut third, mut fourth] = [(); 4].map(|()| client.clone());
+        let (done, removed, filled, job_done) = tokio::join!(
             first.report_snapshot(snapshot(v1::SnapshotUpdate::Done)),
             second.report_snapshot(snapshot(v1::SnapshotUpdate::Removed)),
             third.report_volume(volume.clone()),
+            fourth.report_job(job.clone()),
         );
-        [done.is_ok(), removed.is_ok(), filled.is_ok()]
+        [done.is_ok(), removed.is_ok(), filled.is_ok(), job_done.is_ok()]
     };
-    assert_eq!(report_all().await, [true; 3]);
+    assert_eq!(report_all().await, [true; 4]);
     cluster.stop((leader + 1) % 3).await;
     cluster.stop((leader + 2) % 3).await;
-    assert_eq!(report_all().await, [false; 3]);
+    assert_eq!(report_all().await, [false; 4]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,6 +14,7 @@ mod exchange;
 mod formations;
 mod freezes;
 mod images;
+mod jobs;
 mod joining;
 mod leaders;
 mod maintenance;

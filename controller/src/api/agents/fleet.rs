@@ -13,9 +13,10 @@ use drover_proto::v1::{
     BeginRestoreResponse, CheckHostRequest, CommitHandoverRequest, CommitHandoverResponse, DrainHostRequest,
     FinishMigration, HeartbeatRequest, HeartbeatResponse, Host, HostChecks, HostDesired, HostState, HostUp,
     Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, ReleaseControllerRequest,
-    ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportMigrationRequest,
-    ReportMigrationResponse, ReportSnapshotRequest, ReportSnapshotResponse, ReportVmRequest,
-    ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse, VmState, WatchDesiredRequest,
+    ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportJobRequest,
+    ReportJobResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
+    ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
+    SnapshotUpdate, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::{DEPARTURES, FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS, receipt_for_level};
@@ -24,8 +25,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
+use super::jobs::report_job;
 use super::leave::{leave_host, release_controller};
 use super::lineage::check_call;
+use super::older_agents::{report_removal, report_volume};
 use super::registration::register_host;
 use super::sanitize;
 use super::watch::watch_desired;
@@ -120,11 +123,16 @@ impl Fleet for Api {
             .await
     }
 
+    async fn report_job(&self, request: Request<ReportJobRequest>) -> Answer<ReportJobResponse> {
+        self.agent_call(paths::REPORT_JOB, request, Duration::ZERO, report_job)
+            .await
+    }
+
     async fn report_snapshot(
         &self,
         request: Request<ReportSnapshotRequest>,
     ) -> Answer<ReportSnapshotResponse> {
-        self.agent_call(paths::REPORT_SNAPSHOT, request, Duration::ZERO, snapshots::report)
+        self.agent_call(paths::REPORT_SNAPSHOT, request, Duration::ZERO, report_snapshot)
             .await
     }
 
@@ -134,13 +142,8 @@ impl Fleet for Api {
     }
 
     async fn report_volume(&self, request: Request<ReportVolumeRequest>) -> Answer<ReportVolumeResponse> {
-        self.agent_call(
-            paths::REPORT_VOLUME,
-            request,
-            Duration::ZERO,
-            snapshots::report_volume,
-        )
-        .await
+        self.agent_call(paths::REPORT_VOLUME, request, Duration::ZERO, report_volume)
+            .await
     }
 
     async fn leave_host(&self, request: Request<DrainHostRequest>) -> Answer<Host> {
@@ -185,6 +188,17 @@ impl Fleet for Api {
             authority::renew,
         )
         .await
+    }
+}
+
+async fn report_snapshot(
+    call: Call,
+    mut request: ReportSnapshotRequest,
+) -> Result<ReportSnapshotResponse, ApiError> {
+    sanitize::sanitize(request.reason.as_mut());
+    match request.news() {
+        SnapshotUpdate::Removed => report_removal(call, request).await,
+        _ => snapshots::report(call, request).await,
     }
 }
 

@@ -5,6 +5,8 @@
 //! | `fleet` | its methods |
 //! | `registration` | registers hosts |
 //! | `watch` | the long poll for the desired state |
+//! | `jobs` | reports about jobs |
+//! | `older_agents` | the same reports by the calls of older versions |
 //! | `leave` | hosts that are shutting down |
 //! | `pacing` | bounds the work for many agents |
 //! | `lineage` | refuses agents of another or a later cluster |
@@ -13,8 +15,10 @@
 
 pub(super) mod fleet;
 pub(super) mod identity;
+mod jobs;
 mod leave;
 pub(super) mod lineage;
+mod older_agents;
 pub(super) mod pacing;
 pub(super) mod registration;
 pub(super) mod sanitize;

@@ -1,13 +1,13 @@
-//! Snapshots for clients, and agents' reports about snapshots, restores and image imports.
+//! Snapshots for clients, and agents' reports about snapshots and restores.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     BeginRestoreRequest, BeginRestoreResponse, GetSnapshotRequest, ListSnapshotsRequest,
-    ListSnapshotsResponse, ReportSnapshotRequest, ReportSnapshotResponse, ReportVolumeRequest,
-    ReportVolumeResponse, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmState, VolumeUpdate,
+    ListSnapshotsResponse, ReportSnapshotRequest, ReportSnapshotResponse, Snapshot, SnapshotPhase,
+    SnapshotUpdate, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, content_to_fill};
+use drover_state::State;
 
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
@@ -72,11 +72,6 @@ pub(crate) async fn report(
             of_run && snapshot.phase() == SnapshotPhase::Creating
         })
     };
-    // Only the host that was asked to remove it may report this.
-    let is_to_remove = |state: &State| {
-        let removals = drover_state::desired(state, &request.host).removals;
-        removals.contains(&request.removal.clone().unwrap_or_default())
-    };
     match request.news() {
         SnapshotUpdate::Progress => {
             let progress = request.progress.unwrap_or_default();
@@ -97,10 +92,7 @@ pub(crate) async fn report(
             });
             Ok(ReportSnapshotResponse { current })
         }
-        SnapshotUpdate::Removed if !call.needs_report(is_to_remove).await? => {
-            Ok(ReportSnapshotResponse { current: false })
-        }
-        SnapshotUpdate::Unspecified => {
+        SnapshotUpdate::Unspecified | SnapshotUpdate::Removed => {
             let message = "news is unspecified, expected PROGRESS, DONE, FAILED or REMOVED";
             Err(ApiError::new(Code::InvalidArgument, message).field("news"))
         }
@@ -119,37 +111,6 @@ fn is_restored_by(call: &Call, host: &str, restore: u64) -> bool {
         let number = |vm: &Vm| vm.restore.as_ref().map(|restore| restore.number);
         state.vms_on(host).any(|vm| number(vm) == Some(restore))
     })
-}
-
-/// An agent's report about an image import, handled like that of a snapshot.
-pub(crate) async fn report_volume(
-    call: Call,
-    request: ReportVolumeRequest,
-) -> Result<ReportVolumeResponse, ApiError> {
-    call.caller.check_speaks_for(&request.host)?;
-    let is_current = |state: &State| {
-        let volume = state.volume(&request.volume);
-        volume.and_then(content_to_fill) == Some(request.content_id)
-    };
-    match request.news() {
-        VolumeUpdate::Unspecified => {
-            let message = "news is unspecified, expected PROGRESS, FILLED or FAILED";
-            Err(ApiError::new(Code::InvalidArgument, message).field("news"))
-        }
-        VolumeUpdate::Progress if call.api.consensus.read(is_current) => {
-            let progress = request.progress.unwrap_or_default();
-            let entry = (String::new(), request.content_id);
-            call.api.memory.snapshots.note(entry, progress);
-            Ok(ReportVolumeResponse { current: true })
-        }
-        VolumeUpdate::Filled | VolumeUpdate::Failed if call.needs_report(is_current).await? => {
-            let response = call.propose("", Kind::ReportVolume(request)).await?;
-            Ok(ReportVolumeResponse {
-                current: response.current,
-            })
-        }
-        _ => Ok(ReportVolumeResponse { current: false }),
-    }
 }
 
 /// A restored VMM asks for permission to run.

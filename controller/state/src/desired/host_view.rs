@@ -1,13 +1,15 @@
 //! Revisions of the hosts' desired states, and answers that omit what an agent already has.
 //!
-//! A desired state has a *base*, which only its own VMs and tasks change, and the *peers* of each network. The digests of both
+//! A desired state has a *base*, which only its own VMs and jobs change, and the *peers* of each network. The digests of both
 //! are computed at their first use, and kept until an entry touches them. So a heartbeat does not compute a desired state.
 
 use std::sync::Arc;
 
+use drover_proto::v1::job::Work;
 use drover_proto::v1::{HostDesired, NetworkKind, NetworkPeers, VmRef, WatchDesiredRequest};
 use prost::Message;
 
+use crate::desired::older_agents::jobs_to_lists;
 use crate::desired::touched::Topic;
 use crate::desired::{grants, without_peers};
 use crate::networks::peers::peers_of;
@@ -50,6 +52,7 @@ fn base_of(state: &State, host: &str, desired: &HostDesired) -> Base {
     Base {
         revision: digest(&desired.encode_to_vec()).max(1),
         grants: grants(state, host),
+        jobs: desired.jobs.clone(),
         tunnel: state.host(host).and_then(tunnel_of),
         networks: networks.map(|network| network.name.clone()).collect(),
     }
@@ -85,7 +88,12 @@ impl<'a> HostView<'a> {
         self.base.grants.clone()
     }
 
-    /// A digest of everything except the peers; never 0.
+    /// The work of the host's job with this id.
+    pub fn job(&self, id: &str) -> Option<Work> {
+        self.base.jobs.iter().find(|job| job.id == id)?.work.clone()
+    }
+
+    /// A digest of everything except the peers; never 0. It does not depend on the form in which an agent gets its jobs.
     pub fn base_revision(&self) -> u64 {
         self.base.revision
     }
@@ -124,6 +132,9 @@ impl<'a> HostView<'a> {
                 .take()
                 .unwrap_or_else(|| without_peers(self.state, self.host)),
         };
+        if !request.knows_jobs {
+            jobs_to_lists(&mut desired);
+        }
         (desired.revision, desired.base_revision) = (self.revision(), self.base.revision);
         for (network, revision, peers) in self.peers() {
             desired.peer_revisions.push(revision);
@@ -141,7 +152,8 @@ impl<'a> HostView<'a> {
     }
 }
 
-/// The whole desired state of a host: its VMMs, the VMs that are stopping there, its tasks, and the peers of its networks.
+/// The whole desired state of a host: its VMMs, the VMs that are stopping there, its jobs in a list for each kind, and the
+/// peers of its networks.
 pub fn desired(state: &State, host: &str) -> HostDesired {
     HostView::new(state, host).answer(&WatchDesiredRequest::default())
 }

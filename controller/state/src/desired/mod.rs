@@ -6,6 +6,8 @@
 //! until the agent reports its end.
 
 pub(crate) mod host_view;
+mod jobs;
+mod older_agents;
 pub(crate) mod touched;
 
 use drover_proto::v1::{
@@ -18,7 +20,7 @@ use crate::storage::snapshots;
 use crate::vms::checks::is_unresponsive;
 use crate::vms::cloud;
 
-/// The VMMs that should exist on the host, the VMs that are stopping there, and its tasks. `host_view` adds peers and revisions.
+/// The VMMs that should exist on the host, the VMs that are stopping there, and its jobs. `host_view` adds peers and revisions.
 pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
     let mut vms = Vec::new();
     let device_model = state.device_model();
@@ -91,9 +93,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
         vms,
         stopping,
         ceph_pools: state.ceph_pools.values().cloned().collect(),
-        removals: state.removals_for(host),
-        image_imports: state.imports_for(host),
-        volume_moves: state.moves_for(host),
+        jobs: jobs::jobs_of(state, host),
         gateways: state.gateways_on(host),
         ..HostDesired::default()
     }

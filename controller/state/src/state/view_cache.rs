@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use drover_proto::v1::VmRef;
+use drover_proto::v1::{Job, VmRef};
 
 use crate::state::collections::Map;
 use crate::state::digest::digest;
@@ -40,11 +40,12 @@ pub(crate) fn reset<T>(cells: &mut Cells<T>, name: &str, exists: bool) {
     }
 }
 
-/// The part of a host's desired state that heartbeats need.
+/// The part of a host's desired state that heartbeats and reports need.
 #[derive(Debug)]
 pub(crate) struct Base {
     pub(crate) revision: u64,
     pub(crate) grants: Vec<VmRef>,
+    pub(crate) jobs: Vec<Job>,
     pub(crate) tunnel: Option<IpAddr>,
     /// The host's VXLAN networks.
     pub(crate) networks: BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! Snapshots: queries, which hosts can restore one, and what must be removed from pools.
+//! Snapshots: queries, which hosts can restore one, and which host removes data from a pool.
 //!
 //! ```text
 //!   create ──> CREATING ──done──> READY ──delete──> DELETING ──folder removed──> gone
@@ -13,13 +13,12 @@
 //! are never used again. So an interrupted restore changes nothing, a late agent finds the file in place, and any host
 //! with the pool can remove leftovers.
 
-use drover_proto::v1::{Host, HostState, Removal, Restore, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
+use drover_proto::v1::{Host, HostState, Restore, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{listed, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IDENTITIES;
-use crate::limits::HOST_TASKS_MAX;
 use crate::scheduling::purpose::Purpose;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, spec_of};
@@ -83,40 +82,6 @@ impl State {
         let snapshot = self.snapshot(&vm.snapshot)?;
         let of_run = snapshot.epoch == epoch_of(vm) && snapshot.host == host_of(vm);
         (of_run && snapshot.phase() == SnapshotPhase::Creating).then_some(snapshot)
-    }
-
-    /// What the host must remove. Each item is assigned to one host that is up and has the pool, preferably the one
-    /// that created it.
-    pub(crate) fn removals_for(&self, host: &str) -> Vec<Removal> {
-        let snapshots = self.snapshots.find(By::Task, "");
-        let snapshots = snapshots
-            .filter(|snapshot| self.removal_host(&snapshot.pool, &snapshot.host) == Some(host))
-            .map(|snapshot| Removal {
-                pool: snapshot.pool.clone(),
-                snapshot: snapshot.id.clone(),
-                ..Removal::default()
-            });
-        let mut contents = Vec::new();
-        for pool in self.removals.totals().keys() {
-            if self.host(host).is_some_and(|host| has_pool(host, pool))
-                && self.removal_host(pool, "") == Some(host)
-            {
-                let keys = self.removals.tagged((), pool);
-                contents.extend(
-                    keys.keys()
-                        .take(HOST_TASKS_MAX)
-                        .map(|(_, key)| (key.clone(), pool.clone())),
-                );
-            }
-        }
-        contents.sort_unstable();
-        let contents = contents.into_iter().map(|((volume, content_id), pool)| Removal {
-            pool,
-            volume,
-            content_id,
-            ..Removal::default()
-        });
-        snapshots.chain(contents.take(HOST_TASKS_MAX)).collect()
     }
 
     pub(crate) fn removal_host(&self, pool: &str, first: &str) -> Option<&str> {

@@ -6,21 +6,12 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, invalid, listed, quoted};
 use crate::hosts::{has_pool, host_name};
-use crate::limits::HOST_TASKS_MAX;
-use crate::state::index::By;
 use crate::state::{State, occupies, spec_of};
 use crate::storage::snapshots::is_usable;
 use crate::storage::volumes::{check_pool_of, check_ready};
 use crate::vms::checks::check_no_restore;
 
 impl State {
-    /// The volumes that this host must copy.
-    pub(crate) fn moves_for(&self, host: &str) -> Vec<Volume> {
-        let volumes = self.volumes.find(By::Task, "");
-        let volumes = volumes.filter(|volume| self.move_host(volume) == Some(host));
-        volumes.take(HOST_TASKS_MAX).cloned().collect()
-    }
-
     /// The host that copies a moving volume. Another one takes over if it goes down.
     pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
         let to = copied_to(volume)?;

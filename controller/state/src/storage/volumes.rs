@@ -11,23 +11,11 @@ use drover_proto::{ApiError, Code};
 use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
-use crate::limits::{HOST_TASKS_MAX, VOLUME_BYTES_UNIT};
-use crate::state::index::By;
-use crate::state::{State, is_importing, spec_of, specs_of};
+use crate::limits::VOLUME_BYTES_UNIT;
+use crate::state::{State, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
 
 impl State {
-    /// The image imports of this host. Each volume is assigned to one suitable host that is up.
-    pub(crate) fn imports_for(&self, host: &str) -> Vec<Volume> {
-        let by_this = |volume: &&Volume| self.import_host(volume) == Some(host);
-        let volumes = self
-            .volumes
-            .find(By::Task, "")
-            .filter(|volume| is_importing(volume));
-        let volumes = volumes.filter(by_this);
-        volumes.take(HOST_TASKS_MAX).cloned().collect()
-    }
-
     /// The host that imports the image into the volume.
     pub(crate) fn import_host(&self, volume: &Volume) -> Option<&str> {
         let can = |(_, host): &(&String, &Host)| {

@@ -96,6 +96,9 @@ impl Fleet for WhoAreYou {
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn report_job(&self, _: Request<ReportJobRequest>) -> Result<Response<ReportJobResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn report_volume(
         &self,
         _: Request<ReportVolumeRequest>,

@@ -1,0 +1,15 @@
+//! The desired state for agents that do not know jobs.
+
+use drover_proto::v1::HostDesired;
+use drover_proto::v1::job::Work;
+
+/// Moves each job into the list of its kind.
+pub(super) fn jobs_to_lists(desired: &mut HostDesired) {
+    for work in desired.jobs.drain(..).filter_map(|job| job.work) {
+        match work {
+            Work::Removal(removal) => desired.removals.push(removal),
+            Work::ImageImport(volume) => desired.image_imports.push(volume),
+            Work::VolumeMove(volume) => desired.volume_moves.push(volume),
+        }
+    }
+}
