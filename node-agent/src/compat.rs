@@ -36,10 +36,58 @@ pub mod root {
 
     /// Now in `storage::jobs`.
     pub mod snapshots {
+        use drover_proto::ApiError;
+        use drover_proto::v1::job::Work;
+        use drover_proto::v1::{Job, Removal, Volume};
+
+        use crate::context::Context;
+        use crate::storage::jobs::runner::run;
         pub use crate::storage::jobs::snapshots::{
-            begin, cancel, complete, fetch, remove, report, report_progress, restore_disks, take,
+            begin, cancel, complete, fetch, report, report_progress, restore_disks, take,
         };
-        pub use crate::storage::jobs::volumes::fill;
+
+        /// Runs the removal as a job.
+        pub async fn remove(context: &Context, removal: &Removal) -> Result<(), ApiError> {
+            run(context, &Job::from(Work::Removal(removal.clone()))).await
+        }
+
+        /// Runs the volume's import or move as a job, if its content id is in `Context::imports`.
+        pub async fn fill(context: &Context, volume: &Volume) -> Result<(), ApiError> {
+            let work = match volume.moving {
+                Some(_) => Work::VolumeMove(volume.clone()),
+                None => Work::ImageImport(volume.clone()),
+            };
+            let content_id = work.data().content_id;
+            if !context.imports.lock().is_ok_and(|ids| ids.contains(&content_id)) {
+                return Ok(());
+            }
+            let job = Job::from(work);
+            context
+                .desired_jobs
+                .send_if_modified(|ids| ids.insert(job.id.clone()));
+            run(context, &job).await
+        }
+    }
+}
+
+/// Re-exported in `reconcile`.
+pub mod reconcile {
+    use drover_proto::v1::job::Work;
+    use drover_proto::v1::{HostDesired, Removal, Volume};
+
+    /// Now `Removal::key`.
+    pub fn name_of_removal(removal: &Removal) -> String {
+        removal.key()
+    }
+
+    /// The imports and moves in the lists for older agents.
+    pub fn fill_orders(desired: &HostDesired) -> impl Iterator<Item = &Volume> {
+        desired.image_imports.iter().chain(&desired.volume_moves)
+    }
+
+    /// Now `Work::data`.
+    pub fn content_of(volume: &Volume) -> Removal {
+        Work::ImageImport(volume.clone()).data()
     }
 }
 

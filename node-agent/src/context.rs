@@ -21,7 +21,7 @@ use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 use crate::vmm::processes::Processes;
 
-/// Image imports and moves that may run at the same time.
+/// Jobs that may copy data at the same time.
 const CONCURRENT_IMPORTS_MAX: usize = 2;
 
 /// State that the agent's tasks share.
@@ -54,9 +54,12 @@ pub struct Context {
     pub processes: Arc<dyn Processes>,
     /// The pools and images.
     pub storage: Arc<dyn Storage>,
-    /// The content ids to fill by imports and moves; one whose id disappears is cancelled.
+    /// The ids of the desired jobs; one whose id disappears is cancelled.
+    pub(crate) desired_jobs: watch::Sender<BTreeSet<String>>,
+    /// Only for `compat`.
+    #[doc(hidden)]
     pub imports: Arc<Mutex<BTreeSet<u64>>>,
-    /// Limits concurrent imports, so that storage and threads remain available for VMs.
+    /// Limits the jobs that copy data, so that storage and threads remain available for VMs.
     pub import_permits: Semaphore,
     /// The newest answered heartbeat.
     pub grants: watch::Sender<Grants>,
@@ -102,6 +105,7 @@ impl Context {
             networks: machine.networks,
             processes: machine.processes,
             storage: machine.storage,
+            desired_jobs: watch::Sender::default(),
             imports: Arc::default(),
             import_permits: Semaphore::new(CONCURRENT_IMPORTS_MAX),
             grants: watch::Sender::default(),

@@ -192,7 +192,8 @@ impl Contact<'_> {
         sleep(interval.clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)).await;
     }
 
-    /// Waits until the desired state differs from `known`, and updates that.
+    /// Waits until the desired state differs from `known`, and updates that. Its jobs are in the form that the
+    /// controller has sent.
     pub async fn await_change(self, known: &mut HostDesired) {
         let mut errors = ErrorLogger::new("watch of the desired state");
         let mut grants = self.grants.subscribe();
@@ -204,6 +205,7 @@ impl Contact<'_> {
                 wait_ms: WATCH_WAIT_MS,
                 boot_id: self.boot_id.to_owned(),
                 installation: self.installation.to_owned(),
+                knows_jobs: true,
                 ..known.next_request()
             };
             let attempt = Duration::from_millis(WATCH_WAIT_MS.into()) + ANSWER_MARGIN;

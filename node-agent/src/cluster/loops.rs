@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::contact::{Contact, RETRY_INTERVAL, retry_interval};
 use super::grants::Grants;
 use super::lineage::{self, Registration};
+use super::older_controllers::lists_to_jobs;
 use super::runs;
 use crate::context::Context;
 use crate::host::background::in_place;
@@ -60,6 +61,7 @@ pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
     let mut known = HostDesired::default();
     loop {
         contact(&context).await_change(&mut known).await;
+        lists_to_jobs(&mut known);
         let event = Event::Desired {
             desired: known.clone(),
             received_ns: boottime_ns(),

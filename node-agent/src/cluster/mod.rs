@@ -11,6 +11,7 @@ pub mod lineage;
 pub mod lineage_link;
 pub(crate) mod load;
 pub mod loops;
+pub(crate) mod older_controllers;
 pub(crate) mod revocations;
 pub mod runs;
 pub mod service;

@@ -1,8 +1,9 @@
 //! The actions that [`super::reconcile`] returns.
 
 use drover_proto::v1::{
-    DetachDiskRequest, DetachNicRequest, MigrationPhase, Network, Reason, Removal, ReportSnapshotRequest,
-    SetMemoryRequest, Snapshot, StartOutgoingRequest, VmDesired, VmDevices, VmDisk, VmNic, VmState, Volume,
+    DetachDiskRequest, DetachNicRequest, Job, MigrationPhase, Network, Reason, Removal,
+    ReportSnapshotRequest, SetMemoryRequest, Snapshot, StartOutgoingRequest, VmDesired, VmDevices, VmDisk,
+    VmNic, VmState, Volume,
 };
 use drover_proto::{ApiError, Code};
 
@@ -181,16 +182,17 @@ pub enum Action {
         /// The restore's number.
         restore: u64,
     },
-    /// Import an image into a volume, or copy a moving one.
-    Fill {
-        /// The volume.
-        volume: Box<Volume>,
+    /// Run a job of the host.
+    RunJob {
+        /// The job.
+        job: Box<Job>,
     },
-    /// Remove a snapshot or a volume's content from a pool.
-    Remove {
-        /// What to remove.
-        removal: Removal,
-    },
+    /// A released name that is never returned; see `RunJob`.
+    #[doc(hidden)]
+    Fill { volume: Box<Volume> },
+    /// A released name that is never returned; see `RunJob`.
+    #[doc(hidden)]
+    Remove { removal: Removal },
     /// The log contains the hand-over to this VMM, so it may receive grants.
     ConfirmEpoch {
         /// The target's VMM.

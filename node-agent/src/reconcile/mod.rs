@@ -33,11 +33,15 @@ pub mod action;
 mod devices;
 #[cfg(test)]
 mod devices_model;
+mod jobs;
 pub mod observed;
 mod snapshots;
 
 pub use devices::{target_mib, with_slots};
-pub use snapshots::{content_of, fill_orders, name_of as name_of_removal, progress as progress_of};
+pub use snapshots::progress as progress_of;
+
+#[doc(hidden)]
+pub use crate::compat::reconcile::*;
 
 use drover_proto::Code;
 use drover_proto::v1::{
@@ -62,8 +66,7 @@ pub fn reconcile(desired: &HostDesired, observed: &Observed) -> Vec<Action> {
             .iter()
             .filter_map(|desired_vm| step_without_vmm(observed, desired_vm)),
     );
-    actions.extend(snapshots::removals(desired, observed));
-    actions.extend(snapshots::fills(desired, observed));
+    actions.extend(jobs::due(desired, observed));
     for stopping in &desired.stopping {
         let has_vmm = observed
             .vmms

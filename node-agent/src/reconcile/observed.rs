@@ -20,8 +20,8 @@ pub struct Observed {
     pub highest: BTreeMap<String, u64>,
     /// Whether a leader with a quorum has confirmed the desired state since the agent received it.
     pub confirmed: bool,
-    /// Ends that were reported under this desired state for runs without a VMM, as `(vm, epoch)`; finished removals have
-    /// epoch 0.
+    /// Ends that were reported under this desired state for runs without a VMM, as `(vm, epoch)`; finished jobs are
+    /// `(id, 0)`.
     pub reported: BTreeSet<(String, u64)>,
 }
 

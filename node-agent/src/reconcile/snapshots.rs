@@ -1,4 +1,4 @@
-//! Snapshots and restores: returns the next step for a running VM, and what to import into or remove from a pool. Pure.
+//! Snapshots and restores: returns the next step for a running VM. Pure.
 //!
 //! ```text
 //!   desired, unknown to the VMM ───────────────► create its folder, start it     (once: see `ObservedVmm::snapshot_started`)
@@ -6,20 +6,18 @@
 //!   desired, the VMM has written it ───────────► complete it, report it
 //!   not desired, the VMM is writing it ────────► cancel it
 //!   restored VM, verified, not running yet ────► ask the controllers; it may run once that is in the log
-//!   removal desired, no VMM here writes it ────► remove it, report that
 //! ```
 //!
 //! The VMM's own status shows what is done, so a restarted agent continues where the last one stopped.
 
 use drover_proto::v1::{
-    HostDesired, Removal, ReportSnapshotRequest, SnapshotProgress, SnapshotStage, SnapshotUpdate, VmDesired,
-    VmmSnapshot, VmmState, Volume,
+    ReportSnapshotRequest, SnapshotProgress, SnapshotStage, SnapshotUpdate, VmDesired, VmmSnapshot, VmmState,
 };
 use drover_proto::{ApiError, Code};
 
 use super::action::Action;
 use super::devices::with_slots;
-use super::observed::{Observed, ObservedVmm, ProcessState, VmmStatus};
+use super::observed::{Observed, ObservedVmm, VmmStatus};
 
 /// Returns the next step for the VM's snapshot.
 pub fn next(
@@ -103,85 +101,17 @@ pub fn progress(known: &VmmSnapshot) -> SnapshotProgress {
     }
 }
 
-/// An id for a removal that cannot be mistaken for a VM's name.
-pub fn name_of(removal: &Removal) -> String {
-    let Removal {
-        pool,
-        snapshot,
-        volume,
-        content_id: content,
-    } = removal;
-    format!("{pool}/{snapshot}/{volume}/{content}")
-}
-
-/// Removals that can be done now.
-pub fn removals(desired: &HostDesired, observed: &Observed) -> impl Iterator<Item = Action> {
-    let in_progress = |vmm: &ObservedVmm, id: &str| match &vmm.process {
-        ProcessState::Responsive(status) => status
-            .snapshot
-            .as_ref()
-            .is_some_and(|known| known.id == id && known.stage() == SnapshotStage::Running),
-        _ => false,
-    };
-    let is_due = move |removal: &&Removal| {
-        let done = observed.reported.contains(&(name_of(removal), 0));
-        let written = !removal.snapshot.is_empty()
-            && observed
-                .vmms
-                .iter()
-                .any(|vmm| in_progress(vmm, &removal.snapshot));
-        !done && !written
-    };
-    // Outdated orders may name something that exists again by now.
-    let due = desired.removals.iter().filter(is_due);
-    due.map(|removal| match observed.confirmed {
-        true => Action::Remove {
-            removal: removal.clone(),
-        },
-        false => Action::Confirm,
-    })
-}
-
-/// The volumes for which this host must fill a content: from an image, or as the copy of a move.
-pub fn fill_orders(desired: &HostDesired) -> impl Iterator<Item = &Volume> {
-    desired.image_imports.iter().chain(&desired.volume_moves)
-}
-
-/// The removal that would delete the content that is filled for this volume.
-pub fn content_of(volume: &Volume) -> Removal {
-    let target = volume.move_target();
-    let volume = target.as_ref().unwrap_or(volume);
-    Removal {
-        pool: volume.pool.clone(),
-        volume: volume.name.clone(),
-        content_id: volume.content_id,
-        ..Removal::default()
-    }
-}
-
-/// Image imports and moves that can start now. An outdated order would create a file that nobody removes again.
-pub fn fills(desired: &HostDesired, observed: &Observed) -> impl Iterator<Item = Action> {
-    let is_due = |volume: &&Volume| {
-        let told = (name_of(&content_of(volume)), 0);
-        !observed.reported.contains(&told)
-    };
-    let due = fill_orders(desired).filter(is_due);
-    due.map(|volume| match observed.confirmed {
-        true => Action::Fill {
-            volume: Box::new(volume.clone()),
-        },
-        false => Action::Confirm,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use drover_proto::v1::{Migration, MigrationPhase, Restore, Snapshot, VmDisk, VmSpec};
+    use drover_proto::v1::job::Work;
+    use drover_proto::v1::{
+        HostDesired, Job, Migration, MigrationPhase, Removal, Restore, Snapshot, VmDisk, VmSpec, Volume,
+    };
 
     use super::*;
-    use crate::reconcile::observed::HotplugStatus;
+    use crate::reconcile::observed::{HotplugStatus, ProcessState};
     use crate::reconcile::reconcile;
     use crate::vmm::id::VmmId;
 
@@ -267,8 +197,10 @@ mod tests {
                 )
             }
             Action::BeginRestore { restore, .. } => format!("begin {restore}"),
-            Action::Remove { removal } => format!("remove {}{}", removal.snapshot, removal.volume),
-            Action::Fill { volume } => format!("fill {} {}", volume.name, volume.content_id),
+            Action::RunJob { job } => match &job.work {
+                Some(Work::Removal(removal)) => format!("remove {}{}", removal.snapshot, removal.volume),
+                _ => job.id.clone(),
+            },
             other => format!("{other:?}"),
         };
         actions.iter().map(word).collect::<Vec<_>>().join(", ")
@@ -359,30 +291,30 @@ mod tests {
 
     #[test]
     fn a_volume_is_filled_by_a_word_that_is_not_out_of_date_and_once() {
+        let job = Job::from(Work::ImageImport(Volume {
+            name: "root".into(),
+            pool: "default".into(),
+            content_id: 7,
+            ..Volume::default()
+        }));
         let wanted = HostDesired {
-            image_imports: vec![Volume {
-                name: "root".into(),
-                pool: "default".into(),
-                content_id: 7,
-                ..Volume::default()
-            }],
+            jobs: vec![job.clone()],
             ..HostDesired::default()
         };
         let mut observed = Observed::default();
         let only = |observed: &Observed| reconcile(&wanted, observed).pop();
         assert_eq!(only(&observed), Some(Action::Confirm));
         observed.confirmed = true;
-        let Some(Action::Fill { volume }) = only(&observed) else {
-            panic!("{:?}", only(&observed));
-        };
-        observed.reported.insert((name_of(&content_of(&volume)), 0));
+        let id = job.id.clone();
+        assert_eq!(only(&observed), Some(Action::RunJob { job: Box::new(job) }));
+        observed.reported.insert((id, 0));
         assert_eq!(only(&observed), None);
     }
 
     #[test]
     fn a_folder_that_a_vmm_writes_in_is_removed_after_that() {
         let mut wanted = desired(None);
-        wanted.removals = vec![
+        let removals = [
             Removal {
                 pool: "default".into(),
                 snapshot: "s7".into(),
@@ -394,6 +326,7 @@ mod tests {
                 ..Removal::default()
             },
         ];
+        wanted.jobs = removals.map(|removal| Job::from(Work::Removal(removal))).into();
         let vmm = observed_vmm(VmmState::Running, knows("s7", SnapshotStage::Running));
         assert_eq!(step(&wanted, &vmm, true), "cancel s7, remove data");
         let vmm = observed_vmm(VmmState::Running, knows("s7", SnapshotStage::Cancelled));

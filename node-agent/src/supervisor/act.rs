@@ -16,8 +16,7 @@ use crate::context::Context;
 use crate::host::background::within;
 use crate::host::store::{folder_of, has_host_left};
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
-use crate::reconcile::{content_of, name_of_removal};
-use crate::storage::jobs::{snapshots, volumes};
+use crate::storage::jobs::{runner, snapshots};
 use crate::supervisor::events::Effect;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, call_vmm, with_timeout};
@@ -188,13 +187,9 @@ pub(super) async fn execute(
             context.heartbeat_now.notify_one();
             Ok(Effect::Nothing)
         }
-        (Action::Remove { removal }, _) => {
-            snapshots::remove(context, &removal).await?;
-            Ok(Effect::Reported(name_of_removal(&removal), 0))
-        }
-        (Action::Fill { volume }, _) => {
-            volumes::fill(context, &volume).await?;
-            Ok(Effect::Reported(name_of_removal(&content_of(&volume)), 0))
+        (Action::RunJob { job }, _) => {
+            runner::run(context, &job).await?;
+            Ok(Effect::Reported(job.id, 0))
         }
         (Action::ReportEnd { id, state, reason }, Some(vmm)) => {
             let _guard = vmm.reporting.lock().await;

@@ -64,6 +64,6 @@ pub enum Effect {
     SnapshotStarted(VmmId, String),
     /// The result of a snapshot was reported.
     SnapshotReported(VmmId, String),
-    /// The end of a run without a VMM was reported, or a removal (epoch 0).
+    /// The end of a run without a VMM was reported, or a job (its id, and epoch 0).
     Reported(String, u64),
 }

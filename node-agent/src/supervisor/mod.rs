@@ -31,7 +31,7 @@ use crate::host::store::folder_of;
 use crate::network::plan::Nic;
 use crate::reconcile::action::Action;
 use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
-use crate::reconcile::{content_of, fill_orders, name_of_removal, reconcile};
+use crate::reconcile::reconcile;
 use crate::supervisor::events::{Effect, Event, VmmEvent};
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
@@ -204,10 +204,8 @@ impl Supervisor {
                     let bandwidth = task::desired_bandwidth(&desired.vms, &record.vmm);
                     record.vmm.desired_bandwidth.send_replace(bandwidth);
                 }
-                let fills = fill_orders(&desired)
-                    .map(|volume| content_of(volume).content_id)
-                    .collect();
-                *self.context.imports.lock().expect("the lock is never poisoned") = fills;
+                let jobs = desired.jobs.iter().map(|job| job.id.clone());
+                self.context.desired_jobs.send_replace(jobs.collect());
                 self.desired = Some((desired, received_ns));
                 self.reported.clear();
             }
@@ -511,6 +509,7 @@ fn key_of(action: &Action) -> Option<&VmmId> {
         | Action::Forget { id } => Some(id),
         Action::ReportMissing { .. }
         | Action::Abort { .. }
+        | Action::RunJob { .. }
         | Action::Fill { .. }
         | Action::Remove { .. }
         | Action::Confirm => None,
@@ -522,9 +521,11 @@ fn slot_of(action: &Action) -> String {
     match action {
         Action::ReportMissing { vm, epoch, .. } => format!("gone {vm} {epoch}"),
         Action::Abort { migration, .. } => format!("abort {migration}"),
-        Action::Remove { removal } => format!("content {}", name_of_removal(removal)),
         // Filling and removal of the same content must not overlap.
-        Action::Fill { volume } => format!("content {}", name_of_removal(&content_of(volume))),
+        Action::RunJob { job } => match &job.work {
+            Some(work) => format!("content {}", work.data().key()),
+            None => format!("job {}", job.id),
+        },
         // Nor must those of a snapshot.
         Action::TakeSnapshot { snapshot, .. } | Action::CompleteSnapshot { snapshot, .. } => {
             let (pool, snapshot) = (snapshot.pool.clone(), snapshot.id.clone());
@@ -533,11 +534,44 @@ fn slot_of(action: &Action) -> String {
                 snapshot,
                 ..Default::default()
             };
-            format!("content {}", name_of_removal(&removal))
+            format!("content {}", removal.key())
         }
         // These have their own slots, so that reports for the VMM do not wait for their retries.
         Action::Destroy { id, .. } => format!("destroy {id}"),
         Action::Outcome { id, .. } => format!("outcome {id}"),
         other => key_of(other).map_or_else(String::new, |id| format!("vmm {id}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::job::Work;
+    use drover_proto::v1::{Job, Removal, Volume};
+
+    use super::*;
+
+    #[test]
+    fn a_removal_shares_its_slot_only_with_the_copy_of_the_same_content() {
+        let slot = |work: Work| {
+            slot_of(&Action::RunJob {
+                job: Box::new(Job::from(work)),
+            })
+        };
+        let import = slot(Work::ImageImport(Volume {
+            name: "root".into(),
+            pool: "default".into(),
+            content_id: 7,
+            ..Volume::default()
+        }));
+        let removal = |content_id| {
+            slot(Work::Removal(Removal {
+                pool: "default".into(),
+                volume: "root".into(),
+                content_id,
+                ..Removal::default()
+            }))
+        };
+        assert_eq!(removal(7), import);
+        assert_ne!(removal(6), import);
     }
 }

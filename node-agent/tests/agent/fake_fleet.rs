@@ -18,6 +18,18 @@ use tonic::{Request, Response, Status};
 
 use crate::PATIENCE;
 
+/// The answer to `ReportJob`.
+#[derive(Clone, Copy, Default)]
+pub enum JobAnswer {
+    /// As from an older controller.
+    #[default]
+    Unimplemented,
+    /// As from a controller that forwards to an older leader.
+    LeaderTooOld,
+    /// Whether the report is current.
+    Current(bool),
+}
+
 /// The controller's answers.
 #[derive(Clone, Default)]
 pub struct Script {
@@ -39,6 +51,7 @@ pub struct Script {
     pub commit: Option<bool>,
     /// Whether a restored VM may run; `None`: no leader.
     pub begin: Option<bool>,
+    pub job_answer: JobAnswer,
     /// Answer heartbeats with "no such host" until the host registers.
     pub unknown_host: bool,
     /// Ask a host that registers for its runs.
@@ -66,6 +79,7 @@ pub enum Call {
     Snapshot(ReportSnapshotRequest),
     Begin(BeginRestoreRequest),
     Volume(ReportVolumeRequest),
+    Job(ReportJobRequest),
 }
 
 /// Shared by the server and the test.
@@ -296,6 +310,7 @@ impl Fleet for FakeFleet {
             if !script.watch_delay.is_zero() {
                 tokio::time::sleep(script.watch_delay).await;
             }
+            assert!(request.knows_jobs);
             Ok(Response::new(script.desired))
         }
     }
@@ -345,6 +360,23 @@ impl Fleet for FakeFleet {
     ) -> Result<Response<AbortMigrationResponse>, Status> {
         self.note(Call::Abort(request.into_inner()))?;
         Ok(Response::new(AbortMigrationResponse { aborted: true }))
+    }
+
+    async fn report_job(
+        &self,
+        request: Request<ReportJobRequest>,
+    ) -> Result<Response<ReportJobResponse>, Status> {
+        let answer = self.script.borrow().job_answer;
+        match answer {
+            JobAnswer::Unimplemented => Err(Status::unimplemented("as in older controllers")),
+            JobAnswer::LeaderTooOld => {
+                Err(ApiError::new(Code::ProtocolVersion, "the leader is too old").into())
+            }
+            JobAnswer::Current(current) => {
+                self.note(Call::Job(request.into_inner()))?;
+                Ok(Response::new(ReportJobResponse { current }))
+            }
+        }
     }
 
     async fn report_snapshot(

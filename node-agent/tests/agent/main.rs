@@ -14,6 +14,7 @@ mod fake_fleet;
 mod fake_vmm;
 mod fleet_tests;
 mod image_tests;
+mod job_tests;
 mod memory_tests;
 mod migration_tests;
 mod nic_tests;
@@ -106,6 +107,9 @@ tests! {
     snapshot_tests::an_agent_that_dies_before_the_beginning_leaves_it_to_the_next,
     snapshot_tests::a_restored_run_that_ends_before_its_beginning_is_reported_and_nothing_was_written_over,
     snapshot_tests::what_a_restore_has_replaced_is_removed_when_the_controllers_order_it,
+    job_tests::each_job_is_reported_as_done_or_as_failed_with_its_reason,
+    job_tests::a_job_from_a_newer_leader_is_reported_to_an_older_one,
+    job_tests::a_job_from_an_older_leader_is_reported_to_a_newer_one_again_if_that_ignores_it,
     volume_tests::a_volume_is_filled_from_its_image_and_reported_and_what_does_not_work_too,
     volume_tests::a_vm_with_a_seed_gets_it_as_a_disk_beside_its_volumes_and_for_the_agents_eyes_only,
     nic_tests::a_tap_is_there_before_its_nic_and_goes_after_the_guest_has_given_it_up,

@@ -1,4 +1,4 @@
-//! Snapshots, restores and removals on this host: calls the VMM, copies volume content and reports the results.
+//! Snapshots and restores on this host: calls the VMM, copies volume content and reports the results.
 //! [`crate::reconcile`] decides what to do, [`crate::storage::snapshots`] knows the files.
 
 use std::path::PathBuf;
@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use drover_proto::v1::{
-    BeginRestoreRequest, CancelSnapshotRequest, Removal, ReportSnapshotRequest, Restore, Snapshot,
-    SnapshotDisk, SnapshotProgress, SnapshotStage, SnapshotUpdate, TakeSnapshotRequest, VmDesired, VmmInfo,
-    VmmSnapshot,
+    BeginRestoreRequest, CancelSnapshotRequest, ReportSnapshotRequest, Restore, Snapshot, SnapshotDisk,
+    SnapshotStage, SnapshotUpdate, TakeSnapshotRequest, VmDesired, VmmInfo, VmmSnapshot,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, sleep_until};
 
-use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT};
+use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
 use crate::reconcile::{progress_of, with_slots};
@@ -188,18 +187,6 @@ pub async fn begin(context: &Context, vmm: &VmmHandle, restore: u64) -> Result<b
     Ok(begun)
 }
 
-/// Removes what the controllers have ordered, and reports it.
-pub async fn remove(context: &Context, removal: &Removal) -> Result<(), ApiError> {
-    context.storage.remove(removal).await?;
-    tracing::info!(?removal, "removed");
-    let report = ReportSnapshotRequest {
-        news: SnapshotUpdate::Removed.into(),
-        removal: Some(removal.clone()),
-        ..ReportSnapshotRequest::default()
-    };
-    self::report(context, report, REPORT_TIMEOUT).await
-}
-
 /// Gives the VM's writable volumes their content from the snapshot. Existing contents are never overwritten, and
 /// nothing uses the new ones until the VM runs.
 pub async fn restore_disks(
@@ -245,29 +232,15 @@ pub async fn restore_disks(
         }
         Ok::<(), ApiError>(())
     };
-    let reporting = async {
-        loop {
-            let progress = SnapshotProgress {
-                bytes_done: done.load(Ordering::Relaxed),
-                bytes_total,
-            };
-            let next = Instant::now() + PROGRESS_INTERVAL;
-            report_restore_progress(
-                context,
-                ReportSnapshotRequest {
-                    restore: restore.number,
-                    progress: Some(progress),
-                    ..ReportSnapshotRequest::default()
-                },
-            )
-            .await;
-            sleep_until(next).await;
-        }
-    };
-    tokio::select! {
-        copied = copied => copied?,
-        () = reporting => {}
-    }
+    with_progress(copied, &done, bytes_total, |progress| {
+        let request = ReportSnapshotRequest {
+            restore: restore.number,
+            progress: Some(progress),
+            ..ReportSnapshotRequest::default()
+        };
+        report_restore_progress(context, request)
+    })
+    .await?;
     tracing::info!(vmm = %vmm.id, restore = restore.number, bytes = bytes_total, "restored the content of its disks");
     pause_point("agent.after_restore_copy").await;
     Ok(())
@@ -316,14 +289,16 @@ mod tests {
     use std::path::Path;
 
     use drover_pki::{ClusterCa, Credentials, IdentityKind};
-    use drover_proto::v1::{VmDisk, VmSpec, Volume};
+    use drover_proto::v1::job::Work;
+    use drover_proto::v1::{Job, Removal, VmDisk, VmSpec, Volume};
     use serde_json::json;
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::host::machine::Machine;
     use crate::host::store::Store;
-    use crate::storage::jobs::volumes::{fill, fill_with_progress};
+    use crate::storage::jobs::kinds::perform;
+    use crate::storage::jobs::runner::run;
     use crate::vmm::id::VmmId;
 
     const BYTES: u64 = 1 << 20;
@@ -386,7 +361,9 @@ mod tests {
             image_blake3: blake3::hash(&image).to_hex().to_string(),
             ..Volume::default()
         };
-        context.imports.lock().unwrap().insert(1);
+        let import = Work::ImageImport(volume(1));
+        let import_job = Job::from(import.clone());
+        context.desired_jobs.send_replace([import_job.id.clone()].into());
         let snapshot = Snapshot {
             id: "s7".into(),
             pool: "default".into(),
@@ -423,11 +400,12 @@ mod tests {
             ..Removal::default()
         };
 
+        // The jobs are not reported as failed, which this controller would not answer: they are tried again.
         let refused = [
-            fill_with_progress(&context, &volume(1)).await,
+            run(&context, &import_job).await,
             try_to_take(&context, &vmm, &snapshot, &[1]).await,
             restore_disks(&context, &vmm, &desired, &restore).await,
-            remove(&context, &removal).await,
+            run(&context, &Work::Removal(removal).into()).await,
         ];
         let codes = refused.map(|outcome| {
             let fault = outcome.unwrap_err();
@@ -446,13 +424,12 @@ mod tests {
                 Code::Internal
             ]
         );
-        // The import is not reported as failed, which this controller would not answer: it is tried again.
-        let fault = fill(&context, &volume(1)).await.unwrap_err();
-        assert_eq!(fault.code, Code::DiskUnusable, "{fault}");
         assert!(names_in(&dir.path().join("default")).is_empty());
 
         mark(dir.path(), "default");
-        fill_with_progress(&context, &volume(1)).await.unwrap();
+        perform(&*context.storage, &import, Arc::new(|_| true))
+            .await
+            .unwrap();
         restore_disks(&context, &vmm, &desired, &restore).await.unwrap();
         // There is no VMM that could take the snapshot, but its folder is there.
         try_to_take(&context, &vmm, &snapshot, &[1]).await.unwrap_err();

@@ -1,0 +1,42 @@
+//! Jobs with controllers that do not know them: these send a list for each kind, and take reports by other calls.
+//!
+//! Nothing is remembered about versions, because the leader or the controller that forwards to it can change between any two
+//! calls. A job has the same id in both forms, so such a change does not interrupt it.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::fleet_client::FleetClient;
+use drover_proto::v1::job::Work;
+use drover_proto::v1::{HostDesired, Job, ReportJobRequest};
+use drover_proto::{ApiError, Code};
+use tonic::Status;
+
+use super::lineage_link::LineageLink;
+
+/// Moves the entries of the lists into `jobs`.
+pub(crate) fn lists_to_jobs(desired: &mut HostDesired) {
+    let work = (desired.removals.drain(..).map(Work::Removal))
+        .chain(desired.image_imports.drain(..).map(Work::ImageImport))
+        .chain(desired.volume_moves.drain(..).map(Work::VolumeMove));
+    desired.jobs.extend(work.map(Job::from));
+}
+
+/// Repeats a report by the older call, if `refusal` says that this controller or its leader lacks `ReportJob`. Returns whether
+/// the report is current.
+pub(crate) async fn report_again(
+    mut client: FleetClient<LineageLink>,
+    job: &Job,
+    report: &ReportJobRequest,
+    refusal: Status,
+) -> Result<bool, Status> {
+    let is_older = refusal.code() == tonic::Code::Unimplemented
+        || ApiError::from(&refusal).code == Code::ProtocolVersion;
+    // The requests of the older calls are the commands of the log.
+    let command = job.work.as_ref().and_then(|work| work.command(report));
+    match command.filter(|_| is_older) {
+        Some(Kind::ReportSnapshot(request)) => {
+            Ok(client.report_snapshot(request).await?.into_inner().current)
+        }
+        Some(Kind::ReportVolume(request)) => Ok(client.report_volume(request).await?.into_inner().current),
+        _ => Err(refusal),
+    }
+}

@@ -1,0 +1,116 @@
+//! Runs a job of any kind and reports it. The supervisor starts it, and again after a temporary failure.
+//!
+//! ```text
+//!   a copy: wait for a permit ──► work ──► done, or failed permanently ──► report, until that is current
+//!                                  ├─────► no longer desired ────────────► end without a report
+//!                                  └─────► failed temporarily ───────────► error
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use drover_proto::v1::job::Work;
+use drover_proto::v1::{Job, JobUpdate, ReportJobRequest};
+use drover_proto::{ApiError, Code};
+use tokio::time::sleep;
+
+use super::kinds::{Failure, perform};
+use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
+use crate::cluster::controllers::REPORT_TIMEOUT;
+use crate::cluster::older_controllers::report_again;
+use crate::context::Context;
+use crate::util::pause::pause_point;
+
+/// Runs the job once.
+///
+/// # Errors
+/// Temporary ones, after which it has to be run again.
+pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
+    let outcome = match job.work.as_ref().map(|work| (work, work.bytes_to_copy())) {
+        Some((work, Some(bytes))) => copy(context, job, work, bytes).await,
+        Some((work, None)) => perform(&*context.storage, work, Arc::new(|_| true)).await,
+        None => {
+            let message = "the host's agent is too old for this kind of job; upgrade it";
+            Err(Failure::Permanent(ApiError::new(Code::ProtocolVersion, message)))
+        }
+    };
+    let mut result = request(context, job, JobUpdate::Done);
+    match outcome {
+        Ok(()) => tracing::info!(job = job.id, "the job is done"),
+        Err(Failure::Temporary(fault)) => return Err(fault),
+        Err(Failure::Permanent(fault)) if fault.code == Code::VmStopped => return Ok(()),
+        Err(Failure::Permanent(fault)) => {
+            tracing::warn!(job = job.id, "the job failed: {fault}");
+            result.set_update(JobUpdate::Failed);
+            result.reason = Some(fault.into());
+        }
+    }
+    // A host can lose a job and get it back between two watches, and then sees no change that would make it report again.
+    while !report(context, job, result.clone(), REPORT_TIMEOUT).await? && is_desired(context, job) {
+        sleep(PROGRESS_INTERVAL).await;
+    }
+    Ok(())
+}
+
+fn is_desired(context: &Context, job: &Job) -> bool {
+    context.desired_jobs.borrow().contains(&job.id)
+}
+
+/// Does the work of a job that copies data: these are limited, report their progress, and can be cancelled.
+async fn copy(context: &Context, job: &Job, work: &Work, bytes_total: u64) -> Result<(), Failure> {
+    pause_point("agent.before_fill").await;
+    let permit = context.import_permits.acquire().await;
+    if !is_desired(context, job) {
+        return Err(Failure::Permanent(ApiError::new(
+            Code::VmStopped,
+            "no longer desired on this host",
+        )));
+    }
+    tracing::info!(job = job.id, bytes_total, "starting the job");
+    let done = Arc::new(AtomicU64::new(0));
+    let (done_bytes, desired, id) = (done.clone(), context.desired_jobs.subscribe(), job.id.clone());
+    let may_continue = Arc::new(move |bytes: u64| {
+        done_bytes.store(bytes, Ordering::Relaxed);
+        desired.borrow().contains(&id)
+    });
+    let copying = perform(&*context.storage, work, may_continue);
+    let outcome = with_progress(copying, &done, bytes_total, |progress| {
+        let mut update = request(context, job, JobUpdate::Progress);
+        update.progress = Some(progress);
+        report(context, job, update, PROGRESS_TIMEOUT)
+    })
+    .await;
+    drop(permit);
+    pause_point("agent.after_fill").await;
+    outcome
+}
+
+fn request(context: &Context, job: &Job, update: JobUpdate) -> ReportJobRequest {
+    ReportJobRequest {
+        host: context.config.name.clone(),
+        id: job.id.clone(),
+        update: update.into(),
+        ..ReportJobRequest::default()
+    }
+}
+
+/// Returns whether the report is current.
+async fn report(
+    context: &Context,
+    job: &Job,
+    request: ReportJobRequest,
+    attempt: Duration,
+) -> Result<bool, ApiError> {
+    let call = context.controllers.call("report", attempt, |mut client| {
+        let request = request.clone();
+        async move {
+            let answer = client.report_job(request.clone()).await;
+            match answer {
+                Ok(answer) => Ok(answer.into_inner().current),
+                Err(refusal) => report_again(client, job, &request, refusal).await,
+            }
+        }
+    });
+    call.await
+}
