@@ -17,6 +17,7 @@ fn main() -> Result<()> {
         "controller",
         "fleet",
         "load",
+        "operation",
         "screen",
         "vmm",
         "save",

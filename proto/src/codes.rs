@@ -70,6 +70,12 @@ codes! {
     ClusterInUse = "cluster_in_use", FailedPrecondition;
     /// No such migration.
     MigrationNotFound = "migration_not_found", NotFound;
+    /// No such operation.
+    OperationNotFound = "operation_not_found", NotFound;
+    /// The operation has ended, or can no longer be cancelled.
+    OperationEnded = "operation_ended", FailedPrecondition;
+    /// Another operation is working on the same object.
+    OperationConflict = "operation_conflict", FailedPrecondition;
     /// A VM with this name already exists.
     VmExists = "vm_exists", AlreadyExists;
     /// A volume with this name already exists.
