@@ -18,6 +18,7 @@ use tonic::Status;
 
 use super::error::RestError;
 use super::file_body::is_upload;
+use super::id_headers::operation_in;
 use super::{PREFIX, Peer, Rest};
 use crate::api::{Api, Caller};
 
@@ -190,9 +191,14 @@ pub(super) async fn admit_grpc(State(rest): State<Rest>, mut request: Request, n
             .pass(format!("address/{from}"), LOG_IN_BYTES_MAX, request, next);
         return answer.await.unwrap_or_else(Status::into_http);
     }
-    match rest.sign_in(&request).await {
-        Ok(signed_in) => {
-            request.extensions_mut().insert(signed_in.caller);
+    let signed_in = rest.sign_in(&request).await;
+    let caller = signed_in.and_then(|SignedIn { mut caller, .. }| {
+        caller.operation = operation_in(request.headers())?;
+        Ok(caller)
+    });
+    match caller {
+        Ok(caller) => {
+            request.extensions_mut().insert(caller);
             next.run(request).await
         }
         Err(fault) => Status::from(fault).into_http(),

@@ -87,10 +87,9 @@ async fn import_image_from_url(
     At(name): At<String>,
     Input(source): Input<UrlImport>,
 ) -> Answer<ImageChangeView> {
-    let caller = &call.signed_in.caller;
     let imported = call
         .api
-        .import_from_url(&rest.downloads, caller, &name, source)
+        .import_from_url(&rest.downloads, &call.caller, &name, source)
         .await;
     let imported = imported.map_err(|fault| RestError::from(fault).rename_field("cdrom", "url"))?;
     outcome(name, imported)

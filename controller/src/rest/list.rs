@@ -101,6 +101,13 @@ impl Part<'_> {
     }
 }
 
+/// The number in an id like `m12`.
+pub(super) fn number_in(id: &str) -> u64 {
+    id.trim_start_matches(|letter: char| !letter.is_ascii_digit())
+        .parse()
+        .unwrap_or_default()
+}
+
 /// The key of a list whose highest numbers come first.
 pub(super) fn descending(number: u64) -> String {
     format!("{:020}", u64::MAX - number)

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use super::Rest;
 use super::error::RestError;
-use super::list::{ListQuery, Page, descending, list_query};
+use super::list::{ListQuery, Page, descending, list_query, number_in};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
 
 /// Hosts in one answer about all of them: a guest is watched for a second for each, one after the other.
@@ -50,15 +50,8 @@ async fn list_migrations(call: Call, Params(query): Params<MigrationQuery>) -> A
     let migrations = message(call.api.list_migrations(call.with(request)))
         .await?
         .migrations;
-    let key = |migration: &Migration| descending(number(&migration.id));
+    let key = |migration: &Migration| descending(number_in(&migration.id));
     Ok(Json(query.part().of(migrations, key, MigrationView::from)?))
-}
-
-/// The number in an id like `m12`.
-fn number(id: &str) -> u64 {
-    id.trim_start_matches(|letter: char| !letter.is_ascii_digit())
-        .parse()
-        .unwrap_or_default()
 }
 
 /// Migrate a running VM to another host

@@ -19,7 +19,7 @@
 //! | `observe` | the id, log, metrics and headers of each request |
 //! | `auth` | who calls |
 //! | `sso` | single sign-on of browsers |
-//! | `request`, `list`, `etag`, `error` | what handlers take and answer |
+//! | `request`, `list`, `etag`, `id_headers`, `error` | what handlers take and answer |
 //! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
 //! | `openapi` | the description of all routes |
 //! | `redfish` | what the Redfish service needs of the controller |
@@ -41,6 +41,7 @@ mod events;
 mod file_body;
 mod health;
 mod hosts;
+mod id_headers;
 mod images;
 mod list;
 mod load;
@@ -49,6 +50,7 @@ mod networks;
 mod observe;
 mod open_requests;
 mod openapi;
+mod operations;
 mod pools;
 mod port;
 mod proxied;
@@ -120,6 +122,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("vms", connect::routes()),
         ("vms", screen::routes()),
         ("migrations", migrations::routes()),
+        ("operations", operations::routes()),
         ("hosts", hosts::routes()),
         ("hosts", bmc::routes()),
         ("load", load::routes()),

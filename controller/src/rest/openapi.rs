@@ -18,9 +18,19 @@ use utoipa_axum::routes;
 use super::Rest;
 use super::auth::SESSION_COOKIE;
 use super::error::Refusal;
+use super::id_headers::OPERATION;
 
 /// The only route for those who have no token yet.
 const LOG_IN: &str = "log_in";
+/// The routes that take `Drover-Operation`.
+const OPERATION_STEPS: [&str; 6] = [
+    "create_vm",
+    "create_volume",
+    "create_network",
+    "create_snapshot",
+    "import_image",
+    "import_image_from_url",
+];
 const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
@@ -113,7 +123,8 @@ fn names_in(path: &str) -> Option<Vec<RefOr<Parameter>>> {
 }
 
 fn complete(operation: &mut Operation, changes: bool) {
-    let is_log_in = operation.operation_id.as_deref() == Some(LOG_IN);
+    let id = operation.operation_id.as_deref().unwrap_or_default();
+    let (is_log_in, is_step) = (id == LOG_IN, OPERATION_STEPS.contains(&id));
     if is_log_in {
         operation.security = Some(Vec::new());
     }
@@ -128,8 +139,10 @@ fn complete(operation: &mut Operation, changes: bool) {
     let refusal = Ref::new("#/components/responses/Refusal");
     responses.insert("default".to_owned(), RefOr::Ref(refusal));
     if changes && !is_log_in {
-        let headers =
-            ["IdempotencyKey", "IfMatch"].map(|name| Ref::new(format!("#/components/parameters/{name}")));
+        let names = ["IdempotencyKey", "IfMatch"]
+            .into_iter()
+            .chain(is_step.then_some("DroverOperation"));
+        let headers = names.map(|name| Ref::new(format!("#/components/parameters/{name}")));
         let parameters = operation.parameters.get_or_insert_default();
         parameters.extend(headers.map(RefOr::Ref));
     }
@@ -153,7 +166,9 @@ fn add_common(components: &mut Components) {
     };
     let key = "Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer.";
     let tag = "ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since.";
+    let operation = "ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned.";
     components.parameters.extend([
+        ("DroverOperation".to_owned(), header(OPERATION, operation)),
         ("IdempotencyKey".to_owned(), header("Idempotency-Key", key)),
         ("IfMatch".to_owned(), header("If-Match", tag)),
     ]);
@@ -226,6 +241,9 @@ mod tests {
             }
         }
         assert!(ids.len() > 50, "{ids:?}");
+        for id in OPERATION_STEPS {
+            assert!(ids.contains(id), "no route is called {id}");
+        }
     }
 
     fn schemas() -> Map<String, Value> {

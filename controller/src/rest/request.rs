@@ -19,13 +19,9 @@ use super::Rest;
 use super::auth::SignedIn;
 use super::error::RestError;
 use super::etag::if_match;
+use super::id_headers::{idempotency_key, operation_in};
 use crate::api::{Api, Caller};
 use crate::request_id;
-
-/// The header with a client's own id of a change.
-const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Longest id of a change. The API takes 128 bytes, and some changes have several steps.
-const KEY_BYTES_MAX: usize = 120;
 
 pub(super) type Answer<T> = Result<Json<T>, RestError>;
 
@@ -34,7 +30,8 @@ pub(super) type Answer<T> = Result<Json<T>, RestError>;
 pub(super) struct Call {
     pub(super) api: Api,
     pub(super) signed_in: SignedIn,
-    caller: Caller,
+    /// The caller with the request's `If-Match` and `Drover-Operation`.
+    pub(super) caller: Caller,
     id: String,
 }
 
@@ -86,23 +83,11 @@ impl FromRequestParts<Rest> for Call {
             })?;
         let mut call = Self::new(rest, signed_in);
         call.caller.if_match = if_match(&parts.headers)?;
+        call.caller.operation = operation_in(&parts.headers)?;
         if let Some(key) = idempotency_key(&parts.headers)? {
             call.id = key;
         }
         Ok(call)
-    }
-}
-
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, RestError> {
-    let Some(key) = headers.get(IDEMPOTENCY_KEY) else {
-        return Ok(None);
-    };
-    match key.to_str().map(str::trim) {
-        Ok(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(Some(key.to_owned())),
-        _ => Err(RestError::invalid(
-            "Idempotency-Key",
-            format!("invalid Idempotency-Key, expected 1 to {KEY_BYTES_MAX} printable ASCII characters"),
-        )),
     }
 }
 

@@ -9,8 +9,8 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
-use drover_views::requests::{FallbackStep, NewVm, VmChange, fallback_steps};
-use drover_views::{ExplanationView, VmState, VmView};
+use drover_views::requests::{FallbackStep, NewClone, NewVm, VmChange, fallback_steps};
+use drover_views::{ExplanationView, OperationView, VmState, VmView};
 use serde::Deserialize;
 use tonic::{Response, Status};
 use utoipa::ToSchema;
@@ -32,6 +32,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(stop_vm))
         .routes(routes!(shutdown_vm))
         .routes(routes!(restart_vm))
+        .routes(routes!(clone_vm))
         .routes(routes!(explain_placement))
 }
 
@@ -219,6 +220,16 @@ async fn restart_vm(call: Call, At(name): At<String>, Input(how): Input<Restart>
         force_after_ms: force_after_ms.unwrap_or_default(),
     };
     answer(call.api.restart_vm(call.with(request))).await
+}
+
+/// Clone a running VM
+///
+/// The request returns immediately; `GET /operations/{id}` shows the progress.
+#[utoipa::path(post, path = "/vms/{vm}/clone", request_body = NewClone, responses((status = 200, body = OperationView)))]
+async fn clone_vm(call: Call, At(vm): At<String>, Input(new): Input<NewClone>) -> Answer<OperationView> {
+    let request = call.change::<rpc::CloneVm>(new.request(vm));
+    let begun: Answer<OperationView> = answer(call.api.clone_vm(request)).await;
+    begun.map_err(|error| error.rename_field("clone", "name"))
 }
 
 /// Show which hosts are suitable for a VM, and why others are not

@@ -121,6 +121,11 @@ async fn a_wrong_request_is_told_what_is_wrong() {
         .patch("/vms/a", json!({"vcpus": 2}))
         .await;
     assert_eq!(reply.refusal(400).1, "If-Match");
+    let reply = program
+        .and("drover-operation", "o".repeat(121))
+        .post("/volumes", json!({"name": "a"}))
+        .await;
+    assert_eq!(reply.refusal(400).1, "Drover-Operation");
 }
 
 #[tokio::test(flavor = "multi_thread")]

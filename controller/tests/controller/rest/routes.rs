@@ -109,6 +109,7 @@ async fn every_route_works_and_every_rpc_for_users_has_one() {
     storage_and_networks(&mut program).await;
     files(&mut program).await;
     vms(&mut program, &cluster, near).await;
+    operations(&mut program).await;
     hosts(&mut program).await;
     access(&mut program).await;
     controllers(&mut program, &cluster, near).await;
@@ -365,6 +366,27 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
         .read("DELETE /volumes/{volume}?keep_data=true", &["data"])
         .await;
     program.read("DELETE /networks/{network}", &["lan"]).await;
+}
+
+async fn operations(program: &mut Program) {
+    let refused = program
+        .call("POST /vms/{vm}/clone", &["none"], json!({"name": "copy"}))
+        .await;
+    assert_eq!(refused.refusal(404).0, "vm_not_found");
+    for (route, state) in [
+        ("POST /operations/{id}/end", "succeeded"),
+        ("POST /operations/{id}/cancel", "cancelled"),
+    ] {
+        let new = json!({"kind": "validation", "vm": "trial"});
+        let begun = program.done("POST /operations", &[], new).await;
+        let id = begun["id"].as_str().unwrap();
+        let renewed = program.read("POST /operations/{id}/renew", &[id]).await;
+        assert_eq!(renewed["state"], "running");
+        let listed = program.read("GET /operations?active=true", &[]).await;
+        assert_eq!(listed["items"][0]["id"], id);
+        program.read(route, &[id]).await;
+        assert_eq!(program.read("GET /operations/{id}", &[id]).await["state"], state);
+    }
 }
 
 async fn hosts(program: &mut Program) {
