@@ -77,6 +77,8 @@ def test_only_its_own_task_cancels_a_drain(service: Service) -> None:
         service.cluster.call("POST", f"/hosts/{other}/cordon")
     first = service.begin(f"host.{host}", "Drain", OnStuck="Wait")
     until("the reason for which it waits", lambda: service.get(first)["Messages"])
+    listed = [task for task in service.members("TaskService/Tasks") if host in task]
+    assert listed == [first.rpartition("/")[2]]
     service.call("DELETE", first)
     second = service.begin(f"host.{host}", "Drain", OnStuck="Wait")
     assert service.send("DELETE", first).status_code == 409
@@ -97,6 +99,18 @@ def test_a_restore_can_be_cancelled(service: Service) -> None:
     service.call("DELETE", elsewhere)
     assert service.get(restore)["TaskState"] == "Cancelled"
     assert service.cluster.host_of("web") != host
+
+
+def test_an_operation_is_a_task_and_can_be_cancelled(service: Service) -> None:
+    operation = service.cluster.call("POST", "/operations", {"kind": "vm-creation", "vm": "new"})
+    assert operation["id"] in service.members("TaskService/Tasks")
+    task = service.get(f"TaskService/Tasks/{operation['id']}")
+    assert (task["Name"], task["TaskState"]) == (operation["title"], "Running")
+    assert service.send("GET", task["TaskMonitor"]).status_code == 202
+    service.call("DELETE", task["TaskMonitor"])
+    assert service.ended(task["@odata.id"])["TaskState"] == "Cancelled"
+    assert service.cluster.call("GET", f"/operations/{operation['id']}")["state"] == "cancelled"
+    assert service.send("DELETE", task["TaskMonitor"]).status_code == 409
 
 
 def test_a_team_gets_only_its_own_events_and_resumes_after_the_last(service: Service) -> None:

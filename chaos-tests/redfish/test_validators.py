@@ -30,6 +30,8 @@ def resources(service: Service, media: MediaServer, iso: bytes) -> None:
     service.ended(service.begin(f"host.{cluster.host_of('running')}", "Drain"))
     task = service.begin("running", "Migrate", BandwidthMiBPerSecond=1)
     service.call("DELETE", task)
+    operation = cluster.call("POST", "/operations", {"kind": "validation", "vm": "trial"})
+    cluster.call("POST", f"/operations/{operation['id']}/end", {})
     until("the follower to list both VMs", lambda: {"running", "web"} <= set(service.members("Systems")))
 
 

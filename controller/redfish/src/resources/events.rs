@@ -124,12 +124,12 @@ fn sent(event: &Event) -> Sent {
     let origin = match kind {
         "vm" => vm_uri(name),
         "host" => host_uri(name),
-        "migration" => task_uri(name),
+        "migration" | "operation" => task_uri(name),
         "user" => format!("{ACCOUNTS}/{name}"),
         _ => MANAGER.to_owned(),
     };
     let (message_id, arguments): (_, &[&str]) = match event.kind.as_str() {
-        "migration.planned" => ("TaskEvent.1.0.TaskStarted", &[name]),
+        "migration.planned" | "operation.started" => ("TaskEvent.1.0.TaskStarted", &[name]),
         "migration.done" => ("TaskEvent.1.0.TaskCompletedOK", &[name]),
         "migration.aborted" => ("TaskEvent.1.0.TaskAborted", &[name]),
         "vm.created" | "host.registered" | "user.created" => ("ResourceEvent.1.3.ResourceCreated", &[]),

@@ -89,7 +89,7 @@ fn task(migration: Migration) -> Task {
         let outcome = match &migration.reason {
             None => Outcome::Completed,
             Some(why) if why.code == Code::Cancelled.as_str() => Outcome::Cancelled(why.message.clone()),
-            Some(why) => Outcome::Failed(format!("{} [{}]", why.message, why.code)),
+            Some(why) => Outcome::failed(why),
         };
         let at_ms = migration.changed_ms;
         Progress::Ended { at_ms, outcome }

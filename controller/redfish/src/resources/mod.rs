@@ -8,6 +8,7 @@ mod host_tasks;
 mod hosts;
 mod media;
 mod migrations;
+mod operations;
 mod power;
 mod root;
 mod sessions;

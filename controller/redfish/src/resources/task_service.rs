@@ -1,17 +1,38 @@
 //! The task service: lists and finds the tasks of all kinds. DELETE cancels a task that is running.
+//!
+//! A task is a view of an operation's record, with two exceptions. The task of a migration has properties that no record
+//! has, such as the blackout. The task of a drain or restore keeps its id and outcome after the next one has begun,
+//! whereas the record `drain-HOST` is always that of the latest.
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::json;
 
 use super::host_tasks::{self, HostTask};
-use super::migrations;
 use super::tasks::{Progress, Task, task_uri};
+use super::{migrations, operations};
 use crate::protocol::call::{Answer, Call};
 use crate::protocol::fault::Fault;
 use crate::protocol::resource::{Resource, link, status};
 use crate::protocol::route::{TASK_SERVICE, TASKS};
 use crate::protocol::schema;
+
+/// The origin of the task with a given id.
+enum Source<'a> {
+    Operation,
+    Migration,
+    Host(HostTask<'a>),
+}
+
+impl<'a> Source<'a> {
+    fn of(id: &'a str) -> Self {
+        match HostTask::parse(id) {
+            Some(task) => Self::Host(task),
+            None if id.starts_with('o') => Self::Operation,
+            None => Self::Migration,
+        }
+    }
+}
 
 pub(super) fn service() -> Resource {
     let properties = json!({
@@ -24,19 +45,18 @@ pub(super) fn service() -> Resource {
     Resource::new(
         schema::TASK_SERVICE,
         TASK_SERVICE,
-        "Migrations, drains and restores",
+        "Long-running operations",
         properties,
     )
 }
 
 pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
     let mut ids = host_tasks::current_ids(call).await?;
-    ids.extend(
-        migrations::list(call)
-            .await?
-            .into_iter()
-            .map(|migration| migration.id),
-    );
+    let recorded = operations::list(call)
+        .await?
+        .into_iter()
+        .map(|operation| operation.id);
+    ids.extend(recorded.filter(|id| !id.starts_with("drain-")));
     Ok(Resource::collection(
         schema::TASKS,
         TASKS,
@@ -46,9 +66,10 @@ pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
 }
 
 pub(super) async fn find(call: &Call<'_>, id: &str) -> Result<Task, Fault> {
-    match HostTask::parse(id) {
-        Some(task) => task.find(call).await,
-        None => migrations::find(call, id).await,
+    match Source::of(id) {
+        Source::Operation => operations::find(call, id).await,
+        Source::Migration => migrations::find(call, id).await,
+        Source::Host(task) => task.find(call).await,
     }
 }
 
@@ -63,9 +84,10 @@ pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Answer {
             text,
         ));
     }
-    match HostTask::parse(id) {
-        Some(task) => task.cancel(call).await?,
-        None => migrations::cancel(call, id).await?,
+    match Source::of(id) {
+        Source::Operation => operations::cancel(call, id).await?,
+        Source::Migration => migrations::cancel(call, id).await?,
+        Source::Host(task) => task.cancel(call).await?,
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -1,7 +1,8 @@
-//! Tasks: views of migrations, drains and restores.
+//! A task as a resource, and its monitor.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use drover_proto::v1::Reason;
 use serde_json::{Value, json};
 
 use crate::protocol::call::Answer;
@@ -15,7 +16,7 @@ pub(super) struct Task {
     pub(super) name: String,
     pub(super) started_ms: u64,
     pub(super) progress: Progress,
-    /// The ids of its migrations; `None`: it is one itself.
+    /// The ids of the tasks that are part of it; `None`: it has no `SubTasks`.
     pub(super) subtasks: Option<Vec<String>>,
     /// Problems that have not ended it.
     pub(super) warnings: Vec<String>,
@@ -33,6 +34,12 @@ pub(super) enum Outcome {
     Completed,
     Cancelled(String),
     Failed(String),
+}
+
+impl Outcome {
+    pub(super) fn failed(reason: &Reason) -> Self {
+        Self::Failed(format!("{} [{}]", reason.message, reason.code))
+    }
 }
 
 pub(super) fn task_uri(id: &str) -> String {
@@ -87,7 +94,7 @@ impl Task {
         Resource::collection(
             schema::TASKS,
             format!("{}/SubTasks", task_uri(&self.id)),
-            "Migrations",
+            "Subtasks",
             members,
         )
     }
