@@ -121,3 +121,52 @@ impl From<v1::OperationRecord> for OperationView {
         }
     }
 }
+
+impl OperationView {
+    /// Whether the operation has ended, including its cleanup.
+    pub fn has_ended(&self) -> bool {
+        matches!(
+            self.state,
+            OperationState::Succeeded | OperationState::Failed | OperationState::Cancelled
+        )
+    }
+
+    /// The first step that is running or being undone.
+    pub fn current_step(&self) -> Option<&OperationStepView> {
+        let mut steps = self.steps.iter();
+        steps.find(|step| matches!(step.state, StepState::Running | StepState::Undoing))
+    }
+
+    /// Its state, in a sentence.
+    pub fn sentence(&self) -> String {
+        let Self { id, title, state, .. } = self;
+        match state {
+            OperationState::Succeeded | OperationState::Failed => format!("operation {id} ({title}) {state}"),
+            OperationState::Cancelled => format!("operation {id} ({title}) was cancelled"),
+            OperationState::Undoing => format!("operation {id} ({title}) is being undone"),
+            _ => format!("operation {id} ({title}) is {state}"),
+        }
+    }
+}
+
+impl OperationStepView {
+    /// What the step does, where, and what it waits for.
+    pub fn line(&self) -> String {
+        let undo = if self.state == StepState::Undoing {
+            "undo: "
+        } else {
+            ""
+        };
+        let host = self.host.as_ref().map(|host| format!(" on {host}"));
+        let why = self
+            .waits_for
+            .as_ref()
+            .map(|reason| format!(": {}", reason.line()));
+        format!(
+            "{undo}{}{}{}",
+            self.title,
+            host.unwrap_or_default(),
+            why.unwrap_or_default()
+        )
+    }
+}

@@ -50,6 +50,8 @@ pub struct SnapshotView {
     pub changed_ms: u64,
     /// Progress while the snapshot is being written; null otherwise, and before the first report.
     pub progress: Option<BytesView>,
+    /// ID of the operation that takes or deletes the snapshot; null if there is none.
+    pub operation: Option<String>,
 }
 
 view_enum! {
@@ -130,6 +132,7 @@ impl From<v1::Snapshot> for SnapshotView {
             created_ms: snapshot.created_ms,
             changed_ms: snapshot.changed_ms,
             progress: snapshot.progress.map(BytesView::from),
+            operation: some(snapshot.operation),
         }
     }
 }

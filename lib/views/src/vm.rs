@@ -42,6 +42,8 @@ pub struct VmView {
     pub snapshot: Option<String>,
     /// ID of the snapshot from which the next run starts; null if no restore is pending.
     pub restoring: Option<String>,
+    /// ID of the operation that the request has started, or else of the restore in progress; null if there is none.
+    pub operation: Option<String>,
     /// ID of the latest migration, in progress or ended; null if there was none.
     pub last_migration: Option<String>,
     /// Configuration of the VM.
@@ -474,6 +476,7 @@ impl From<v1::Vm> for VmView {
             migration: some(vm.migration),
             snapshot: some(vm.snapshot),
             restoring: vm.restore.and_then(|restore| some(restore.snapshot)),
+            operation: some(vm.operation),
             last_migration: some(vm.last_migration),
             spec,
             restarts: vm.restarts,

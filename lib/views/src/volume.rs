@@ -140,6 +140,8 @@ pub struct VolumeView {
     pub waits: Option<String>,
     /// Progress of the import or the move; null if neither is running, or its progress is unknown.
     pub progress: Option<BytesView>,
+    /// ID of the operation that fills or moves the volume; null if there is none.
+    pub operation: Option<String>,
     /// Name of the image from which the volume was created; null if there was none.
     pub image: Option<String>,
     /// Whether a VM has run with the volume, so that its file exists.
@@ -201,6 +203,7 @@ impl From<v1::Volume> for VolumeView {
             move_in_backup: _,
             provisional_copy: _,
             kept_for,
+            operation,
         } = volume;
         let state = match (filling, &reason) {
             (false, _) => VolumeState::Ready,
@@ -226,6 +229,7 @@ impl From<v1::Volume> for VolumeView {
             waits: pending_reason.clone(),
             pending_reason,
             progress: progress.map(BytesView::from),
+            operation: some(operation),
             image: some(image),
             used,
             content: some(content),
