@@ -7,7 +7,7 @@ use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
     Global, Session, audit, ca, cluster, controller, events, host, image, maintenance, migrate, network,
-    placement, pool, token, top, user, vm, volume,
+    operation, placement, pool, token, top, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
@@ -21,8 +21,20 @@ pub const COMMAND_GROUPS: &[Group] = &[
         &["vm", "migrate", "migration", "volume", "pool", "network", "image"],
     ),
     ("Hosts", &["host", "maintenance", "placement", "top", "balance"]),
-    ("Cluster", &["cluster", "controller", "events", "ca"]),
-    ("Users", &["user", "token", "whoami", "audit"]),
+    (
+        "Cluster and users",
+        &[
+            "cluster",
+            "controller",
+            "operation",
+            "events",
+            "ca",
+            "user",
+            "token",
+            "whoami",
+            "audit",
+        ],
+    ),
     ("This machine", &["join", "support-bundle", "dev", "completion"]),
 ];
 
@@ -100,6 +112,9 @@ pub enum Command {
     /// List, follow and cancel migrations
     #[command(subcommand)]
     Migration(migrate::MigrationCommand),
+    /// List, wait for and cancel long operations, such as clones and snapshots
+    #[command(subcommand)]
+    Operation(operation::OperationCommand),
     /// Show the cluster's events
     Events(events::EventsArgs),
     /// Create the cluster's CA and issue identities for controllers, hosts and users
@@ -173,6 +188,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Network(command) => network::run(&open().await?, command).await,
         Command::Migrate(args) => migrate::migrate(&open().await?, args).await,
         Command::Migration(command) => migrate::run(&open().await?, command).await,
+        Command::Operation(command) => operation::run(&open().await?, command).await,
         Command::Events(args) => events::run(&open().await?, &args).await,
         Command::Ca(command) => ca::run(global, &command).await,
         Command::User(command) => user::run(&open().await?, command).await,

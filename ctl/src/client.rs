@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use drover_pki::{tls_fault, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::rpc::{self, Method, Rpc};
-use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, v1};
+use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, OPERATION_KEY, v1};
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -97,7 +97,7 @@ impl RetryPolicy {
 }
 
 /// The connection to a controller.
-type Service = InterceptedService<Channel, Bearer>;
+type Service = InterceptedService<Channel, Metadata>;
 
 /// One call to one controller. It is boxed so that the retry loop is not compiled for each method.
 type Attempt<T> = Pin<Box<dyn Future<Output = std::result::Result<Response<T>, Status>>>>;
@@ -124,23 +124,30 @@ impl<T> Pending<T> {
     }
 }
 
-/// Adds the token to every call, if there is one.
+/// Adds the token and the ID of the operation to every call, if there are any.
 #[derive(Clone)]
-struct Bearer(Option<MetadataValue<Ascii>>);
+struct Metadata {
+    bearer: Option<MetadataValue<Ascii>>,
+    operation: Option<MetadataValue<Ascii>>,
+}
 
-impl Interceptor for Bearer {
+impl Interceptor for Metadata {
     fn call(&mut self, mut request: Request<()>) -> std::result::Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
+        if let Some(token) = &self.bearer {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if let Some(id) = &self.operation {
+            request.metadata_mut().insert(OPERATION_KEY, id.clone());
         }
         Ok(request)
     }
 }
 
 /// One controller.
+#[derive(Clone)]
 struct Peer {
     addr: String,
-    service: Service,
+    channel: Channel,
 }
 
 /// How a call to one controller failed.
@@ -157,6 +164,7 @@ enum CallError {
 }
 
 /// What a command does that outlives an outage of all controllers: it says so on `out`, and waits for up to `limit`.
+#[derive(Clone, Copy)]
 struct Outage {
     limit: Duration,
     out: Output,
@@ -165,6 +173,7 @@ struct Outage {
 /// A client of the cluster.
 pub struct Client {
     peers: Vec<Peer>,
+    metadata: Metadata,
     preferred: AtomicUsize,
     outage: Option<Outage>,
 }
@@ -174,27 +183,54 @@ impl Client {
     pub fn new(context: &Context) -> Result<Self> {
         let channels = channels(context)?;
         let bearer = match &context.identity {
-            Identity::Certificate { .. } | Identity::Newcomer(_) => Bearer(None),
+            Identity::Certificate { .. } | Identity::Newcomer(_) => None,
             Identity::Token { token, .. } => {
                 let mut value = MetadataValue::try_from(format!("Bearer {}", token.text()))
                     .map_err(|_| CliError::new(Exit::Usage, "context", "the token has invalid characters"))?;
                 value.set_sensitive(true);
-                Bearer(Some(value))
+                Some(value)
             }
         };
         let peer = |(addr, channel): (&String, Channel)| {
-            let service = InterceptedService::new(channel, bearer.clone());
             let addr = match endpoint_port(addr) {
                 Some(_) => addr.clone(),
                 None => format!("{addr}, port 443 because the context names none"),
             };
-            Peer { addr, service }
+            Peer { addr, channel }
         };
         Ok(Self {
             peers: context.controllers.iter().zip(channels).map(peer).collect(),
+            metadata: Metadata {
+                bearer,
+                operation: None,
+            },
             preferred: AtomicUsize::new(0),
             outage: None,
         })
+    }
+
+    /// A client with the same connections, whose calls belong to operation `id`.
+    pub fn within_operation(&self, id: &str) -> Result<Self> {
+        let invalid = |_| {
+            CliError::new(
+                Exit::Failed,
+                Code::Internal.as_str(),
+                format!("invalid operation ID {id:?}"),
+            )
+        };
+        Ok(Self {
+            peers: self.peers.clone(),
+            metadata: Metadata {
+                bearer: self.metadata.bearer.clone(),
+                operation: Some(MetadataValue::try_from(id).map_err(invalid)?),
+            },
+            preferred: AtomicUsize::new(self.preferred.load(Ordering::Relaxed)),
+            outage: self.outage,
+        })
+    }
+
+    fn service(&self, peer: &Peer) -> Service {
+        InterceptedService::new(peer.channel.clone(), self.metadata.clone())
     }
 
     /// From here on a call waits up to `limit` for a cluster that has no leader or does not answer, and says so on `out`.
@@ -304,7 +340,7 @@ impl Client {
         let peer = &self.peers[index];
         let mut until = tokio::time::Instant::now();
         if !pending.has(index) {
-            pending.0.push((index, Instant::now(), ask(peer.service.clone())));
+            pending.0.push((index, Instant::now(), ask(self.service(peer))));
             until += timeout;
         }
         while let Ok((from, answer)) = tokio::time::timeout_at(until, pending.next()).await {

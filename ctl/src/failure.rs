@@ -21,7 +21,7 @@ pub enum Exit {
     Failed = 1,
     /// The command line or one of its values is wrong.
     Usage = 2,
-    /// No such VM, host, image, volume, pool, network, snapshot or migration.
+    /// No such VM, host, image, volume, pool, network, snapshot, migration or operation.
     NotFound = 3,
     /// The state of things does not allow it: exists already, does not fit, wrong state.
     Refused = 4,
@@ -93,9 +93,11 @@ impl CliError {
         Self::new(Exit::Interrupted, "interrupted", message)
     }
 
-    /// The same error, with `sequel` after its message.
+    /// The same error, with `sequel` after its message, unless that is empty.
     pub fn followed_by(mut self, sequel: &str) -> Self {
-        self.message = format!("{}; {sequel}", self.message);
+        if !sequel.is_empty() {
+            self.message = format!("{}; {sequel}", self.message);
+        }
         self
     }
 
@@ -172,6 +174,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::SnapshotNotFound
         | Code::NicNotFound
         | Code::MigrationNotFound
+        | Code::OperationNotFound
         | Code::UserNotFound
         | Code::TokenNotFound => Exit::NotFound,
         Code::VmExists
@@ -194,6 +197,8 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::SameHost
         | Code::MigrationActive
         | Code::MigrationEnded
+        | Code::OperationEnded
+        | Code::OperationConflict
         | Code::PostCopyNotAllowed
         | Code::PostCopyUnavailable
         | Code::DeviceBusy

@@ -66,6 +66,20 @@ impl Deadline {
         Self::after(None::<Duration>)
     }
 
+    /// The remaining time; `None` for no limit.
+    pub fn left(self) -> Option<Duration> {
+        self.timeout
+            .map(|timeout| timeout.saturating_sub(self.begun.elapsed()))
+    }
+
+    /// This deadline, or `limit` from now if that is earlier.
+    pub fn within(self, limit: Duration) -> Self {
+        match self.left() {
+            Some(left) if left <= limit => self,
+            _ => Self::after(limit),
+        }
+    }
+
     /// Whether the time is over.
     pub fn has_passed(self) -> bool {
         self.timeout
@@ -83,14 +97,12 @@ impl Deadline {
     /// The error of a wait for `what` that has reached the deadline. `sequel` says what happens now.
     pub fn error(self, what: &str, sequel: &str) -> CliError {
         let seconds = self.timeout.unwrap_or_default().as_secs_f32();
-        CliError::timed_out(format!(
-            "timed out after {seconds} s waiting for {what}; {sequel}"
-        ))
+        CliError::timed_out(format!("timed out after {seconds} s waiting for {what}")).followed_by(sequel)
     }
 }
 
 /// What to wait for, and how.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Wait {
     /// Where notes go.
     pub out: Output,
@@ -158,7 +170,7 @@ impl Wait {
         tokio::select! {
             ended = poll => ended,
             _ = tokio::signal::ctrl_c(), if self.handles_interrupt => {
-                Err(CliError::interrupted(format!("stopped waiting for {}; {}", self.what, self.sequel)))
+                Err(CliError::interrupted(format!("stopped waiting for {}", self.what)).followed_by(&self.sequel))
             }
         }
     }

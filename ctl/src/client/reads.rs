@@ -1,9 +1,10 @@
 //! Reads that many commands need.
 
 use drover_proto::{Code, rpc, v1};
+use drover_views::VolumeView;
 
 use super::{CALL_TIMEOUT, Client, RetryPolicy};
-use crate::failure::Result;
+use crate::failure::{CliError, Exit, Result};
 
 impl Client {
     /// The cluster's feature level; 0 if the controller is too old to tell it.
@@ -66,6 +67,26 @@ impl Client {
     /// All volumes, by name.
     pub async fn volumes(&self) -> Result<Vec<v1::Volume>> {
         Ok(self.ask::<rpc::ListVolumes>(Default::default()).await?.volumes)
+    }
+
+    /// The current state of a volume. Fails if it was deleted, even if another one has its name.
+    pub async fn volume_again(&self, earlier: &VolumeView) -> Result<VolumeView> {
+        let mut volumes = self.volumes().await?.into_iter();
+        let found = volumes.find(|now| now.name == earlier.name && now.created_ms == earlier.created_ms);
+        found.map(VolumeView::from).ok_or_else(|| {
+            let message = format!("{} was deleted in the meantime", earlier.name);
+            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
+        })
+    }
+
+    /// One snapshot of a VM, by its name or ID.
+    pub async fn snapshot(&self, vm: &str, name: &str) -> Result<v1::Snapshot> {
+        let request = v1::GetSnapshotRequest {
+            vm: vm.to_owned(),
+            name: name.to_owned(),
+            allow_stale: false,
+        };
+        self.ask::<rpc::GetSnapshot>(request).await
     }
 
     /// The migrations of a VM, or all if `vm` is empty; newest first.

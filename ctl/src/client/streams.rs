@@ -77,7 +77,7 @@ impl Client {
         pieces: mpsc::Receiver<v1::ImportImageRequest>,
     ) -> Result<v1::ImportImageResponse> {
         let peer = &self.peers[self.preferred.load(Ordering::Relaxed) % self.peers.len()];
-        let mut grpc = ControllerClient::new(peer.service.clone());
+        let mut grpc = ControllerClient::new(self.service(peer));
         let answer = grpc.import_image(ReceiverStream::new(pieces)).await;
         Ok(answer.map_err(|status| broken(&status))?.into_inner())
     }

@@ -10,6 +10,7 @@ pub mod image;
 pub mod maintenance;
 pub mod migrate;
 pub mod network;
+pub mod operation;
 pub mod password;
 pub mod placement;
 pub mod pool;

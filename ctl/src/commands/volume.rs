@@ -5,11 +5,13 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
+use super::operation::follow::Started;
+use super::operation::legacy::Job;
 use super::{Session, pool, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::parse_mib;
-use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
+use crate::wait::{Deadline, TimeoutArg, Wait};
 
 /// `ctl volume …`
 #[derive(Debug, Subcommand)]
@@ -191,26 +193,9 @@ pub async fn delete(session: &Session, name: &str, remove_content: bool) -> Resu
 /// Waits until the image is copied into the volume. Ctrl-C ends that, and deletes the volume.
 pub async fn imported(session: &Session, created: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
     let name = &created.name;
-    let ask = async || {
-        let mut views = session.client.volumes().await?.into_iter().map(VolumeView::from);
-        let found = views.find(|view| view.name == *name && view.content == created.content);
-        found.ok_or_else(|| {
-            let message = format!("{name} was deleted in the meantime");
-            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
-        })
-    };
-    let status = |view: &VolumeView| match (&view.reason, view.progress) {
-        (Some(reason), _) => WaitStatus::Failed(CliError::new(Exit::Failed, &reason.code, view.sentence())),
-        _ if view.state != VolumeState::Importing => WaitStatus::Done,
-        (None, Some(progress)) if view.pending_reason.is_none() => WaitStatus::Progress(progress),
-        (None, _) => WaitStatus::Pending(view.pending_reason.clone().unwrap_or_default()),
-    };
     let wait = Wait::new(session.out, format!("the import of {name}"), deadline);
-    match wait.until(ask, status).await {
-        Err(failure) if failure.exit == Exit::Interrupted => {
-            delete(session, name, true).await?;
-            Err(CliError::interrupted(format!("import cancelled, {name} deleted")))
-        }
-        ended => ended,
-    }
+    let cancelled = CliError::interrupted(format!("import cancelled, {name} deleted"));
+    let started = Started::new(created.operation.as_deref(), Job::VolumeCreation(created));
+    started.wait_or_cancel(&session.client, wait, cancelled).await?;
+    session.client.volume_again(created).await
 }

@@ -6,9 +6,11 @@ use clap::Args;
 use drover_proto::{Code, rpc, v1};
 use drover_views::VolumeView;
 
+use super::operation::follow::Started;
+use super::operation::legacy::Job;
 use super::{Session, pool};
 use crate::failure::{CliError, Exit, Result};
-use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
+use crate::wait::{Deadline, TimeoutArg, Wait};
 
 /// `ctl volume move …`
 #[derive(Debug, Args)]
@@ -33,7 +35,7 @@ pub struct MoveArgs {
 pub async fn run(session: &Session, args: MoveArgs) -> Result<()> {
     let name = args.volume;
     let Some(pool) = args.pool else {
-        let view = cancel(session, &name, 0).await?;
+        let view = cancel(session, &name).await?;
         let sentence = format!("move cancelled, {name} stays in pool {}", view.pool);
         return session.out.done(&view, &sentence);
     };
@@ -55,56 +57,29 @@ pub async fn run(session: &Session, args: MoveArgs) -> Result<()> {
     Ok(())
 }
 
-async fn cancel(session: &Session, name: &str, content_id: u64) -> Result<VolumeView> {
+async fn cancel(session: &Session, name: &str) -> Result<VolumeView> {
     let request = v1::CancelVolumeMoveRequest {
         request_id: String::new(),
         name: name.to_owned(),
-        content_id,
+        content_id: 0,
     };
     Ok(session.client.ask::<rpc::CancelVolumeMove>(request).await?.into())
 }
 
 /// Waits for the end of the move that `begun` has. Ctrl-C cancels it.
 async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Result<VolumeView> {
-    let name = &begun.name;
-    let content = begun.moving.as_ref().map_or(0, |moving| moving.content);
-    let ask = async || {
-        let mut views = session.client.volumes().await?.into_iter().map(VolumeView::from);
-        let found = views.find(|view| view.name == *name && view.created_ms == begun.created_ms);
-        found.ok_or_else(|| {
-            let message = format!("{name} was deleted in the meantime");
-            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
-        })
-    };
-    let status = |view: &VolumeView| {
-        if view.content == Some(content) {
-            return WaitStatus::Done;
-        }
-        if view.moving != begun.moving {
-            let (code, why) = match &view.move_failure {
-                Some(reason) => (reason.code.as_str(), reason.message.as_str()),
-                None => (
-                    Code::VolumeChanged.as_str(),
-                    "another move has begun; see `ctl events`",
-                ),
-            };
-            let message = format!("the move has ended with {name} in pool {}: {why}", view.pool);
-            return WaitStatus::Failed(CliError::new(Exit::Failed, code, message));
-        }
-        match (&view.pending_reason, view.progress) {
-            (None, Some(progress)) => WaitStatus::Progress(progress),
-            (reason, _) => WaitStatus::Pending(reason.clone().unwrap_or_default()),
-        }
-    };
+    let VolumeView { name, pool, .. } = begun;
     let wait = Wait::new(session.out, format!("the move of {name}"), deadline);
-    match wait.until(ask, status).await {
-        Err(failure) if failure.exit == Exit::Interrupted => {
-            let pool = cancel(session, name, content).await?.pool;
-            Err(CliError::interrupted(format!(
-                "move cancelled, {name} stays in pool {pool}"
-            )))
-        }
-        ended => ended,
+    let cancelled = CliError::interrupted(format!("move cancelled, {name} stays in pool {pool}"));
+    let started = Started::new(begun.operation.as_deref(), Job::VolumeMove(begun));
+    match started.wait_or_cancel(&session.client, wait, cancelled).await {
+        // A move that someone else has cancelled counts as failed.
+        Err(failure) if failure.code == Code::Cancelled.as_str() => Err(CliError {
+            exit: Exit::Failed,
+            ..failure
+        }),
+        Err(failure) => Err(failure),
+        Ok(()) => session.client.volume_again(begun).await,
     }
 }
 

@@ -11,6 +11,7 @@ mod image;
 mod load;
 mod migration;
 mod network;
+mod operation;
 mod placement;
 mod snapshot;
 mod upgrade;
@@ -22,7 +23,7 @@ mod tests {
     use drover_proto::v1;
     use drover_views::{
         AuditView, BalanceMoveView, HostFitView, HostView, ImageView, MemberView, MigrationView, NetworkView,
-        PlannedMoveView, SnapshotView, TokenView, UpgradeView, UserView, VmView, VolumeView,
+        OperationView, PlannedMoveView, SnapshotView, TokenView, UpgradeView, UserView, VmView, VolumeView,
     };
 
     use crate::output::Tabular;
@@ -48,6 +49,7 @@ mod tests {
         check(&MemberView::from(v1::Member::default()));
         check(&MigrationView::from(v1::Migration::default()));
         check(&NetworkView::from(v1::Network::default()));
+        check(&OperationView::from(v1::OperationRecord::default()));
         check(&SnapshotView::from(v1::Snapshot::default()));
         check(&TokenView::from(v1::Token::default()));
         check(&UpgradeView::new(&v1::Vm::default(), None));

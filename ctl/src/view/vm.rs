@@ -83,8 +83,12 @@ impl Detailed for VmView {
             };
             fields.push(("vmm", format!("{}{due}", vmm.line())));
         }
-        let of_snapshots = [("snapshot", &self.snapshot), ("restoring", &self.restoring)];
-        for (label, id) in of_snapshots {
+        let in_progress = [
+            ("snapshot", &self.snapshot),
+            ("restoring", &self.restoring),
+            ("operation", &self.operation),
+        ];
+        for (label, id) in in_progress {
             fields.extend(id.clone().map(|id| (label, id)));
         }
         let wanted = if self.wanted_running { "running" } else { "stopped" };

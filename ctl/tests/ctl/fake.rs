@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::controller_server::{Controller, ControllerServer};
-use drover_proto::{ApiError, Code, v1};
+use drover_proto::{ApiError, Code, OPERATION_KEY, v1};
 use tempfile::TempDir;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_stream::{Stream, StreamExt};
@@ -69,6 +69,12 @@ pub struct State {
     pub next_clone: Option<(v1::Vm, Vec<v1::VmState>)>,
     /// What was asked to be restored.
     pub restored: Vec<v1::RestoreVmRequest>,
+    /// What the next reads of the only operation show; the last one stays. Empty: the cluster is below feature level 3.
+    pub operation: Vec<v1::OperationRecord>,
+    /// Requests to clone.
+    pub clones: Vec<v1::CloneVmRequest>,
+    /// The operation that the metadata of each `CreateVolume` names.
+    pub created_within: Vec<String>,
     /// Hosts.
     pub hosts: Vec<v1::Host>,
     /// The caller may not list them.
@@ -127,6 +133,30 @@ pub struct State {
 }
 
 impl State {
+    fn current_operation(&self) -> Result<v1::OperationRecord, ApiError> {
+        let too_old = || ApiError::new(Code::ProtocolVersion, "the cluster is at feature level 2");
+        self.operation.first().cloned().ok_or_else(too_old)
+    }
+
+    /// The field `operation` of a response.
+    fn operation_id(&self) -> String {
+        self.current_operation().unwrap_or_default().id
+    }
+
+    /// Lets a running operation undo its steps, and end in `state`. Returns false if it is not running.
+    fn stop_operation(&mut self, state: v1::OperationState) -> bool {
+        let running = self.current_operation().unwrap_or_default();
+        let is_running = running.state() == v1::OperationState::Running;
+        if is_running {
+            let with = |state: v1::OperationState| v1::OperationRecord {
+                state: state.into(),
+                ..running.clone()
+            };
+            self.operation = vec![with(v1::OperationState::Undoing), with(state)];
+        }
+        is_running
+    }
+
     /// What the next look at the migration shows.
     fn next_sight(&mut self, id: &str) -> Result<v1::Migration, ApiError> {
         match self.migration.len() {
@@ -597,14 +627,19 @@ impl Controller for Service {
     }
 
     async fn create_volume(&self, request: Request<v1::CreateVolumeRequest>) -> Answer<v1::Volume> {
-        let request = request.into_inner();
+        let (metadata, _, request) = request.into_parts();
         let mut state = self.enter("create_volume", &request.request_id)?;
+        let within = metadata
+            .get(OPERATION_KEY)
+            .map(|id| id.to_str().unwrap().to_owned());
+        state.created_within.extend(within);
         let mut volume = request.volume.unwrap_or_default();
         if volume.pool.is_empty() && volume.export.is_empty() {
             "default".clone_into(&mut volume.pool);
         }
         if !volume.image.is_empty() {
             (volume.size_bytes, volume.importing) = (2 << 30, true);
+            volume.operation = state.operation_id();
         }
         state.volumes.push(volume.clone());
         answer(state, volume)
@@ -1091,7 +1126,8 @@ impl Controller for Service {
                 .chain([snapshot])
                 .for_each(|snapshot| snapshot.name.clone_from(&request.name));
         }
-        let begun = state.snapshots[at].0.clone();
+        let mut begun = state.snapshots[at].0.clone();
+        begun.operation = state.operation_id();
         answer(state, begun)
     }
 
@@ -1130,7 +1166,8 @@ impl Controller for Service {
             return Err(ApiError::new(Code::SnapshotInUse, "a restore needs the snapshot").into());
         }
         state.snapshots[at].0.set_phase(v1::SnapshotPhase::Deleting);
-        let deleted = state.snapshots[at].0.clone();
+        let mut deleted = state.snapshots[at].0.clone();
+        deleted.operation = state.operation_id();
         answer(state, deleted)
     }
 
@@ -1149,9 +1186,82 @@ impl Controller for Service {
             return Err(no_vm(name));
         };
         vm.desired_running = true;
-        let vm = vm.clone();
+        let mut vm = vm.clone();
+        vm.operation = state.operation_id();
         state.restored.push(request);
         answer(state, vm)
+    }
+
+    async fn list_operations(
+        &self,
+        request: Request<v1::ListOperationsRequest>,
+    ) -> Answer<v1::ListOperationsResponse> {
+        let asked = request.into_inner();
+        let mut operations = vec![self.enter("list_operations", "")?.current_operation()?];
+        operations
+            .retain(|operation| asked.subject.is_empty() || operation.subjects.contains(&asked.subject));
+        operations.retain(|operation| !asked.active || operation.state() == v1::OperationState::Running);
+        Ok(Response::new(v1::ListOperationsResponse { operations }))
+    }
+
+    async fn watch_operation(
+        &self,
+        request: Request<v1::WatchOperationRequest>,
+    ) -> Answer<v1::WatchOperationResponse> {
+        let mut state = self.enter("watch_operation", "")?;
+        let operation = state.current_operation()?;
+        if operation.id != request.get_ref().id {
+            return Err(ApiError::new(Code::OperationNotFound, "operation not found").into());
+        }
+        if state.operation.len() > 1 {
+            state.operation.remove(0);
+        }
+        Ok(Response::new(v1::WatchOperationResponse {
+            operation: Some(operation),
+            seen: request.get_ref().seen + 1,
+        }))
+    }
+
+    async fn cancel_operation(
+        &self,
+        request: Request<v1::CancelOperationRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("cancel_operation", &request.get_ref().request_id)?;
+        if !state.stop_operation(v1::OperationState::Cancelled) {
+            return Err(ApiError::new(Code::OperationEnded, "the operation has ended").into());
+        }
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn clone_vm(&self, request: Request<v1::CloneVmRequest>) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("clone_vm", &request.get_ref().request_id)?;
+        state.clones.push(request.into_inner());
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn begin_operation(
+        &self,
+        request: Request<v1::BeginOperationRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let state = self.enter("begin_operation", &request.get_ref().request_id)?;
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn renew_operation(&self, _: Request<v1::RenewOperationRequest>) -> Answer<v1::OperationRecord> {
+        Ok(Response::new(
+            self.enter("renew_operation", "")?.current_operation()?,
+        ))
+    }
+
+    /// An import has succeeded if there is a VM.
+    async fn end_operation(&self, request: Request<v1::EndOperationRequest>) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("end_operation", &request.get_ref().request_id)?;
+        let result = match state.vms.is_empty() {
+            true => v1::OperationState::Failed,
+            false => v1::OperationState::Succeeded,
+        };
+        state.stop_operation(result);
+        Ok(Response::new(state.current_operation()?))
     }
 
     async fn read_console(&self, _: Request<v1::ReadConsoleRequest>) -> Answer<v1::ReadConsoleResponse> {

@@ -23,6 +23,7 @@ mod image;
 mod maintenance;
 mod migration_policy;
 mod network;
+mod operation;
 mod screen;
 mod snapshot;
 mod support;

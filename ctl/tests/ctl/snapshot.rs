@@ -1,4 +1,4 @@
-//! `ctl vm snapshot`.
+//! `ctl vm snapshot` and `ctl vm clone` below feature level 3.
 
 use drover_proto::v1;
 use nix::sys::signal::{Signal, kill};
@@ -73,7 +73,6 @@ fn a_snapshot_is_watched_until_it_is_ready_and_asked_for_once() {
         ),
         "{ended:?}"
     );
-    assert!(ended.stderr.contains("1.0 MiB of 4.0 MiB"), "{ended:?}");
     let state = fake.state();
     let ids: Vec<_> = state
         .calls

@@ -36,8 +36,13 @@ fn patient_cluster() -> Option<Cluster> {
 }
 
 fn start(cluster: &Cluster) -> Child {
+    start_with(cluster, &[])
+}
+
+fn start_with(cluster: &Cluster, options: &[&str]) -> Child {
     let mut ctl = cluster.ctl();
-    ctl.args(["cluster", "validate", "--memory", "32", "-o", "json"]);
+    ctl.args(["cluster", "validate", "--memory", "32", "-o", "json"])
+        .args(options);
     let piped = ctl.stdout(Stdio::piped()).stderr(Stdio::piped());
     piped.spawn().expect("ctl starts")
 }
@@ -250,8 +255,9 @@ fn ctrl_c_leaves_nothing_and_a_second_run_is_refused_meanwhile() {
     cordon(&cluster, &["host2", "host3"]);
     let run = start_until_snapshot(&cluster);
 
-    let second = Ended::of(start(&cluster));
+    let second = Ended::of(start_with(&cluster, &["--timeout", "1s"]));
     assert!(second.code == Some(4) && second.error.contains("validation_active"));
+    assert!(second.error.contains("ctl operation cancel o"));
     assert!(!cluster.client.vm(PROBE).expect("the probe stays").deleting);
 
     let pid = Pid::from_raw(run.id().try_into().expect("a process id"));
@@ -278,7 +284,7 @@ fn ctrl_c_leaves_nothing_and_a_second_run_is_refused_meanwhile() {
 }
 
 #[test]
-fn the_next_run_removes_what_a_killed_run_left_even_if_no_host_has_room() {
+fn the_next_run_waits_until_the_cluster_has_removed_what_a_killed_run_left() {
     let Some(cluster) = patient_cluster() else { return };
     cordon(&cluster, &["host2", "host3"]);
     let mut run = start_until_snapshot(&cluster);
@@ -294,6 +300,10 @@ fn the_next_run_removes_what_a_killed_run_left_even_if_no_host_has_room() {
         (Some(4), &json!("incomplete"))
     );
     assert_eq!(ended.checks(&["passed", "warning"]), ["controllers", "cleanup"]);
+    assert_eq!(
+        output(cluster.ctl().args(["operation", "list", "--active", "-q"])).trim(),
+        ""
+    );
     assert_nothing_left(&cluster, &[]);
 }
 

@@ -131,8 +131,24 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     cluster.await_reached(BEFORE_IMPORT);
     let pid = Pid::from_raw(import.id().try_into().expect("a process id"));
     kill(pid, Signal::SIGINT).expect("it runs");
-    assert_eq!(import.wait().expect("it ends").code(), Some(130));
+    // `ctl` waits for the cleanup, which may need the host that is held.
+    await_inventory(&cluster, |now| !now.contains("web-shop-disk1"));
     cluster.release(BEFORE_IMPORT);
+    assert_eq!(import.wait().expect("it ends").code(), Some(130));
+    await_inventory(&cluster, |now| now == before);
+
+    // The operation of a killed import keeps its objects until it expires or is cancelled.
+    cluster.hold(BEFORE_IMPORT);
+    let import = cluster.ctl().args(["vm", "import", "shop.ova", "-q"]).spawn();
+    let mut import = import.expect("ctl is built");
+    cluster.await_reached(BEFORE_IMPORT);
+    import.kill().expect("it runs");
+    import.wait().expect("it was killed");
+    cluster.release(BEFORE_IMPORT);
+    let active = ctl(&cluster, "operation list --active");
+    let row = active.lines().find(|row| row.contains("vm-import"));
+    let id = row.and_then(|row| row.split(' ').next()).expect("it is listed");
+    ctl(&cluster, &format!("operation cancel {id}"));
     await_inventory(&cluster, |now| now == before);
 
     shell(
@@ -142,5 +158,5 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     fails("shop/shop.ovf --dry-run", "[digest_mismatch]");
     fails("shop/shop.ovf", "[digest_mismatch]");
     shell(&cluster, "rm shop/shop.mf");
-    fails("shop/shop.ovf", "import of web-shop-disk3 failed");
+    fails("shop/shop.ovf", "volume web-shop-disk3 was not imported");
 }

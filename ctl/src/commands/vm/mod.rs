@@ -4,6 +4,7 @@
 //! (exit code 7) or is interrupted (130) changes nothing, and what was asked for still comes about.
 
 mod boot;
+mod clone;
 mod cloud;
 mod connect;
 pub mod console;
@@ -157,15 +158,7 @@ pub enum VmCommand {
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Clone a running VM; the clone gets its own volumes, NICs and addresses
-    Clone {
-        /// Name of the running VM
-        vm: String,
-        /// Name of the new VM
-        name: String,
-        /// Stop waiting after this time [default: no limit, but fail if no host is suitable]
-        #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
-        timeout: Option<Duration>,
-    },
+    Clone(clone::CloneArgs),
     /// Stop and delete a VM; its volumes and snapshots remain
     #[command(alias = "rm")]
     Delete(VmActionArgs),
@@ -273,7 +266,7 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
         VmCommand::Eject { vm, wait } => boot::change_cd(session, &vm, None, &wait).await,
         VmCommand::Set(args) => spec::set(session, args).await,
         VmCommand::Snapshot(command) => snapshot::run(session, command).await,
-        VmCommand::Clone { vm, name, timeout } => snapshot::clone(session, &vm, &name, timeout).await,
+        VmCommand::Clone(args) => clone::run(session, &args).await,
         VmCommand::Connect(args) => connect::run(session, &args).await,
         VmCommand::Console(args) => console::run(session, &args).await,
         VmCommand::Screen(args) => screen::server::run(session, &args).await,

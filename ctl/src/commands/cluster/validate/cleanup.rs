@@ -1,17 +1,30 @@
-//! Removes the temporary objects, whichever run has created them. Each function succeeds if there is nothing to remove.
+//! Frees the probe's names between two checks. Each removal succeeds if there is nothing to remove. At the end of a run,
+//! the cluster removes all objects.
 
-use std::collections::BTreeSet;
-
-use drover_proto::{Code, rpc, v1};
+use drover_proto::{ApiError, Code, rpc, v1};
 
 use super::Run;
-use super::objects::{self, SECOND_VM, VM, VOLUME};
-use crate::client::RetryPolicy;
+use super::objects::{self, IDLE_VM, SECOND_VM, VM, VOLUME};
 use crate::commands::vm::{Goal, await_goal, snapshot};
-use crate::commands::{image, volume};
-use crate::failure::{CliError, Exit, Result};
+use crate::commands::volume;
+use crate::failure::Result;
 
-/// Removes everything but the lock and the images. The VM is first, because a pending restore keeps its snapshot.
+/// Refuses a run that needs the name of a user's object. Earlier runs have left nothing, so each object is a user's.
+pub async fn check_names_are_free(run: &Run) -> Result<()> {
+    for name in [VM, SECOND_VM, IDLE_VM] {
+        if run.session.client.find_vm(name).await?.is_some() {
+            let message = format!("the validation needs the name of VM {name}; delete that VM first");
+            return Err(ApiError::new(Code::VmExists, message).into());
+        }
+    }
+    if find_volume(run).await?.is_some() {
+        let message = format!("the validation needs the name of volume {VOLUME}; delete that volume first");
+        return Err(ApiError::new(Code::VolumeExists, message).into());
+    }
+    Ok(())
+}
+
+/// Removes everything but the idle VM and the image. The VM is first, because a pending restore keeps its snapshot.
 pub async fn remove_probe(run: &Run) -> Result<()> {
     [
         remove_vm(run, VM).await,
@@ -56,7 +69,7 @@ pub async fn remove_snapshots(run: &Run) -> Result<()> {
     Ok(())
 }
 
-pub async fn find_volume(run: &Run) -> Result<Option<v1::Volume>> {
+async fn find_volume(run: &Run) -> Result<Option<v1::Volume>> {
     let request = v1::ListVolumesRequest {
         name: Some(VOLUME.to_owned()),
         ..v1::ListVolumesRequest::default()
@@ -76,29 +89,8 @@ async fn remove_volume(run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// This run's image, and those of earlier runs on hosts that are up.
-pub async fn temporary_images(run: &Run) -> Result<BTreeSet<String>> {
-    let hosts = run.session.client.hosts(RetryPolicy::default()).await?;
-    let up = hosts.into_iter().filter(|host| host.state() == v1::HostState::Up);
-    let images = up.filter_map(|host| host.spec).flat_map(|spec| spec.images);
-    let names = images.map(|image| image.name).chain([run.image.clone()]);
-    Ok(names.filter(|name| objects::is_temporary_image(name)).collect())
-}
-
-pub async fn remove_image(run: &Run, name: &str) -> Result<()> {
-    let Some(deleted) = unless_missing(image::delete(&run.session, name).await)? else {
-        return Ok(());
-    };
-    let failures = deleted.failures();
-    let Some((host, reason)) = failures.first() else {
-        return Ok(());
-    };
-    let message = format!("image {name} stays on {host}: {}", reason.message);
-    Err(CliError::new(Exit::Failed, &reason.code, message))
-}
-
 fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
-    let missing = [Code::VmNotFound, Code::SnapshotNotFound, Code::ImageNotFound];
+    let missing = [Code::VmNotFound, Code::SnapshotNotFound];
     match result {
         Err(failure) if missing.iter().any(|code| failure.code == code.as_str()) => Ok(None),
         result => result.map(Some),

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use drover_proto::{rpc, v1};
 use drover_views::units::micros;
 
+use super::Run;
+use super::objects::IDLE_VM;
 use super::report::{Figures, Finding, Outcome};
-use super::{Run, lock};
 use crate::client::RetryPolicy;
 use crate::failure::Result;
 
@@ -19,12 +20,21 @@ pub async fn check(run: &Run) -> Result<Finding> {
     for _ in 0..SAMPLES {
         // A stale read measures the way to the controller, which is not part of the sync time.
         let read = timed(client.ask::<rpc::WhoAmI>(v1::WhoAmIRequest { allow_stale: true })).await?;
-        let commit = timed(lock::commit_nothing(run)).await?;
+        let commit = timed(commit_nothing(run)).await?;
         samples.push(u64::try_from(commit.saturating_sub(read).as_micros()).unwrap_or(u64::MAX));
     }
     samples.sort_unstable();
     let members = client.cluster(false, RetryPolicy::default()).await?.members;
     Ok(judge(&members, samples[SAMPLES / 2], run.blackout_us_max()))
+}
+
+/// Commits an entry that changes nothing: it stops a VM that is stopped.
+async fn commit_nothing(run: &Run) -> Result<()> {
+    let request = v1::StopVmRequest {
+        request_id: String::new(),
+        name: IDLE_VM.to_owned(),
+    };
+    run.session.client.ask::<rpc::StopVm>(request).await.map(drop)
 }
 
 async fn timed<T>(call: impl Future<Output = Result<T>>) -> Result<Duration> {

@@ -1,21 +1,20 @@
 //! `ctl cluster validate`: tests the cluster's own machines with a temporary VM of the probe guest.
 //!
 //! ```text
-//! import the probe ─► lock ─► hosts ─► controllers ─► migrations ─► each pool ─┐
-//!                      │                                write, fencing,        ├─► cleanup ─► summary
-//!                      │                                snapshot, disk move    │
-//!                      └── Ctrl-C, or an error that prevents further checks ───┘
+//! begin ─► import the probe ─► hosts ─► controllers ─► migrations ─► each pool ─┐
+//!   │                                                   write, fencing,         ├─► end ─► summary
+//!   │                                                   snapshot, disk move     │
+//!   └───────────── Ctrl-C, or an error that prevents further checks ────────────┘
 //! ```
 //!
-//! A failed check does not end the run. All objects have reserved names, so [`cleanup`] needs no record of them, and
-//! also finds those of a run that was killed.
+//! A failed check does not end the run. The run is an operation, so the cluster removes its objects, also if `ctl` is killed.
 
+mod begin;
 mod cleanup;
 mod console;
 mod controllers;
 mod fencing;
 mod hosts;
-mod lock;
 mod migrations;
 mod objects;
 mod pools;
@@ -32,8 +31,10 @@ use drover_views::ImageChangeView;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, Take};
 
+use self::objects::{Disk, IDLE_VM};
 use self::report::{Check, Finding, Report, Subject};
 use crate::client::RetryPolicy;
+use crate::commands::operation::driven::Driven;
 use crate::commands::{Session, image};
 use crate::dev::probe_file;
 use crate::failure::{CliError, Exit, Result};
@@ -43,7 +44,7 @@ use crate::interrupt::Interrupts;
 const SERVICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 use crate::output::Output;
 use crate::units::{parse_duration, parse_mib};
-use crate::wait::Deadline;
+use crate::wait::{Deadline, Wait};
 
 /// Memory sizes of the probe VM, in MiB. The guest needs some for itself, and maps only its first gigabytes.
 const MEMORY_MIB: std::ops::RangeInclusive<u64> = 32..=8192;
@@ -54,7 +55,7 @@ pub struct ValidateArgs {
     /// Memory of the probe VM, 32 MiB to 8 GiB; fast networks need more for an exact throughput
     #[arg(long, value_parser = parse_memory, default_value = "128MiB", value_name = "SIZE")]
     memory: u64,
-    /// Fail a step, such as a start or a migration, after this time
+    /// Fail a step, such as a start, a migration or the wait for an earlier validation, after this time
     #[arg(long, value_parser = parse_duration, default_value = "2m", value_name = "DURATION")]
     timeout: Duration,
     /// Kernel of the probe guest [default: the one installed with ctl]
@@ -69,11 +70,11 @@ fn parse_memory(text: &str) -> std::result::Result<u64, String> {
 
 /// The context of all checks.
 struct Run {
-    /// It is quiet, so that the waits of other commands print nothing between the results.
+    /// Its calls belong to the operation. It is quiet, so that waits print nothing between the results.
     session: Session,
     /// The cluster at the beginning of the run.
     cluster: v1::Cluster,
-    /// Name of the probe's image, which also identifies this run.
+    /// Name of the probe's image.
     image: String,
     memory_mib: u64,
     /// Time limit of each step.
@@ -93,50 +94,65 @@ impl Run {
 }
 
 /// `ctl cluster validate`
-pub async fn run(mut session: Session, args: &ValidateArgs) -> Result<()> {
+pub async fn run(session: Session, args: &ValidateArgs) -> Result<()> {
     let out = session.out;
-    session.out = Output { quiet: true, ..out };
     let kernel = open_kernel(args.probe.as_deref()).await?;
     let caller = session.client.ask::<rpc::WhoAmI>(v1::WhoAmIRequest::default());
     check_role(&caller.await?)?;
     let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
     check_in_service(&cluster)?;
+
+    let mut interrupts = Interrupts::catch("validation")?;
+    let begun = begin::begin(&session.client, out, Deadline::after(args.timeout));
+    let operation = interrupts.during(Box::pin(begun)).await?;
     let run = Run {
-        session,
+        session: Session {
+            client: operation.client()?,
+            out: Output { quiet: true, ..out },
+        },
         cluster,
         image: objects::new_image_name()?,
         memory_mib: args.memory,
         timeout: args.timeout,
     };
-    lock::await_free(&run, out).await?;
+    if let Err(refusal) = cleanup::check_names_are_free(&run).await {
+        // Nothing was created, and an operation that is not ended expires.
+        let _ = end(&run, &operation, Some(&refusal), &mut interrupts).await;
+        return Err(refusal);
+    }
 
-    let mut interrupts = Interrupts::catch("validation")?;
     let mut report = Report::new(out);
-    let ended = Box::pin(validate(&run, kernel, &mut interrupts, &mut report)).await;
-    let removed = clean_up(&run, is_interrupted(&ended), &mut interrupts, &report).await;
-    let removed = removed
-        .map(|()| Finding::passed("the temporary objects are deleted"))
-        .map_err(|failure| failure.followed_by("the next run removes what is left"));
+    let checks = Box::pin(validate(&run, kernel, &mut interrupts, &mut report));
+    let ended = operation.during(checks).await;
+    if ended
+        .as_ref()
+        .is_err_and(|failure| failure.exit == Exit::Interrupted)
+    {
+        report.note("removing the temporary objects (Ctrl-C again: stop waiting)");
+    }
+    let failed = report.judge().err();
+    let failure = ended.as_ref().err().or(failed.as_ref());
+    let removed = end(&run, &operation, failure, &mut interrupts).await;
     report.add(Check::Cleanup, Subject::default(), removed);
     report.finish(ended)
 }
 
-fn is_interrupted(ended: &Result<()>) -> bool {
-    ended
-        .as_ref()
-        .is_err_and(|failure| failure.exit == Exit::Interrupted)
-}
-
-/// Only the run's second signal ends the cleanup.
-async fn clean_up(run: &Run, had_signal: bool, interrupts: &mut Interrupts, report: &Report) -> Result<()> {
-    if !had_signal {
-        let removed = interrupts.during(Box::pin(lock::release(run))).await;
-        if !is_interrupted(&removed) {
-            return removed;
-        }
+/// Ends the operation, and waits until the cluster has removed the temporary objects.
+async fn end(
+    run: &Run,
+    operation: &Driven<'_>,
+    failure: Option<&CliError>,
+    interrupts: &mut Interrupts,
+) -> Result<Finding> {
+    let wait = Wait {
+        sequel: String::new(),
+        handles_interrupt: false,
+        ..Wait::new(run.session.out, "the cleanup", run.deadline())
+    };
+    match interrupts.during(Box::pin(operation.end(failure, wait))).await {
+        Ok(_) => Ok(Finding::passed("the temporary objects are deleted")),
+        Err(failure) => Err(failure.followed_by(&operation.sequel())),
     }
-    report.note("removing the temporary objects (Ctrl-C again: leave them to the next run)");
-    interrupts.during(Box::pin(lock::release(run))).await
 }
 
 async fn validate(
@@ -153,8 +169,11 @@ async fn validate(
     }
     let reported = image::wait_until_reported(&run.session, &stored, "", run.deadline());
     interrupts.during(reported).await?;
-    // A signal has to wait for the answer: the cleanup must know whether this run has the lock.
-    lock::acquire(run).await?;
+    let request = v1::CreateVmRequest {
+        spec: Some(objects::vm(run, IDLE_VM, Disk::Without)),
+        ..v1::CreateVmRequest::default()
+    };
+    run.session.client.ask::<rpc::CreateVm>(request).await?;
     let checks = Box::pin(async {
         tokio::select! {
             // A shutdown also explains the checks that have just failed.
@@ -162,7 +181,7 @@ async fn validate(
             refusal = await_end_of_service(run) => Err(refusal),
         }
     });
-    interrupts.during(lock::holding(run, checks)).await
+    interrupts.during(checks).await
 }
 
 /// No probe starts after a cluster shutdown has begun, so each check would only wait for its timeout.

@@ -13,8 +13,8 @@ use crate::failure::Result;
 pub const VM: &str = "drover-validate";
 /// A VM that tries to get the probe's volume, and never runs.
 pub const SECOND_VM: &str = "drover-validate-second";
-/// A VM that marks a run in progress, and never runs.
-pub const LOCK_VM: &str = "drover-validate-lock";
+/// A VM for questions to placement and for log entries that change nothing. It never runs.
+pub const IDLE_VM: &str = "drover-validate-idle";
 /// The probe's volume. Agents know this name (`node-agent/src/checks/fencing.rs`).
 pub const VOLUME: &str = "drover-validate";
 /// It holds the guest's journal. Volumes have no labels, so the unusual size also marks it as temporary.
@@ -24,9 +24,8 @@ const IMAGE_PREFIX: &str = "drover-validate-";
 /// Random hexadecimal digits after the prefix.
 const IMAGE_DIGITS: usize = 16;
 
-/// A light load, so that migrations converge on any link. The slow timer lets the guest wait 100 s for its disk. The guest
-/// of a run that was killed powers off after six hours.
-const PARAMETERS: &str = "cpus=1 hot=1M rate=200 hz=100 fault=shutdown fault_after=21600";
+/// A light load, so that migrations converge on any link. The slow timer lets the guest wait 100 s for its disk.
+const PARAMETERS: &str = "cpus=1 hot=1M rate=200 hz=100";
 
 pub fn new_image_name() -> Result<String> {
     Ok(format!("{IMAGE_PREFIX}{}", &request_id()?[..IMAGE_DIGITS]))

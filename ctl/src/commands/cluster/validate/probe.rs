@@ -10,7 +10,7 @@ use drover_views::units::micros;
 use drover_views::{Compression, MigrationPhase, MigrationView};
 
 use super::console::{Observation, Transcript};
-use super::objects::{self, Disk, LOCK_VM, VM};
+use super::objects::{self, Disk, IDLE_VM, VM};
 use super::report::{Figures, Finding, Outcome, fault, skipped};
 use super::{Run, cleanup};
 use crate::commands::migrate::follow::{MigrationWatcher, aborted};
@@ -31,9 +31,9 @@ const MIGRATION_TIME_MAX: Duration = Duration::from_secs(86_400);
 
 /// Skips a check if placement would not give the probe to this host: it is down, cordoned or full, for example.
 pub async fn check_room(run: &Run, host: &str) -> Result<()> {
-    // The lock's VM has the probe's size, but no disk and no pinned host.
+    // The idle VM has the probe's size, but no disk and no pinned host.
     let request = v1::ExplainPlacementRequest {
-        vm: LOCK_VM.to_owned(),
+        vm: IDLE_VM.to_owned(),
     };
     let fits = run.session.client.ask::<rpc::ExplainPlacement>(request).await?;
     let fit = fits.hosts.into_iter().find(|fit| fit.host == host);

@@ -308,7 +308,8 @@ impl Report {
         self.rows.iter().filter(move |row| row.finding.result == outcome)
     }
 
-    fn judge(&self) -> Result<()> {
+    /// The result of the checks so far.
+    pub fn judge(&self) -> Result<()> {
         let failed = self.with_outcome(Outcome::Failed);
         let mut failed: Vec<String> = failed
             .map(|row| format!("{} ({})", row.check, row.subject))

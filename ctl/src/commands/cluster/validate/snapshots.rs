@@ -35,8 +35,8 @@ async fn take_and_restore(run: &Run, probe: &mut Probe<'_>) -> Result<Finding> {
     session.client.ask::<rpc::StopVm>(request).await?;
     await_goal(session, VM, run.timeout, Goal::Stopped).await?;
     let accepted = snapshot::restore(session, VM, &taken.id, "", false).await;
-    accepted.map_err(|failure| skip_if_not_admitted(run, failure))?;
-    let restored = snapshot::restored(session, VM, run.deadline(), true).await?;
+    let accepted = accepted.map_err(|failure| skip_if_not_admitted(run, failure))?;
+    let restored = snapshot::restored(session, &accepted, run.deadline()).await?;
     probe.epoch = restored.placement.epoch;
     if probe.await_writes().await?.first.t_s < before.t_s {
         return Err(fault(

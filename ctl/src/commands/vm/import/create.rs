@@ -1,15 +1,17 @@
-//! Creates the images, the volumes and the VM of an import, and removes what is not needed in the end.
-//!
-//! A signal cancels uploads and waits, but no call that creates something: its answer says whether the object is this
-//! import's own. Images have random names, so they always are. If the answer is lost, the error says that the object may
-//! exist. A look-up could not tell: the request may still be on its way.
+//! Creates the images, the volumes and the VM of an import, as one operation. The cluster removes what the VM does not use,
+//! or everything if the import fails.
+
+use std::time::Duration;
 
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
-use drover_views::{VmView, VolumeState, VolumeView};
+use drover_views::{OperationState, VmView, VolumeState, VolumeView};
 
 use super::plan::{Plan, PlannedDisk, Source, whole_mib};
 use crate::client::{RetryPolicy, request_id};
+use crate::commands::operation::driven::Driven;
+use crate::commands::operation::follow::UNDO_TIMEOUT;
+use crate::commands::operation::legacy;
 use crate::commands::{Session, image, volume};
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
@@ -17,43 +19,116 @@ use crate::wait::{Deadline, Wait, WaitStatus};
 
 /// Hexadecimal digits that make the name of an image unique.
 const TAG_CHARS: usize = 12;
+/// An import outlasts an outage of the network of this length.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// An import, with what it must remove if it fails.
+/// An import, with the names of the objects that it may have created.
 struct Creation<'a> {
     session: &'a Session,
     interrupts: &'a mut Interrupts,
     tag: String,
     images: Vec<String>,
-    volumes: Vec<VolumeView>,
+    volumes: Vec<String>,
 }
 
 /// Creates the VM, stopped, and enters the volumes' sizes into the plan. A failure leaves nothing but what its message names.
 pub async fn create(session: &Session, plan: &mut Plan, interrupts: &mut Interrupts) -> Result<VmView> {
-    let mut creation = Creation {
-        session,
-        interrupts,
-        tag: request_id()?.chars().take(TAG_CHARS).collect(),
-        images: Vec::new(),
-        volumes: Vec::new(),
+    let operation = match Driven::begin(&session.client, "vm-import", &plan.name, IDLE_TIMEOUT).await {
+        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
+            return Box::pin(create_without_operation(session, plan, interrupts)).await;
+        }
+        begun => begun?,
     };
-    let created = creation.create_vm(plan).await;
-    let left = creation.remove_all().await;
-    if left.is_empty() {
-        return created;
-    }
-    let remedy = format!("could not clean up; run `{}`", left.join("`, `"));
-    match created {
-        Ok(vm) => {
-            session.out.note(&format!("warning: {remedy}"));
-            plan.warnings.push(remedy);
+    let within = Session {
+        client: operation.client()?,
+        out: session.out,
+    };
+    let mut creation = Creation::new(&within, interrupts)?;
+    let created = match operation.during(Box::pin(creation.prepare(plan))).await {
+        Ok(spec) => create_vm(&within, spec).await,
+        Err(failure) => Err(failure),
+    };
+    let wait = Wait {
+        sequel: String::new(),
+        handles_interrupt: false,
+        ..Wait::new(session.out, "the import's cleanup", Deadline::after(UNDO_TIMEOUT))
+    };
+    let ended = interrupts
+        .during(Box::pin(operation.end(created.as_ref().err(), wait)))
+        .await;
+    match (created, ended) {
+        (Ok(vm), Ok(_)) => Ok(vm),
+        (Ok(vm), Err(_)) => {
+            warn(session, plan, operation.sequel());
             Ok(vm)
+        }
+        // Only the answer to `CreateVm` was lost.
+        (Err(_), Ok(ended)) if ended.state == OperationState::Succeeded => {
+            Ok(session.client.vm(&plan.name).await?.into())
+        }
+        (Err(failure), Ok(_)) => Err(failure),
+        (Err(failure), Err(_)) => Err(failure.followed_by(&operation.sequel())),
+    }
+}
+
+/// Below feature level 3 the user has to remove what is left.
+async fn create_without_operation(
+    session: &Session,
+    plan: &mut Plan,
+    interrupts: &mut Interrupts,
+) -> Result<VmView> {
+    let mut creation = Creation::new(session, interrupts)?;
+    let prepared = creation.prepare(plan).await;
+    let remedy = legacy::leftovers(&creation.volumes, &creation.images).unwrap_or_default();
+    let spec = prepared.map_err(|failure| failure.followed_by(&remedy))?;
+    creation.images.retain(|image| *image != spec.cdrom);
+    match create_vm(session, spec).await {
+        Ok(vm) => {
+            if let Some(remedy) = legacy::leftovers(&[], &creation.images) {
+                warn(session, plan, remedy);
+            }
+            Ok(vm)
+        }
+        Err(failure) if failure.is_unanswered() => {
+            let only = if remedy.is_empty() {
+                ""
+            } else {
+                "; only if it does not, "
+            };
+            let doubt = format!("VM {} may exist, see `ctl vm list`{only}{remedy}", plan.name);
+            Err(failure.followed_by(&doubt))
         }
         Err(failure) => Err(failure.followed_by(&remedy)),
     }
 }
 
-impl Creation<'_> {
-    async fn create_vm(&mut self, plan: &mut Plan) -> Result<VmView> {
+fn warn(session: &Session, plan: &mut Plan, warning: String) {
+    session.out.note(&format!("warning: {warning}"));
+    plan.warnings.push(warning);
+}
+
+async fn create_vm(session: &Session, spec: v1::VmSpec) -> Result<VmView> {
+    let request = v1::CreateVmRequest {
+        request_id: String::new(),
+        spec: Some(spec),
+        start: false,
+    };
+    Ok(session.client.ask::<rpc::CreateVm>(request).await?.into())
+}
+
+impl<'a> Creation<'a> {
+    fn new(session: &'a Session, interrupts: &'a mut Interrupts) -> Result<Self> {
+        Ok(Self {
+            session,
+            interrupts,
+            tag: request_id()?.chars().take(TAG_CHARS).collect(),
+            images: Vec::new(),
+            volumes: Vec::new(),
+        })
+    }
+
+    /// Creates the volumes and the CD, and returns the VM that uses them.
+    async fn prepare(&mut self, plan: &mut Plan) -> Result<v1::VmSpec> {
         let mut spec = plan.spec();
         for disk in &mut plan.disks {
             disk.size_bytes = self.create_volume(disk, &plan.pool).await?;
@@ -64,31 +139,7 @@ impl Creation<'_> {
         }
         // The last chance to cancel.
         self.interrupts.during(async { Ok(()) }).await?;
-        let cd = spec.cdrom.clone();
-        let request = v1::CreateVmRequest {
-            request_id: String::new(),
-            spec: Some(spec),
-            start: false,
-        };
-        let created = match self.session.client.ask::<rpc::CreateVm>(request).await {
-            Err(failure) if !failure.is_unanswered() => return Err(failure),
-            created => created,
-        };
-        // The VM exists or may exist, so its volumes and its CD stay.
-        let volumes = self
-            .volumes
-            .drain(..)
-            .map(|volume| format!("ctl volume delete {}", volume.name));
-        let mut undo: Vec<String> = volumes.collect();
-        self.images.retain(|image| *image != cd);
-        undo.extend(plan.cdrom.is_some().then(|| format!("ctl image delete {cd}")));
-        created.map(VmView::from).map_err(|failure| {
-            let failure = failure.followed_by(&format!("VM {} may exist, see `ctl vm list`", plan.name));
-            match undo.is_empty() {
-                true => failure,
-                false => failure.followed_by(&format!("only if it does not, run `{}`", undo.join("`, `"))),
-            }
-        })
+        Ok(spec)
     }
 
     /// Returns the volume's size.
@@ -114,14 +165,19 @@ impl Creation<'_> {
             export: None,
         };
         let created = session.client.ask::<rpc::CreateVolume>(new.into()).await;
-        let created =
-            VolumeView::from(created.map_err(|failure| possibly_left(failure, "volume", &disk.volume))?);
-        self.volumes.push(created.clone());
+        if created.as_ref().err().is_none_or(CliError::is_unanswered) {
+            self.volumes.push(disk.volume.clone());
+        }
+        let created = VolumeView::from(created?);
         if created.state == VolumeState::Importing {
             let filled = volume::imported(session, &created, Deadline::never());
-            self.interrupts.during(filled).await?;
+            let named = |failure: CliError| match failure.exit {
+                Exit::Failed => failure.followed_by(&format!("volume {} was not imported", created.name)),
+                _ => failure,
+            };
+            self.interrupts.during(filled).await.map_err(named)?;
         }
-        // At once, so that the hosts need space for only one disk. A failure is retried at the end.
+        // At once, so that the hosts need space for only one disk.
         if let Some(image) = image
             && remove_image(session, &image).await
         {
@@ -139,8 +195,7 @@ impl Creation<'_> {
             // Nothing was stored, and this user may not delete an image either.
             self.images.pop();
         }
-        // After a lost answer, the hosts may store the image later than the clean-up looks for it.
-        let hosts = hosts.map_err(|failure| possibly_left(failure, "image", name))?;
+        let hosts = hosts?;
         let ask = async || {
             let mut all = session.client.hosts(RetryPolicy::default()).await?;
             all.retain(|host| host.state() == v1::HostState::Up);
@@ -165,33 +220,6 @@ impl Creation<'_> {
             .await?
             .unwrap_or_default())
     }
-
-    /// Returns the commands that remove what is left.
-    async fn remove_all(self) -> Vec<String> {
-        let mut left = Vec::new();
-        // Volumes first, because an image cannot be deleted while it is being imported.
-        for created in &self.volumes {
-            if remove_volume(self.session, created).await.is_err() {
-                left.push(format!("ctl volume delete {}", created.name));
-            }
-        }
-        for image in &self.images {
-            if !remove_image(self.session, image).await {
-                left.push(format!("ctl image delete {image}"));
-            }
-        }
-        left
-    }
-}
-
-/// Names the volume or image that a call without an answer may have created.
-fn possibly_left(failure: CliError, kind: &str, name: &str) -> CliError {
-    if !failure.is_unanswered() {
-        return failure;
-    }
-    failure.followed_by(&format!(
-        "{kind} {name} may be left; if `ctl {kind} list` shows it, run `ctl {kind} delete {name}`"
-    ))
 }
 
 /// The image as the first of these hosts reports it that can use it; `None` while one still checks it.
@@ -224,15 +252,6 @@ fn usable_image(
     }
     let message = "no suitable host is up; see `ctl host list`";
     Err(failure.unwrap_or_else(|| CliError::new(Exit::Refused, Code::HostDown.as_str(), message)))
-}
-
-/// Deletes the volume unless it is gone or another one has its name by now.
-async fn remove_volume(session: &Session, created: &VolumeView) -> Result<()> {
-    let is_it = |volume: &v1::Volume| volume.name == created.name && volume.created_ms == created.created_ms;
-    if session.client.volumes().await?.iter().any(is_it) {
-        volume::delete(session, &created.name, true).await?;
-    }
-    Ok(())
 }
 
 /// Returns whether no host has the image any more.

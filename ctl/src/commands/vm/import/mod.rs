@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! package ─► plan ─► obstacles in the cluster? ─► digests ─► for each disk: image ─► volume ─► VM ─► start
-//!            └────────────── a dry run ends here ──────┘     └─ undone after a failure or Ctrl-C ─┘
+//!            └────────────── a dry run ends here ──────┘     └── one operation of the cluster ────┘
 //! ```
 
 mod create;

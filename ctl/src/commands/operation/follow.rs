@@ -1,0 +1,189 @@
+//! Waiting for an operation of any kind, with its progress, and cancelling it on Ctrl-C.
+//!
+//! ```text
+//! running ─┬─► succeeded
+//!          └─► undoing ─► failed or cancelled      the wait for the undoing is limited to UNDO_TIMEOUT
+//! ```
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use drover_proto::{Code, rpc, v1};
+use drover_views::{OperationState, OperationView};
+
+use super::legacy::Job;
+use crate::client::Client;
+use crate::failure::{CliError, Exit, Result};
+use crate::wait::{Wait, WaitStatus};
+
+/// One long poll. Notes are printed only between two polls.
+const POLL_TIME: Duration = Duration::from_secs(1);
+/// How long a command waits for steps to be undone. A host that is down can delay that without limit.
+pub const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The work that a request has started.
+#[derive(Clone, Copy)]
+pub enum Started<'a> {
+    /// The ID of its operation.
+    Operation(&'a str),
+    /// The cluster is below feature level 3.
+    Legacy(Job<'a>),
+}
+
+impl<'a> Started<'a> {
+    /// The operation that the response names, or else `job`.
+    pub fn new(operation: Option<&'a str>, job: Job<'a>) -> Self {
+        operation.map_or(Self::Legacy(job), Self::Operation)
+    }
+
+    /// Waits for its success. Ctrl-C only stops waiting.
+    pub async fn wait(self, client: &Client, wait: Wait) -> Result<()> {
+        match self {
+            Self::Operation(id) => until_succeeded(client, id, wait).await.map(drop),
+            Self::Legacy(job) => job.wait(client, wait).await,
+        }
+    }
+
+    /// Waits for its success. Ctrl-C cancels it, and the result is then `cancelled`, unless it was too late.
+    pub async fn wait_or_cancel(self, client: &Client, wait: Wait, cancelled: CliError) -> Result<()> {
+        match self.wait(client, wait.clone()).await {
+            Err(failure) if failure.exit == Exit::Interrupted => {}
+            ended => return ended,
+        }
+        let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
+        wait.out.note(&note);
+        let id = match self {
+            Self::Operation(id) => id,
+            Self::Legacy(job) => return job.cancel(client, wait).await.and(Err(cancelled)),
+        };
+        if !try_cancel(client, id).await? {
+            return self.wait(client, wait).await;
+        }
+        let wait = Wait {
+            what: format!("operation {id} to be undone"),
+            deadline: wait.deadline.within(UNDO_TIMEOUT),
+            sequel: "it was cancelled, and its cleanup continues".to_owned(),
+            ..wait
+        };
+        match until_ended(client, id, wait).await {
+            Ok(ended) if ended.state == OperationState::Succeeded => Ok(()),
+            Ok(_) => Err(cancelled),
+            Err(failure) => Err(CliError::interrupted(failure.message)),
+        }
+    }
+}
+
+/// The operation as it is now.
+pub async fn get(client: &Client, id: &str) -> Result<OperationView> {
+    Ok(poll(client, id, 0, Duration::ZERO).await?.0)
+}
+
+async fn poll(client: &Client, id: &str, seen: u64, time: Duration) -> Result<(OperationView, u64)> {
+    let request = v1::WatchOperationRequest {
+        id: id.to_owned(),
+        seen,
+        wait_ms: u32::try_from(time.as_millis()).unwrap_or(u32::MAX),
+    };
+    let answer = client.ask::<rpc::WatchOperation>(request).await?;
+    Ok((answer.operation.unwrap_or_default().into(), answer.seen))
+}
+
+/// Cancels the operation, without waiting.
+pub async fn cancel(client: &Client, id: &str) -> Result<OperationView> {
+    let request = v1::CancelOperationRequest {
+        request_id: String::new(),
+        id: id.to_owned(),
+    };
+    Ok(client.ask::<rpc::CancelOperation>(request).await?.into())
+}
+
+/// Like [`cancel`], but returns false if it is too late.
+pub async fn try_cancel(client: &Client, id: &str) -> Result<bool> {
+    match cancel(client, id).await {
+        Err(failure) if failure.code == Code::OperationEnded.as_str() => Ok(false),
+        cancelled => cancelled.map(|_| true),
+    }
+}
+
+/// Waits until the operation has ended, with any result.
+pub async fn until_ended(client: &Client, id: &str, wait: Wait) -> Result<OperationView> {
+    until(client, id, wait, OperationView::has_ended).await
+}
+
+/// Waits until the operation has ended. Its failure or cancellation is an error.
+pub async fn until_succeeded(client: &Client, id: &str, wait: Wait) -> Result<OperationView> {
+    let is_decided = |seen: &OperationView| seen.has_ended() || is_failing(seen);
+    let mut seen = until(client, id, wait.clone(), is_decided).await?;
+    if !seen.has_ended() {
+        let wait = Wait {
+            deadline: wait.deadline.within(UNDO_TIMEOUT),
+            ..wait
+        };
+        match until_ended(client, id, wait).await {
+            Ok(ended) => seen = ended,
+            Err(error) if error.exit == Exit::Interrupted => return Err(error),
+            Err(_) => return Err(failure(&seen).followed_by("the cleanup continues")),
+        }
+    }
+    match seen.state {
+        OperationState::Succeeded => Ok(seen),
+        _ => Err(failure(&seen)),
+    }
+}
+
+fn is_failing(operation: &OperationView) -> bool {
+    operation.state == OperationState::Undoing && operation.reason.is_some()
+}
+
+async fn until(
+    client: &Client,
+    id: &str,
+    wait: Wait,
+    is_done: impl Fn(&OperationView) -> bool,
+) -> Result<OperationView> {
+    let (seen, deadline) = (Cell::new(0), wait.deadline);
+    let ask = async || {
+        let time = deadline.left().map_or(POLL_TIME, |left| left.min(POLL_TIME));
+        let (operation, fingerprint) = poll(client, id, seen.get(), time).await?;
+        seen.set(fingerprint);
+        Ok::<_, CliError>(operation)
+    };
+    let status = |operation: &OperationView| match is_done(operation) {
+        true => WaitStatus::Done,
+        false => progress(operation),
+    };
+    match wait.until(ask, status).await {
+        Err(failure) if failure.exit == Exit::Unreachable => {
+            Err(failure.followed_by(&format!("see `ctl operation show {id}` later")))
+        }
+        ended => ended,
+    }
+}
+
+fn progress(operation: &OperationView) -> WaitStatus {
+    let Some(step) = operation.current_step() else {
+        return WaitStatus::Pending(String::new());
+    };
+    match (&step.waits_for, step.progress) {
+        (None, Some(progress)) if progress.bytes_total > 0 => WaitStatus::Progress(progress),
+        _ => WaitStatus::Pending(step.line()),
+    }
+}
+
+/// The error of an operation that has failed or was cancelled.
+pub fn failure(operation: &OperationView) -> CliError {
+    let OperationView { id, title, .. } = operation;
+    let (code, why) = match &operation.reason {
+        Some(reason) => (reason.code.as_str(), format!(": {}", reason.message)),
+        None => (Code::Cancelled.as_str(), String::new()),
+    };
+    let (exit, result) = match (operation.state, Code::parse(code)) {
+        (OperationState::Cancelled, _) | (OperationState::Undoing, Some(Code::Cancelled)) => {
+            (Exit::Refused, "was cancelled")
+        }
+        // These have the same exit code whether they refuse the request or a later step.
+        (_, Some(Code::NoHostFits | Code::VmExists | Code::VolumeExists)) => (Exit::Refused, "failed"),
+        _ => (Exit::Failed, "failed"),
+    };
+    CliError::new(exit, code, format!("operation {id} ({title}) {result}{why}"))
+}

@@ -1,0 +1,91 @@
+//! `ctl vm clone`
+//!
+//! Ctrl-C or a timeout cancels the clone during its first step, the snapshot. Later they only end the wait.
+
+use std::time::Duration;
+
+use clap::Args;
+use drover_proto::{Code, rpc, v1};
+use drover_views::{OperationView, StepState, VmView};
+
+use crate::client::Client;
+use crate::commands::Session;
+use crate::commands::operation::{follow, legacy};
+use crate::failure::{Exit, Result};
+use crate::units::parse_duration;
+use crate::wait::{Deadline, Wait};
+
+/// `ctl vm clone …`
+#[derive(Debug, Args)]
+pub struct CloneArgs {
+    /// Name of the running VM
+    vm: String,
+    /// Name of the new VM
+    name: String,
+    /// Do not wait until the clone runs; print its operation
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    /// Stop waiting after this time [default: no limit, but fail if no host is suitable]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    timeout: Option<Duration>,
+}
+
+/// `ctl vm clone`
+pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
+    let CloneArgs { vm, name, .. } = args;
+    let request = v1::CloneVmRequest {
+        request_id: String::new(),
+        vm: vm.clone(),
+        clone: name.clone(),
+        waits_for_host: args.timeout.is_some(),
+    };
+    match session.client.ask::<rpc::CloneVm>(request).await {
+        Ok(operation) if args.no_wait => {
+            let sentence = format!(
+                "cloning {vm} as {name}; see `ctl operation wait {}`",
+                operation.id
+            );
+            return session.out.done(&OperationView::from(operation), &sentence);
+        }
+        Ok(operation) => cloned(session, &operation.id, args).await?,
+        Err(failure) if failure.code != Code::ProtocolVersion.as_str() => return Err(failure),
+        Err(failure) if args.no_wait => return Err(failure.followed_by("--no-wait needs feature level 3")),
+        Err(_) => Box::pin(legacy::clone(session, vm, name, args.timeout)).await?,
+    }
+    let view = VmView::from(session.client.vm(name).await?);
+    session
+        .out
+        .done(&view, &format!("{}, cloned from {vm}", view.sentence()))
+}
+
+async fn cloned(session: &Session, id: &str, args: &CloneArgs) -> Result<()> {
+    let (client, name) = (&session.client, &args.name);
+    let wait = Wait {
+        // It depends on the step, and is added below.
+        sequel: String::new(),
+        ..Wait::new(
+            session.out,
+            format!("{name} to be running"),
+            Deadline::after(args.timeout),
+        )
+    };
+    match follow::until_succeeded(client, id, wait).await {
+        Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => {
+            let sequel = match cancel_during_snapshot(client, id).await {
+                Ok(true) => format!("{name} was not created"),
+                _ => format!("the operation continues, `ctl operation cancel {id}` cancels it"),
+            };
+            Err(failure.followed_by(&sequel))
+        }
+        ended => ended.map(drop),
+    }
+}
+
+/// Returns whether the clone was cancelled.
+async fn cancel_during_snapshot(client: &Client, id: &str) -> Result<bool> {
+    let steps = follow::get(client, id).await?.steps;
+    if steps.first().is_some_and(|step| step.state == StepState::Done) {
+        return Ok(false);
+    }
+    follow::try_cancel(client, id).await
+}
