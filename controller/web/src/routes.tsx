@@ -17,6 +17,7 @@ import { MigrationPage } from "./pages/migration/page";
 import { MigrationsPage } from "./pages/migrations";
 import { MissingPage } from "./pages/missing";
 import { NewVmPage } from "./pages/new-vm/page";
+import { OperationsPage } from "./pages/operations";
 import { OverviewPage } from "./pages/overview";
 import { VmPage } from "./pages/vm/page";
 import { VmsPage } from "./pages/vms/page";
@@ -54,6 +55,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/cluster", () => <ClusterPage />],
   ["/maintenance", () => <ChooseHostPage />],
   ["/maintenance/:host", ({ host = "" }) => <MaintenancePage name={host} />],
+  ["/operations", () => <OperationsPage />],
   ["/activity", () => <ActivityPage />],
   ["/access", () => <AccessPage />],
   ["/migrations", () => <MigrationsPage />],

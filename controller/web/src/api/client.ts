@@ -80,6 +80,8 @@ export async function readAll<R extends ListRoute>(route: R, options: ReadOption
 export interface ChangeOptions {
   /** The specification that the change was decided on; another one is not overwritten. */
   ifMatch?: string | null;
+  /** ID of the operation that the change is a step of. */
+  operation?: string | null;
   /** How long to wait for a leader, or for any answer. */
   patienceMs?: number;
   /** Closes the connection. That cancels only imports: other changes may still happen. */
@@ -96,10 +98,11 @@ export async function change<M extends Exclude<Method, "GET">, R extends Route<M
   ...[options]: Last<Inputs<M, R> & ChangeOptions>
 ): Promise<Output<M, R>> {
   const given: Untyped & ChangeOptions = options ?? {};
-  const { body, ifMatch, patienceMs = PATIENCE_MS } = given;
+  const { body, ifMatch, operation, patienceMs = PATIENCE_MS } = given;
   const headers: Record<string, string> = { "Idempotency-Key": crypto.randomUUID() };
   if (body !== undefined) headers["Content-Type"] = "application/json";
   if (ifMatch) headers["If-Match"] = ifMatch;
+  if (operation) headers["Drover-Operation"] = operation;
   const begun = performance.now();
   for (let failures = 1; ; failures += 1) {
     try {

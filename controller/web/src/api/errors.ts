@@ -56,6 +56,11 @@ export function errorOf(error: unknown): ApiError {
   return new ApiError(error instanceof Error ? error.message : String(error), "internal");
 }
 
+/** Whether the cluster's feature level, or its leader, is too old for the request. */
+export function needsUpgrade(error: unknown): boolean {
+  return errorOf(error).code === "protocol_version";
+}
+
 function isRecord(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null;
 }

@@ -55,6 +55,13 @@ export function forbidden(role: Role, labels?: readonly string[]): string | null
   return obstacle(current.state === "in" ? current.session.roles : [], role, labels);
 }
 
+/** Why the user may do what needs `role` with no VM at all; null: they may with some. */
+export function forbiddenForAllVms(role: Role): string | null {
+  const current = session.value;
+  const labels = current.state === "in" ? current.session.roles.flatMap(({ vms }) => vms ?? []) : [];
+  return forbidden(role, labels);
+}
+
 /** Whether the user sees hosts and controllers, and not only VMs with certain labels. */
 export function seesCluster(): boolean {
   return forbidden("viewer") === null;

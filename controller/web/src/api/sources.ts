@@ -10,6 +10,7 @@ import type {
   Image,
   Migration,
   Network,
+  Operation,
   Page,
   Placement,
   Policy,
@@ -78,6 +79,30 @@ export const migrations: Source<Page<Migration>> = one(
 /** `everyMs`: its progress makes no events. */
 export const migration = (id: string, everyMs: number): Source<Migration> =>
   one("/migrations/{id}", { path: { id } }, [`migration/${id}`], everyMs);
+
+/** Migrations and drains are listed as operations, but have their own events. */
+const OF_OPERATIONS = ["operation/", "migration/", "host/"];
+
+/** Active operations come first. */
+export const operations: Source<Page<Operation>> = one(
+  "/operations",
+  { query: { limit: 100 } },
+  OF_OPERATIONS,
+  15_000,
+);
+
+export const activeOperations: Source<Page<Operation>> = one(
+  "/operations",
+  { query: { active: true, limit: 99 } },
+  OF_OPERATIONS,
+  15_000,
+);
+
+export const activeOperationsOn = (subject: string): Source<Page<Operation>> =>
+  one("/operations", { query: { subject, active: true } }, [...OF_OPERATIONS, subject], 15_000);
+
+export const operation = (id: string, everyMs: number): Source<Operation> =>
+  one("/operations/{id}", { path: { id } }, [`operation/${id}`], everyMs);
 
 export const volumesMatching = (search: string): Source<Page<Volume>> =>
   one("/volumes", { query: { search, limit: 200 } }, ["volume/"], 30_000);

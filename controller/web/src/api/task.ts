@@ -1,7 +1,6 @@
 // Work of several requests that the browser drives, such as creating a VM with its disk.
 
-import { read } from "./client";
-import { ApiError, errorOf } from "./errors";
+import { ApiError } from "./errors";
 import type { CopyProgress } from "./types";
 
 /** The pause between two reads grows by the first value, up to the second. */
@@ -38,31 +37,5 @@ export async function poll<T>(
     });
     if (answer && isDone(answer.value)) return answer.value;
     await new Promise((resolve) => setTimeout(resolve, Math.min(reads * POLL_MS, POLL_MS_MAX)));
-  }
-}
-
-/** Deletes something that the task has created. A failure is a warning, so that it hides no earlier error. */
-export async function discard(task: Task, what: string, remove: () => Promise<unknown>): Promise<void> {
-  task.report(`Deleting ${what}`);
-  try {
-    await remove();
-  } catch (caught) {
-    const { message, code, status } = errorOf(caught);
-    if (status !== 404) task.warn(new ApiError(`Could not delete ${what}: ${message}`, code));
-  }
-}
-
-/** Whether a read finds its object. In doubt it does not: the change that follows checks again. */
-export function exists(reading: Promise<unknown>): Promise<boolean> {
-  return reading.then(
-    () => true,
-    () => false,
-  );
-}
-
-/** Refuses a name in use before any long step. */
-export async function checkVmName(vm: string): Promise<void> {
-  if (await exists(read("/vms/{vm}", { path: { vm } }))) {
-    throw new ApiError(`VM ${vm} already exists; choose another name`, "vm_exists");
   }
 }

@@ -53,6 +53,11 @@ export type Blackout = Schemas["BlackoutView"];
 export type Forecast = Schemas["ForecastView"];
 export type DryRun = Schemas["DryRunView"];
 
+export type Operation = Schemas["OperationView"];
+export type OperationState = Schemas["OperationState"];
+export type OperationStep = Schemas["OperationStepView"];
+export type StepState = Schemas["StepState"];
+
 export type Session = Schemas["WhoAmIView"];
 export type Role = Schemas["Role"];
 export type RoleBinding = Schemas["RoleView"];

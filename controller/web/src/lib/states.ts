@@ -1,6 +1,15 @@
 // What the cluster's words for states mean to a person: all is well, something is under way, look here.
 
-import type { Host, MemberRole, MigrationPhase, Vm, VmState } from "../api/types";
+import type {
+  Host,
+  MemberRole,
+  MigrationPhase,
+  Operation,
+  OperationState,
+  StepState,
+  Vm,
+  VmState,
+} from "../api/types";
 
 export type Tone = "good" | "busy" | "warn" | "bad" | "off";
 
@@ -75,6 +84,29 @@ export function migrationState(phase: MigrationPhase): State {
   if (phase === "done") return { tone: "good", word: phase };
   if (phase === "aborted") return { tone: "warn", word: phase };
   return { tone: "busy", word: phase };
+}
+
+export const OPERATION_TONES: Record<OperationState, Tone> = {
+  running: "busy",
+  undoing: "busy",
+  succeeded: "good",
+  failed: "bad",
+  cancelled: "off",
+  unspecified: "warn",
+};
+
+export const STEP_TONES: Record<StepState, Tone> = {
+  pending: "off",
+  running: "busy",
+  done: "good",
+  failed: "bad",
+  undoing: "busy",
+  undone: "off",
+  unspecified: "warn",
+};
+
+export function isActive({ state }: Pick<Operation, "state">): boolean {
+  return state === "running" || state === "undoing";
 }
 
 export function memberState(role: MemberRole): State {

@@ -7,7 +7,9 @@ import { useEffect, useState } from "preact/hooks";
 
 import { silentSinceMs } from "../api/client";
 import { link } from "../api/events";
+import { useLive } from "../api/live";
 import { logOut, seesCluster, session } from "../api/session";
+import { activeOperations } from "../api/sources";
 import { now } from "../lib/clock";
 import { span } from "../lib/format";
 import { path } from "../lib/router";
@@ -26,6 +28,7 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/networks", "Networks", "network"],
   ["/cluster", "Cluster", "settings"],
   ["/maintenance", "Maintenance", "tool"],
+  ["/operations", "Operations", "tasks"],
   ["/activity", "Activity", "activity"],
   ["/access", "Access", "people"],
 ];
@@ -66,6 +69,7 @@ export function Shell({ children }: { children: ComponentChildren }) {
                 <a href={address} aria-current={isWithin(here, address) ? "page" : undefined}>
                   <Icon name={icon} />
                   {name}
+                  {address === "/operations" && <ActiveCount />}
                 </a>
               </li>
             ))}
@@ -86,6 +90,21 @@ export function Shell({ children }: { children: ComponentChildren }) {
 
 function isWithin(here: string, address: string): boolean {
   return here === address || (address !== "/" && here.startsWith(`${address}/`));
+}
+
+function ActiveCount() {
+  const { value } = useLive(activeOperations);
+  if (!value || value.items.length === 0) return null;
+  return (
+    <>
+      {" "}
+      <span class="count">
+        {value.items.length}
+        {value.next_page !== null && "+"}
+        <span class="for-readers"> in progress</span>
+      </span>
+    </>
+  );
 }
 
 function Foot() {

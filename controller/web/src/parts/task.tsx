@@ -28,7 +28,7 @@ export function useTask(): TaskRunner {
   const run: TaskRunner["run"] = async (work) => {
     running.current = new AbortController();
     const { signal } = running.current;
-    // A closed tab cannot clean up, so the browser asks first.
+    // Closing the tab ends the task, so the browser asks first.
     const confirmLeaving = (event: Event) => event.preventDefault();
     window.addEventListener("beforeunload", confirmLeaving);
     try {

@@ -11,6 +11,7 @@ import { failOnPageErrors, hostOf, picture, ping, terminal } from "./steps";
 
 const { DROVER_IMAGE: imageFile = "", DROVER_IMAGE_URL: imageUrl = "" } = process.env;
 const SSH_KEY = `ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI${"A".repeat(43)} ada`;
+const FAILED_CREATION = { kind: "vm-creation", state: "failed" };
 
 test.describe.configure({ mode: "serial" });
 test.use({ viewport: { width: 1100, height: 800 } });
@@ -52,6 +53,9 @@ test("one form leads to a running VM, also after a refusal halfway", async ({ pa
   await picture(page, "new-vm");
   await click(page, "Create");
   await expect(page.getByRole("alert")).toContainText(/key/);
+  await expect
+    .poll(() => call(page, "GET /operations?subject=vm/shop"))
+    .toMatchObject({ items: expect.arrayContaining([expect.objectContaining(FAILED_CREATION)]) as unknown });
   await expectNone(page, "networks", "volumes", "vms");
 
   const changes = recordChanges(page);
@@ -59,7 +63,7 @@ test("one form leads to a running VM, also after a refusal halfway", async ({ pa
   await page.getByLabel("SSH keys").fill(SSH_KEY);
   await click(page, "Create");
   await expect(page.getByRole("region", { name: "Status" })).toContainText(/Runs on\s*host\d/);
-  expect(changes).toEqual(["POST /networks", "POST /volumes", "POST /vms"]);
+  expect(changes).toEqual(["POST /operations", "POST /networks", "POST /volumes", "POST /vms"]);
   // The guest comes from its disk, and halts if it has no NIC.
   await follow(page, "Console");
   await ping(page, "hello");
@@ -90,13 +94,18 @@ test("the guest runs on while its disk moves and its host is drained", async ({ 
   expect(await call(page, "GET /vms/shop")).toMatchObject({ restarts: 0 });
 });
 
-test("the VM is cloned, and no snapshot stays", async ({ page }) => {
-  await logIn(page, "/vms/shop");
-  await click(page, "Clone");
-  await page.getByLabel("Name of the new VM").fill("staging");
-  await submit(page, "Clone");
-  await expect(page).toHaveURL("/vms/staging");
-  await expect(() => expectNone(page, "snapshots")).toPass();
+test("the VM is cloned although its tab is closed, and no snapshot stays", async ({ page, context }) => {
+  await logIn(page, "/operations");
+  const tab = await context.newPage();
+  await tab.goto("/vms/shop");
+  await click(tab, "Clone");
+  await tab.getByLabel("Name of the new VM").fill("staging");
+  await Promise.all([tab.waitForResponse("**/vms/shop/clone"), tab.keyboard.press("Enter")]);
+  await tab.close();
+  const ended = page.getByRole("region", { name: "Ended" });
+  await expect(ended.getByRole("row", { name: "clone shop as staging" })).toContainText("succeeded");
+  await hostOf(page, "staging");
+  await expectNone(page, "snapshots");
   await page.setViewportSize({ width: 1100, height: 560 });
   await follow(page, "Storage");
   await expect(page.getByRole("rowheader")).toHaveText(["shop-root", "staging-shop-root"]);

@@ -1,8 +1,8 @@
-// Images, BMCs, balancing, backups and clones.
+// Images, BMCs, balancing and backups.
 
 import { expect, test } from "@playwright/test";
 
-import { admin, finished, host, serve, snapshots, vm } from "./fixtures";
+import { admin, finished, host, serve, vm } from "./fixtures";
 import { click, onChange, recordChanges, refuse, submit } from "./steps";
 
 test("an import and a deletion name the hosts on which they failed", async ({ page }) => {
@@ -97,24 +97,6 @@ test("a refused backup is an error, not a file", async ({ page }) => {
   await page.goto("/cluster");
   await click(page, "Download a backup");
   await expect(page.locator(".toast.bad")).toContainText("denied");
-});
-
-test("a refused clone leaves no snapshot", async ({ page }) => {
-  const [ready] = snapshots;
-  await serve(page, admin, {
-    "/vms/web/snapshots": ready,
-    "/vms/web/snapshots/s7": ready,
-    "/snapshots/s7": ready,
-  });
-  await refuse(page, "GET /vms/copy", "vm_not_found");
-  await refuse(page, "POST /snapshots/s7/restore", "volume_exists");
-  const changes = recordChanges(page);
-  await page.goto("/vms/web");
-  await click(page, "Clone");
-  await page.getByLabel("Name of the new VM").fill("copy");
-  await page.keyboard.press("Enter");
-  await expect(page.getByRole("alert")).toContainText("volume_exists");
-  expect(changes).toEqual(["POST /vms/web/snapshots", "POST /snapshots/s7/restore", "DELETE /snapshots/s7"]);
 });
 
 test("revoking the certificates of an unknown name needs a confirmation", async ({ page }) => {

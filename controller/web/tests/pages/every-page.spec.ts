@@ -29,6 +29,7 @@ const PAGES = [
   "/maintenance",
   "/maintenance/host1",
   "/maintenance/host3",
+  "/operations",
   "/activity",
   "/activity?show=audit",
   "/access",

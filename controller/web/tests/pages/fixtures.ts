@@ -13,6 +13,8 @@ import type {
   Image,
   Migration,
   Network,
+  Operation,
+  OperationStep,
   Placement,
   Pool,
   Session,
@@ -22,6 +24,7 @@ import type {
   Vm,
   Volume,
 } from "../../src/api/types";
+import { isActive } from "../../src/lib/states";
 import { currentLoad, loadHistory } from "./load-fixtures";
 
 const GIB = 2 ** 30;
@@ -145,6 +148,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
     migration: null,
     snapshot: null,
     restoring: null,
+    operation: null,
     last_migration: "m41",
     spec: {
       vcpus: 4,
@@ -530,6 +534,7 @@ export function volume(name: string, changes: Partial<Volume> = {}): Volume {
     reason: null,
     moving: null,
     move_failure: null,
+    operation: null,
     progress: null,
     pending_reason: null,
     waits: null,
@@ -607,6 +612,7 @@ export const snapshots: Snapshot[] = [
     vm_uuid: UUID,
     vm_deleted: false,
     phase: "ready",
+    operation: null,
     reason: null,
     pool: "default",
     bytes_total: 24 * GIB,
@@ -628,6 +634,7 @@ export const snapshots: Snapshot[] = [
     vm_uuid: UUID,
     vm_deleted: false,
     phase: "creating",
+    operation: null,
     reason: null,
     pool: "default",
     bytes_total: 24 * GIB,
@@ -642,6 +649,49 @@ export const snapshots: Snapshot[] = [
     created_ms: now - 8000,
     progress: { bytes_done: 9 * GIB, bytes_total: 24 * GIB },
   },
+];
+
+export function step(title: string, changes: Partial<OperationStep> = {}): OperationStep {
+  return { title, state: "running", host: null, progress: null, waits_for: null, ...changes };
+}
+
+export function operation(id: string, changes: Partial<Operation> = {}): Operation {
+  return {
+    id,
+    kind: "clone",
+    title: "clone web as copy",
+    subjects: ["vm/web", "vm/copy"],
+    state: "running",
+    steps: [step("take a temporary snapshot")],
+    reason: null,
+    parent: null,
+    requested_by: "user/ada",
+    created_ms: now - 8000,
+    changed_ms: now - 8000,
+    can_cancel: true,
+    ...changes,
+  };
+}
+
+const operations: Operation[] = [
+  operation("o8", {
+    title: "clone db as db2",
+    subjects: ["vm/db", "vm/db2"],
+    steps: [
+      step("take a temporary snapshot", { state: "done", host: "host1" }),
+      step("restore it as db2", { host: "host2", progress: { bytes_done: 9 * GIB, bytes_total: 24 * GIB } }),
+      step("delete the snapshot", { state: "pending" }),
+    ],
+  }),
+  operation("o7", {
+    kind: "volume-move",
+    title: "move archive to pool fast",
+    subjects: ["volume/archive"],
+    state: "failed",
+    steps: [step("copy the volume", { state: "failed" })],
+    reason: { code: "pool_full", message: "pool fast is full" },
+    can_cancel: false,
+  }),
 ];
 
 export const events: Event[] = [
@@ -746,13 +796,14 @@ export function part<T>(all: T[], parameters: URLSearchParams, nameOf: (item: T)
   return { items, next_page: last && from + limit < all.length ? nameOf(last) : null };
 }
 
-/** Answers for the whole interface. `overrides`: other answers for some paths. */
+/** Answers for the whole interface. `overrides`: other answers for some paths. `recorded`: the cluster's operations. */
 export async function serve(
   tab: Tab,
   session: Session | null = admin,
   overrides: Answers = {},
+  recorded: readonly Operation[] = operations,
 ): Promise<void> {
-  let step = 0;
+  let polls = 0;
   const list = (items: unknown[]) => ({ items, next_page: null });
   const fixed: Answers = {
     "/session": session,
@@ -760,7 +811,7 @@ export async function serve(
     "/hosts": list(hosts),
     "/migrations": list([migration, finished]),
     "/migrations/m41": finished,
-    "/migrations/m42": () => migrationAt((step += 1)),
+    "/migrations/m42": () => migrationAt((polls += 1)),
     "/snapshots": list(snapshots),
     "/images": list(images),
     "/pools": list(pools),
@@ -819,6 +870,17 @@ export async function serve(
       await answer(
         route,
         part(found, url.searchParams, (each) => each.name),
+      );
+    } else if (path === "/operations") {
+      const [subject, active] = ["subject", "active"].map((key) => url.searchParams.get(key));
+      const found = recorded.filter(
+        (each) => (!subject || each.subjects.includes(subject)) && (!active || isActive(each)),
+      );
+      await answer(route, list(found));
+    } else if (kind === "operations") {
+      await answer(
+        route,
+        recorded.find((each) => each.id === name),
       );
     } else if (kind === "load") {
       const names = url.searchParams.get("names")?.split(",") ?? ["host1", "host2", "host3"];

@@ -2,21 +2,45 @@
 
 import { expect, type Page, test } from "@playwright/test";
 
-import { admin, type Answers, lan, serve, vm, volume } from "./fixtures";
+import type { Operation } from "../../src/api/types";
+import { admin, answer, type Answers, image, images, lan, operation, serve, vm, volume } from "./fixtures";
 import { click, onChange, recordChanges, refuse } from "./steps";
 
+const BEGIN = "POST /operations";
+const END = "POST /operations/o1/end";
+const CANCEL = "POST /operations/o1/cancel";
 const CREATED = ["POST /networks", "POST /volumes"];
-const DELETED = ["DELETE /volumes/shop-root", "DELETE /networks/nat0"];
+const FILLING = volume("shop-root", { state: "filling", progress: { bytes_done: 1, bytes_total: 4 } });
+const FAILED = volume("shop-root", { state: "failed", reason: { code: "pool_full", message: "no space" } });
+
+/** The form's operation, as the cluster has it. */
+let creation: Operation;
+
+/** Serves a cluster in which the form's operation is o1. */
+async function serveForm(page: Page, answers: Answers = {}, session = admin): Promise<void> {
+  creation = operation("o1", { kind: "vm-creation", subjects: ["vm/shop"], steps: [] });
+  await serve(page, session, answers, [creation]);
+  const end = (changes: Partial<Operation>) =>
+    creation.state === "running" ? Object.assign(creation, changes) : creation;
+  await onChange(page, BEGIN, (body) => {
+    expect(body).toEqual({ kind: "vm-creation", vm: "shop" });
+    return creation;
+  });
+  await onChange(page, END, (body) =>
+    end({ state: "failed", reason: (body as { failure: Operation["reason"] }).failure }),
+  );
+  await onChange(page, CANCEL, () => end({ state: "cancelled" }));
+}
 
 /** Fills the form for a VM with a new network, and returns the changes that follow. */
-async function fill(page: Page, image: string, answers: Answers = {}, isDiskNew = true): Promise<string[]> {
-  await serve(page, admin, { "/networks/nat0": {}, ...answers });
+async function fill(page: Page, name: string, answers: Answers = {}, isDiskNew = true): Promise<string[]> {
+  await serveForm(page, answers);
   await refuse(page, "GET /vms/shop", "vm_not_found");
   if (isDiskNew) await refuse(page, "GET /volumes/shop-root", "volume_not_found", 1);
   await page.goto("/add/vm");
   await page.getByLabel("Name").fill("shop");
   await page.getByLabel("Network").selectOption({ label: "create nat0 (NAT)" });
-  await page.getByLabel("Image", { exact: true }).fill(image);
+  await page.getByLabel("Image", { exact: true }).fill(name);
   return recordChanges(page);
 }
 
@@ -29,7 +53,7 @@ for (const [names, choice, nics] of [
     page,
   }) => {
     const items = names.map((name) => ({ ...lan, name }));
-    await serve(page, admin, { "/networks": { items, next_page: null } });
+    await serveForm(page, { "/networks": { items, next_page: null } });
     await refuse(page, "GET /vms/shop", "vm_not_found", 1);
     const bodies: unknown[] = [];
     await onChange(page, "POST /vms", (body) => bodies.push(body));
@@ -68,36 +92,106 @@ test("the disk of a deleted VM is neither reused nor deleted", async ({ page }) 
   expect(changes).toEqual([]);
 });
 
-test("a volume that somebody else creates meanwhile is not deleted", async ({ page }) => {
-  const changes = await fill(page, "debian.qcow2");
-  await refuse(page, "POST /volumes", "volume_exists");
+test("the network, the volume and the VM belong to the operation, and the image does not", async ({
+  page,
+}) => {
+  const library = [...images];
+  await fill(page, "", { "/images": { items: library, next_page: null } });
+  const headers: [string, string | undefined][] = [];
+  for (const path of ["/networks", "/images/a.raw/from-url", "/volumes", "/vms"]) {
+    await page.route(`**/api/v1${path}`, (route) => {
+      if (route.request().method() !== "POST") return route.fallback();
+      headers.push([path, route.request().headers()["drover-operation"]]);
+      if (path.startsWith("/images")) library.push(image("a.raw"));
+      return answer(route, { hosts: [], down: [] });
+    });
+  }
+  await page.getByLabel("Source").selectOption("url");
+  await page.getByLabel("URL").fill("https://mirror.example/a.raw");
   await click(page, "Create");
-  await expect(page.getByRole("alert")).toContainText("volume_exists");
-  expect(changes).toEqual([...CREATED, "DELETE /networks/nat0"]);
+  await expect(page).toHaveURL("/vms/shop");
+  expect(headers).toEqual([
+    ["/networks", "o1"],
+    ["/images/a.raw/from-url", undefined],
+    ["/volumes", "o1"],
+    ["/vms", "o1"],
+  ]);
+});
+
+test("a failed step ends the operation with its reason", async ({ page }) => {
+  const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": FAILED });
+  await click(page, "Create");
+  const message = "The image could not be copied: no space";
+  await expect(page.getByRole("alert")).toContainText(message);
+  expect(changes).toEqual([BEGIN, ...CREATED, END]);
+  expect(creation.reason).toEqual({ code: "pool_full", message });
 });
 
 for (const [role, name] of [
   ["button", "Cancel"],
   ["link", "Hosts"],
 ] as const) {
-  test(`the ${role} ${name} during the copy deletes the volume and the network`, async ({ page }) => {
-    const filling = volume("shop-root", { state: "filling", progress: { bytes_done: 1, bytes_total: 4 } });
-    const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": filling });
+  test(`the ${role} ${name} during the copy cancels the operation`, async ({ page }) => {
+    const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": FILLING });
     await click(page, "Create");
     await expect(page.getByRole("meter")).toHaveAttribute("aria-valuenow", "25");
     await page.getByRole(role, { name }).click();
-    await expect.poll(() => changes).toEqual([...CREATED, ...DELETED]);
+    await expect.poll(() => changes).toEqual([BEGIN, ...CREATED, CANCEL]);
   });
 }
 
-test("a failed clean-up is reported beside the first error", async ({ page }) => {
-  const failed = volume("shop-root", { state: "failed", reason: { code: "pool_full", message: "no space" } });
-  const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": failed });
-  await refuse(page, "DELETE /volumes/shop-root", "volume_in_use");
+test("the operation is renewed during the copy", async ({ page }) => {
+  await page.clock.install();
+  await fill(page, "debian.qcow2", { "/volumes/shop-root": FILLING });
+  let renewals = 0;
+  await onChange(page, "POST /operations/o1/renew", () => (renewals += 1));
   await click(page, "Create");
-  await expect(page.getByRole("alert")).toContainText("The image could not be copied: no space");
-  await expect(page.getByText("Could not delete volume shop-root")).toBeVisible();
-  expect(changes).toEqual([...CREATED, ...DELETED]);
+  await expect(page.getByRole("meter")).toBeVisible();
+  await page.clock.fastForward(20_000);
+  await expect.poll(() => renewals).toBeGreaterThan(0);
+});
+
+test("another user's cancel is shown as the reason", async ({ page }) => {
+  await fill(page, "debian.qcow2", { "/volumes/shop-root": FILLING });
+  await click(page, "Create");
+  await expect(page.getByRole("meter")).toBeVisible();
+  creation.state = "cancelled";
+  creation.reason = { code: "cancelled", message: "cancelled by bob" };
+  await refuse(page, "GET /volumes/shop-root", "volume_not_found");
+  await expect(page.getByRole("alert")).toContainText("shop was not created: cancelled by bob");
+});
+
+test("a VM whose answer was lost counts as created", async ({ page }) => {
+  await fill(page, "debian.qcow2");
+  creation.state = "succeeded";
+  await refuse(page, "POST /vms", "internal");
+  await click(page, "Create");
+  await expect(page).toHaveURL("/vms/shop");
+});
+
+test("an operation that cannot be ended is reported beside the first error", async ({ page }) => {
+  await fill(page, "debian.qcow2", { "/volumes/shop-root": FAILED });
+  await refuse(page, END, "internal");
+  await click(page, "Create");
+  await expect(page.getByRole("alert")).toContainText("no space");
+  await expect(page.getByText("see o1 under Operations")).toBeVisible();
+});
+
+test("without operations, a VM is created", async ({ page }) => {
+  const changes = await fill(page, "debian.qcow2");
+  await refuse(page, BEGIN, "protocol_version");
+  await click(page, "Create");
+  await expect(page).toHaveURL("/vms/shop");
+  expect(changes).toEqual([BEGIN, ...CREATED, "POST /vms"]);
+});
+
+test("without operations, a failure names what stays", async ({ page }) => {
+  const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": FAILED });
+  await refuse(page, BEGIN, "protocol_version");
+  await click(page, "Create");
+  await expect(page.getByRole("alert")).toContainText("no space");
+  await expect(page.getByText("Left behind: network nat0, volume shop-root.")).toBeVisible();
+  expect(changes).toEqual([BEGIN, ...CREATED]);
 });
 
 test("an unusable image is explained", async ({ page }) => {
@@ -121,14 +215,14 @@ test("a cancel ends the upload", async ({ page }) => {
   await page.getByLabel("Source").selectOption("file");
   await page.getByLabel("File").setInputFiles({ name: "my disk.raw", mimeType: "", buffer: Buffer.alloc(9) });
   await click(page, "Create");
-  await expect.poll(() => changes).toHaveLength(2);
+  await expect.poll(() => changes).toHaveLength(3);
   await click(page, "Cancel");
   await expect(page.getByRole("alert")).toContainText("cancelled");
-  expect(changes).toEqual(["POST /networks", "POST /images/my-disk.raw", "DELETE /networks/nat0"]);
+  expect(changes).toEqual([BEGIN, "POST /networks", "POST /images/my-disk.raw", CANCEL]);
 });
 
 test("an operator of some VMs is offered only what that role allows", async ({ page }) => {
-  await serve(page, { ...admin, roles: [{ role: "operator", vms: "team=web" }] });
+  await serveForm(page, {}, { ...admin, roles: [{ role: "operator", vms: "team=web" }] });
   await refuse(page, "GET /vms/shop", "denied", 1);
   await onChange(page, "POST /vms", (body) => {
     expect(body).toMatchObject({ labels: ["team=web"], disks: [{ volume: "archive" }] });

@@ -36,12 +36,12 @@ export async function refuse(page: Page, request: string, code: string, times = 
   );
 }
 
-/** The changes that the page sends from now on, such as `POST /vms`. */
+/** The changes that the page sends from now on, such as `POST /vms`. Renewals depend on the time, and are left out. */
 export function recordChanges(page: Page): string[] {
   const changes: string[] = [];
   page.on("request", (request) => {
     const path = new URL(request.url()).pathname.replace("/api/v1", "");
-    if (request.method() !== "GET") changes.push(`${request.method()} ${path}`);
+    if (request.method() !== "GET" && !path.endsWith("/renew")) changes.push(`${request.method()} ${path}`);
   });
   return changes;
 }

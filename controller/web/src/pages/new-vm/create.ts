@@ -1,22 +1,22 @@
 // Creates a VM and what it needs.
 //
 //   step      after a failure or a cancel
-//   network   deleted
-//   image     kept, so that the next attempt needs no upload
-//   volume    deleted
+//   network   removed by the cluster
+//   image     kept, so that the next attempt needs no upload: its request is no part of the operation
+//   volume    removed by the cluster
 //   VM        the last step; a cancel comes too late
 //
-// Only objects that this attempt has created are deleted. If the VM was created but the answer was lost, the cluster
-// refuses to delete its volume and network.
+// Below feature level 3 the cluster has no operations and removes nothing. The form then names what stays.
 
 import { change, read } from "../../api/client";
 import { ApiError, failure } from "../../api/errors";
 import { checkedImage, copiesOf, importImage } from "../../api/images";
 import { touch } from "../../api/live";
-import { begin, checkVmName, discard, exists, poll, type Task } from "../../api/task";
+import { begin, poll, type Task } from "../../api/task";
 import type { NewNetwork } from "../../api/types";
 import type { ImageSource } from "../../lib/images";
 import { diskName, type NewVmForm, vmOf, volumeOf } from "../../lib/new-vm";
+import { inOperation } from "./operation";
 
 export interface Plan {
   form: NewVmForm;
@@ -28,17 +28,26 @@ export interface Plan {
   onImported: () => void;
 }
 
-export async function createVm({ form, source, network, onImported }: Plan, task: Task): Promise<void> {
+export async function createVm(plan: Plan, task: Task): Promise<void> {
+  const { form, source } = plan;
   await checkVmName(form.name);
   if (source) await checkVolumeName(diskName(form.name));
   if (source && source.from !== "library") await checkImageName(source.name);
-  const created: [what: string, remove: () => Promise<unknown>][] = [];
+  try {
+    await inOperation(form.name, task, (operation) => createAll(plan, operation, task));
+  } finally {
+    touch("vm/", "volume/", "network/");
+  }
+}
+
+async function createAll(plan: Plan, operation: string | null, task: Task): Promise<void> {
+  const { form, source, network, onImported } = plan;
+  const created: string[] = [];
   try {
     if (network) {
       begin(task, "Creating the network");
-      await change("POST", "/networks", { body: network });
-      const path = { network: network.name };
-      created.push([`network ${network.name}`, () => change("DELETE", "/networks/{network}", { path })]);
+      await change("POST", "/networks", { body: network, operation });
+      created.push(`network ${network.name}`);
     }
     if (source && source.from !== "library") {
       await importImage(source, task);
@@ -48,18 +57,34 @@ export async function createVm({ form, source, network, onImported }: Plan, task
     const volume = volumeOf(form, image);
     if (volume) {
       begin(task, "Creating the volume");
-      await change("POST", "/volumes", { body: volume });
-      const path = { volume: volume.name };
-      created.push([`volume ${volume.name}`, () => change("DELETE", "/volumes/{volume}", { path })]);
+      await change("POST", "/volumes", { body: volume, operation });
+      created.push(`volume ${volume.name}`);
       await copied(volume.name, task);
     }
     begin(task, "Creating the VM");
-    await change("POST", "/vms", { body: vmOf(form, image) });
+    await change("POST", "/vms", { body: vmOf(form, image), operation });
   } catch (error) {
-    for (const [what, remove] of created.toReversed()) await discard(task, what, remove);
+    if (operation === null && created.length > 0) {
+      const cause = "The cluster cleans up only from feature level 3 on";
+      const message = `Left behind: ${created.join(", ")}. ${cause}; delete what you do not need`;
+      task.warn(new ApiError(message, "protocol_version"));
+    }
     throw error;
-  } finally {
-    touch("vm/", "volume/", "network/");
+  }
+}
+
+/** Whether a read finds its object. In doubt it does not: the change that follows checks again. */
+function exists(reading: Promise<unknown>): Promise<boolean> {
+  return reading.then(
+    () => true,
+    () => false,
+  );
+}
+
+/** Refuses a name in use before any long step. */
+async function checkVmName(vm: string): Promise<void> {
+  if (await exists(read("/vms/{vm}", { path: { vm } }))) {
+    throw new ApiError(`VM ${vm} already exists; choose another name`, "vm_exists");
   }
 }
 

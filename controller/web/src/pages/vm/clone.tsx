@@ -1,78 +1,74 @@
-// Clones a running VM through a temporary snapshot, as `ctl vm clone` does.
+// Starts the clone of a running VM, and follows its operation. The cluster finishes it without the page.
 
-import { useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 
-import { change, read } from "../../api/client";
-import { ApiError, failure } from "../../api/errors";
+import { change } from "../../api/client";
+import { ApiError, errorOf, needsUpgrade } from "../../api/errors";
+import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
-import { begin, checkVmName, discard, poll, type Task } from "../../api/task";
+import { operation as operationSource } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { FormDialog } from "../../parts/dialog";
+import { isActive } from "../../lib/states";
+import { Button } from "../../parts/button";
+import { Dialog, FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { NameField } from "../../parts/field";
-import { TaskProgress, useTask } from "../../parts/task";
+import { Loaded } from "../../parts/loaded";
+import { CancelButton, OperationProgress, PROGRESS_MS } from "../../parts/operation";
 
-async function clone(vm: string, name: string, task: Task): Promise<void> {
-  await checkVmName(name);
-  begin(task, "Taking a snapshot");
-  const { id } = await change("POST", "/vms/{vm}/snapshots", { path: { vm }, body: {} });
-  let isCreated = false;
+interface Started {
+  /** ID of the operation. */
+  id: string;
+  /** Name of the new VM. */
+  name: string;
+}
+
+async function start(vm: string, name: string): Promise<Started> {
   try {
-    const snapshot = await poll(
-      task,
-      () => read("/vms/{vm}/snapshots/{snapshot}", { path: { vm, snapshot: id } }),
-      ({ phase, progress }) => {
-        task.report("Taking a snapshot", progress);
-        return phase !== "creating";
-      },
-    );
-    if (snapshot.phase !== "ready") throw failure("The snapshot failed", snapshot.reason);
-    begin(task, `Starting ${name}`);
-    await change("POST", "/snapshots/{id}/restore", {
-      path: { id },
-      body: { clone: name, new_addresses: true },
-    });
-    isCreated = true;
-    const copy = await poll(
-      task,
-      () => read("/vms/{vm}", { path: { vm: name } }),
-      ({ state, restoring, wanted_running, reason }) => {
-        if (reason) task.report(`${name} is ${state}: ${reason.message}`);
-        return (state === "running" && !restoring) || state === "failed" || !wanted_running;
-      },
-    );
-    if (copy.state !== "running") throw failure(`${name} was created, but did not start`, copy.reason);
-  } finally {
-    if (isCreated && task.signal.aborted)
-      task.warn(new ApiError(`Too late to cancel: ${name} was created`, "cancelled"));
-    await discard(task, `the temporary snapshot ${id}`, () =>
-      change("DELETE", "/snapshots/{id}", { path: { id } }),
-    );
+    const { id } = await change("POST", "/vms/{vm}/clone", { path: { vm }, body: { name } });
+    touch(`operation/${id}`);
+    return { id, name };
+  } catch (error) {
+    if (!needsUpgrade(error)) throw error;
+    const { message, code } = errorOf(error);
+    const remedy = "Until then, take a snapshot, choose “New VM” beside it, and delete it afterwards";
+    throw new ApiError(`${message}. ${remedy}`, code);
   }
-  if (!task.signal.aborted) navigate(at`/vms/${name}`);
 }
 
 export function CloneButton({ vm }: { vm: Vm }) {
+  const [started, setStarted] = useState<Started | null>(null);
   const why =
     forbidden("operator", vm.spec.labels) ??
     (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be cloned`);
   return (
-    <DialogButton why={why} dialog={(close) => <CloneDialog vm={vm.name} onClose={close} />}>
-      Clone
-    </DialogButton>
+    <>
+      <DialogButton
+        why={why}
+        dialog={(close) => <CloneDialog vm={vm.name} onStarted={setStarted} onClose={close} />}
+      >
+        Clone
+      </DialogButton>
+      {started && <ProgressDialog key={started.id} {...started} onClose={() => setStarted(null)} />}
+    </>
   );
 }
 
-function CloneDialog({ vm, onClose }: { vm: string; onClose: () => void }) {
+interface CloneDialogProps {
+  vm: string;
+  onStarted: (started: Started) => void;
+  onClose: () => void;
+}
+
+function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
   const [name, setName] = useState("");
-  const { run, step } = useTask();
   return (
     <FormDialog
       title={`Clone ${vm}`}
       submit="Clone"
-      onSubmit={() => run((task) => clone(vm, name, task))}
+      onSubmit={() => start(vm, name).then(onStarted)}
       onClose={onClose}
     >
       <p>
@@ -80,7 +76,27 @@ function CloneDialog({ vm, onClose }: { vm: string; onClose: () => void }) {
         and keys, and its NICs must be set up in the guest.
       </p>
       <NameField label="Name of the new VM" value={name} onValue={setName} />
-      <TaskProgress step={step} />
     </FormDialog>
+  );
+}
+
+function ProgressDialog({ id, name, onClose }: Started & { onClose: () => void }) {
+  const live = useLive(operationSource(id, PROGRESS_MS));
+  const operation = live.value;
+  const hasSucceeded = operation?.state === "succeeded";
+  useEffect(() => {
+    if (hasSucceeded) navigate(at`/vms/${name}`);
+  }, [hasSucceeded, name]);
+  return (
+    <Dialog title={`Creating the clone ${name}`} onClose={onClose}>
+      <div role="status">
+        <Loaded live={live}>{(found) => <OperationProgress operation={found} />}</Loaded>
+      </div>
+      {(!operation || isActive(operation)) && <p class="muted">The operation continues if you close this.</p>}
+      <footer>
+        <Button onClick={onClose}>Close</Button>
+        {operation && <CancelButton operation={operation}>Cancel the clone</CancelButton>}
+      </footer>
+    </Dialog>
   );
 }

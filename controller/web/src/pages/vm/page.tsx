@@ -21,6 +21,7 @@ import { DisksPanel } from "./disks";
 import { MigrationsPanel } from "./migrations";
 import { NicsPanel } from "./nics";
 import { NowPanel } from "./now";
+import { OperationsPanel } from "./operations";
 import { PlacementPanel } from "./placement";
 import { RestartButton } from "./restart";
 import { SettingsPanel } from "./settings";
@@ -42,6 +43,7 @@ export function VmPage({ name }: { name: string }) {
         {(found) => (
           <>
             <Standing vm={found} />
+            <OperationsPanel vm={found} />
             <div class="columns">
               <NowPanel vm={found} />
               <SettingsPanel vm={found} etag={live.etag} />

@@ -1,0 +1,15 @@
+import { activeOperationsOn } from "../../api/sources";
+import type { Vm } from "../../api/types";
+import { OperationTable, useOperations } from "../../parts/operation";
+import { Panel } from "../../parts/panel";
+
+/** Absent while no operation works on the VM. */
+export function OperationsPanel({ vm }: { vm: Vm }) {
+  const active = useOperations(activeOperationsOn(`vm/${vm.name}`)).value?.items ?? [];
+  if (active.length === 0) return null;
+  return (
+    <Panel title="Operations" flush>
+      <OperationTable operations={active} />
+    </Panel>
+  );
+}

@@ -1,0 +1,152 @@
+// Operations of the cluster. All kinds look alike, because later controllers add kinds.
+
+import "./operation.css";
+
+import { useEffect, useState } from "preact/hooks";
+
+import { change } from "../api/client";
+import { type Live, type Source, touch, useLive } from "../api/live";
+import { forbiddenForAllVms } from "../api/session";
+import type { Operation, OperationStep, Page } from "../api/types";
+import { counted } from "../lib/format";
+import { isActive, OPERATION_TONES, STEP_TONES } from "../lib/states";
+import { callerName } from "../lib/words";
+import { useAction } from "./action";
+import { Button } from "./button";
+import { CopyMeter } from "./meter";
+import { Because } from "./notice";
+import { Status } from "./status";
+import { Subject } from "./subject";
+import { Ago } from "./time";
+
+/** Steps and their progress make no events. */
+export const PROGRESS_MS = 1000;
+
+/** A list of operations, which is read often while one of them is active. */
+export function useOperations(source: Source<Page<Operation>>): Live<Page<Operation>> {
+  const [everyMs, setEveryMs] = useState(source.everyMs);
+  const live = useLive({ ...source, everyMs });
+  const wantedMs = live.value?.items.some(isActive) ? PROGRESS_MS : source.everyMs;
+  useEffect(() => setEveryMs(wantedMs), [wantedMs]);
+  return live;
+}
+
+export function OperationTable({ operations }: { operations: readonly Operation[] }) {
+  return (
+    <table>
+      <thead>
+        <tr>
+          <th>Operation</th>
+          <th>State</th>
+          <th class="wide">Started</th>
+          <th>
+            <span class="for-readers">Actions</span>
+          </th>
+        </tr>
+      </thead>
+      <tbody>
+        {operations.map((operation) => (
+          <Line key={operation.id} operation={operation} />
+        ))}
+      </tbody>
+    </table>
+  );
+}
+
+function Line({ operation }: { operation: Operation }) {
+  const { id, title, subjects, parent, requested_by, created_ms } = operation;
+  return (
+    <tr>
+      <th class="wrap">
+        {title}
+        <div class="small muted">
+          {id}
+          {parent !== null && `, part of ${parent}`}
+          {subjects.map((subject) => (
+            <span key={subject}>
+              {" · "}
+              <Subject subject={subject} />
+            </span>
+          ))}
+        </div>
+      </th>
+      <td class="wrap">
+        <OperationProgress operation={operation} />
+      </td>
+      <td class="wide wrap">
+        <Ago ms={created_ms} />
+        <div class="small muted">{callerName(requested_by)}</div>
+      </td>
+      <td class="number">
+        <CancelButton operation={operation} little>
+          Cancel
+        </CancelButton>
+      </td>
+    </tr>
+  );
+}
+
+/** The state, the reason and the steps. */
+export function OperationProgress({ operation }: { operation: Operation }) {
+  const { state, reason, steps } = operation;
+  const done = steps.filter((step) => step.state === "done").length;
+  return (
+    <div class="operation">
+      <Status tone={OPERATION_TONES[state]}>{state}</Status>
+      {reason && <Because reason={reason} />}
+      {steps.length > 0 && (
+        <details class="small" open={isActive(operation)}>
+          <summary>
+            {done} of {counted(steps.length, "step")} done
+          </summary>
+          <ol>
+            {steps.map((step, index) => (
+              <Step key={index} step={step} />
+            ))}
+          </ol>
+        </details>
+      )}
+    </div>
+  );
+}
+
+function Step({ step: { title, state, host, progress, waits_for } }: { step: OperationStep }) {
+  return (
+    <li>
+      <div class="wrap">
+        <Status tone={STEP_TONES[state]}>{state}:</Status> {title}
+        {host !== null && <span class="muted"> on {host}</span>}
+      </div>
+      {waits_for && <div class="text-warn wrap">Waiting: {waits_for.message}</div>}
+      {progress && <CopyMeter label={title} progress={progress} />}
+    </li>
+  );
+}
+
+interface CancelButtonProps {
+  operation: Operation;
+  little?: boolean;
+  children: string;
+}
+
+/** Absent once the operation cannot be cancelled. The role that it needs depends on the kind, so the cluster decides. */
+export function CancelButton({ operation, little = false, children }: CancelButtonProps) {
+  const { id, title, subjects, can_cancel } = operation;
+  const cancelling = useAction();
+  const cancel = async () => {
+    await change("POST", "/operations/{id}/cancel", { path: { id } });
+    touch(`operation/${id}`, ...subjects);
+  };
+  if (!can_cancel) return null;
+  return (
+    <Button
+      little={little}
+      label={`${children}: ${title}`}
+      why={forbiddenForAllVms("vm-user")}
+      busy={cancelling.busy}
+      onClick={() => cancelling.run(cancel)}
+    >
+      {children}
+    </Button>
+  );
+}
