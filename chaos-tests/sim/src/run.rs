@@ -68,6 +68,6 @@ async fn direct() {
     faults.repair().await;
     note!("all faults have healed");
     tokio::spawn(users::end_shutdowns());
-    checks::settle().await;
+    checks::settle(users::list_operations).await;
     timeline::end(None);
 }

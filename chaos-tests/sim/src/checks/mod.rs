@@ -7,6 +7,7 @@ mod causes;
 mod deadlines;
 mod guests;
 mod health;
+mod operations;
 mod priorities;
 mod readiness;
 mod replicas;
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 use self::causes::Outages;
 pub use self::deadlines::{await_recovery, deadline_rules};
+use self::operations::Temporaries;
+pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
 pub use self::settled::settle;
 use crate::cluster::cluster;
@@ -54,6 +57,8 @@ struct Log {
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
     priorities: Priorities,
+    /// A restored cluster adopts objects without their operations, so they are forgotten with the log.
+    temporaries: Temporaries,
 }
 
 /// A run that the newest state wants.
@@ -124,6 +129,11 @@ pub fn check_vmms() {
 /// The cluster has accepted a command.
 pub fn note_acknowledged(request_id: String, method: &'static str) {
     with(|memory| memory.log.acknowledged.push((request_id, method)));
+}
+
+/// A client is about to create an object within an operation, which must remove it unless it is used.
+pub fn note_temporary(object: Object, name: String) {
+    with(|memory| memory.log.temporaries.insert(object, name));
 }
 
 /// The BMC of `host` is about to cut its power.

@@ -48,6 +48,7 @@ impl Memory {
                 self.follow(state);
                 self.outages.follow(state);
                 self.log.priorities.follow(state, &self.outages);
+                self.log.temporaries.follow(state);
                 // A hold begins only below the newest level.
                 if state.user(feature_hold::USER).is_some() && state.feature_level() == FEATURE_LEVEL {
                     violation(
@@ -134,6 +135,17 @@ impl Memory {
             self.log.event = event.seq;
             note!("{} {}: {}", event.kind, event.subject, event.message);
             self.check_cause_of(event, state);
+            // A clone has no audit record when it is created, and may get the name of a deleted VM.
+            if let Some(name) = event
+                .subject
+                .strip_prefix("vm/")
+                .filter(|_| event.kind == "vm.restore")
+            {
+                self.at_rest.remove(name);
+                if state.vm(name).is_some_and(|vm| vm.desired_running) {
+                    self.log.stopped.remove(name);
+                }
+            }
         }
         let specs = state.vms().filter_map(|vm| vm.spec.as_ref());
         let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));

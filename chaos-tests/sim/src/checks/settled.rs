@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::{DrainPhase, HostState, SnapshotPhase, Vm, VmState};
+use drover_proto::ApiError;
+use drover_proto::v1::{DrainPhase, HostState, OperationRecord, SnapshotPhase, Vm, VmState};
 use drover_state::placement::select_host;
 use drover_state::{State, content_to_fill, drain_phase, epoch_of, host_of, is_permanent, start_purpose};
+use tokio::time::sleep;
 
+use super::operations::Unsettled;
 use super::with;
 use crate::cluster::{cluster, until};
+use crate::kernel;
 use crate::kernel::net::{Effect, impair};
 use crate::timeline::{note, violation};
 use crate::vmm::{self, Observed};
@@ -18,13 +22,15 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A controller cannot be elected if the others have got an entry that it lacks.
 const ELECTIONS_MAX: u32 = 4;
+/// Pause before the operations are listed again.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A broken rule, and what is wrong.
-type Unsettled = (&'static str, String);
+/// The answer to `ListOperations`.
+type Listed = Result<Vec<OperationRecord>, ApiError>;
 
 /// Waits until the cluster is at rest, lets each controller lead, and checks what it has done on the way.
-pub async fn settle() {
-    await_rest().await;
+pub async fn settle<F: Future<Output = Listed>>(list_operations: fn() -> F) {
+    await_rest(list_operations).await;
     for controller in cluster().controllers() {
         let leads = || {
             cluster()
@@ -49,7 +55,7 @@ pub async fn settle() {
             );
         }
     }
-    await_rest().await;
+    await_rest(list_operations).await;
     with(|memory| {
         if let Some(newest) = cluster().newest() {
             newest.read(|state| memory.check_acknowledged(&newest.me().name, state));
@@ -58,14 +64,34 @@ pub async fn settle() {
     note!("settled");
 }
 
-async fn await_rest() {
-    if !until(SETTLE_TIMEOUT, || unsettled().is_none()).await
-        && let Some((rule, what)) = unsettled()
-    {
-        violation(
-            rule,
-            format!("{what}, {} s after the last fault", SETTLE_TIMEOUT.as_secs()),
-        );
+async fn await_rest<F: Future<Output = Listed>>(list_operations: fn() -> F) {
+    let end = kernel::now() + SETTLE_TIMEOUT;
+    loop {
+        let is_at_rest = until(end.saturating_sub(kernel::now()), || unsettled().is_none()).await;
+        let found = match is_at_rest {
+            true => unsettled_operations(list_operations().await).or_else(unsettled),
+            false => unsettled(),
+        };
+        let Some((rule, what)) = found else { return };
+        if kernel::now() >= end {
+            violation(
+                rule,
+                format!("{what}, {} s after the last fault", SETTLE_TIMEOUT.as_secs()),
+            );
+        }
+        sleep(LIST_INTERVAL).await;
+    }
+}
+
+fn unsettled_operations(listed: Listed) -> Option<Unsettled> {
+    match listed {
+        Ok(operations) => {
+            with(|memory| cluster().look(|state| memory.log.temporaries.unsettled(state, &operations)))
+        }
+        Err(fault) => Some((
+            "operation-ends",
+            format!("the operations cannot be listed: {fault}"),
+        )),
     }
 }
 

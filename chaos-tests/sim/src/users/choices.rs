@@ -49,7 +49,7 @@ pub fn team_label() -> Vec<String> {
 }
 
 /// A restart policy, as in messages.
-fn restart_policy() -> i32 {
+pub fn restart_policy() -> i32 {
     one_of([
         RestartPolicy::OnFailure,
         RestartPolicy::OnFailure,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use drover_pki::{Identity, IdentityKind, controller_dns, dial};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, OPERATION_KEY};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::time::{sleep, timeout};
@@ -31,6 +31,8 @@ pub struct Request {
     caller: &'static str,
     /// The id of the team's token, if its user sends the request.
     token: Option<String>,
+    /// The id of the operation that the request is a step of.
+    operation: Option<String>,
     /// Hosts that must stay off until the answer has come.
     _off: Vec<Off>,
 }
@@ -57,6 +59,7 @@ impl Request {
             body: body.into(),
             caller: ADMIN,
             token: None,
+            operation: None,
             _off: Vec::new(),
         }
     }
@@ -74,6 +77,14 @@ impl Request {
                 ..self.by_controller()
             },
             None => self,
+        }
+    }
+
+    /// The same as a step of the operation `id`.
+    pub fn within(self, id: &str) -> Self {
+        Self {
+            operation: Some(id.to_owned()),
+            ..self
         }
     }
 
@@ -126,6 +137,9 @@ async fn attempt(method: &str, request: &Request) -> Result<Bytes, ApiError> {
         post = post
             .header("drover-caller", user.to_string())
             .header("drover-token", token);
+    }
+    if let Some(id) = &request.operation {
+        post = post.header(OPERATION_KEY, id);
     }
     let request = post
         .header("content-type", "application/grpc")

@@ -10,6 +10,7 @@ use super::choices::{
 };
 use super::client::Request;
 use crate::bmc;
+use crate::checks::USER_SNAPSHOT;
 use crate::cluster::cluster;
 use crate::host::{BRIDGE, ISO};
 use crate::kernel::random::{self, between, chance, one_of};
@@ -152,13 +153,14 @@ pub const COMMANDS: &[Command] = &[
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
     // Snapshots.
-    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()?, name: sometimes(50, name("snap", 2)) }),
+    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()?, name: name(USER_SNAPSHOT, one_of([2, 99])) }),
     command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
         DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
     command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;
         let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
         let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };
         RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), clone: clone }),
+    command!("CloneVm", 4, |of| CloneVmRequest { vm: of.running_vm()?, clone: of.new_vm_name()?, waits_for_host: chance(30) }),
     // Volumes, networks and images.
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
     command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;
@@ -173,7 +175,7 @@ pub const COMMANDS: &[Command] = &[
     command!("CreateNetwork", 1, |_| CreateNetworkRequest { network: Some(network()) }),
     command!("SetNetwork", 1, |of| SetNetworkRequest { name: of.network()?, dns: Some(v1::TextList { values: vec![name("10.9.9.", 3)] }) }),
     command!("DeleteNetwork", 1, |of| DeleteNetworkRequest { name: of.network()? }),
-    Command { method: "ImportImage", weight: 1, make: import_image },
+    Command { method: "ImportImage", weight: 1, make: |_, _| Some(image_import(IMAGE)) },
     command!("DeleteImage", 1, |_| DeleteImageRequest { name: IMAGE.to_owned() }),
     // Hosts.
     command!("CordonHost", 1, |_| CordonHostRequest { name: host_name() }),
@@ -216,13 +218,20 @@ pub const COMMANDS: &[Command] = &[
     }.by_controller()),
 ];
 
+/// The entry of [`COMMANDS`] for a method.
+pub fn command_for(method: &str) -> &'static Command {
+    let command = COMMANDS.iter().find(|command| command.method == method);
+    command.expect("the table has it")
+}
+
 fn secret() -> String {
     new_secret(std::array::from_fn(|_| random::below(256).to_le_bytes()[0]))
 }
 
-fn import_image(_: &Choices<'_>, _: String) -> Option<Request> {
+/// The request that imports a small image.
+pub fn image_import(name: &str) -> Request {
     let first = v1::ImportImageRequest {
-        name: IMAGE.to_owned(),
+        name: name.to_owned(),
         ..Default::default()
     };
     let data = v1::ImportImageRequest {
@@ -235,7 +244,7 @@ fn import_image(_: &Choices<'_>, _: String) -> Option<Request> {
         finished: true,
         ..Default::default()
     };
-    Some(Request::stream(&[first, data, last]))
+    Request::stream(&[first, data, last])
 }
 
 /// The user tells the truth: otherwise VMs may run twice, as the manual says.

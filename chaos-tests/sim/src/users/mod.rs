@@ -4,6 +4,7 @@ mod choices;
 mod client;
 mod commands;
 mod hold;
+mod operations;
 mod procedures;
 mod shutdown;
 mod teams;
@@ -16,8 +17,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::choices::Choices;
-use self::commands::{COMMANDS, Command};
+use self::commands::{COMMANDS, Command, command_for};
 pub use self::hold::hold_level;
+pub use self::operations::list_operations;
 pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;
@@ -30,6 +32,9 @@ const ATTEMPTS: u32 = 2;
 
 /// Users hold it for a command. The administrator holds it while new controllers wait for the backup.
 static OPEN: RwLock<()> = RwLock::const_new(());
+
+/// How often all controllers were lost. It changes only while the administrator holds [`OPEN`].
+static LOSSES: AtomicU64 = AtomicU64::new(0);
 
 static HAS_FINISHED_PROCEDURES: AtomicBool = AtomicBool::new(false);
 
@@ -44,6 +49,7 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|command| command.method)
         .chain(procedures::METHODS)
+        .chain(operations::METHODS)
 }
 
 fn new_request_id() -> String {
@@ -84,9 +90,8 @@ pub async fn populate() {
         ("UpdateSettings", u64::from(random::chance(10))),
     ];
     for (method, count) in counts {
-        let command = COMMANDS.iter().find(|command| command.method == method);
         for _ in 0..count {
-            send(command.expect("the table has it")).await;
+            send(command_for(method)).await;
         }
     }
     if random::chance(25) {
@@ -112,6 +117,12 @@ pub async fn work(end: Duration) {
     if let Some(command) = random::weighted(&commands).filter(|_| random::chance(40)) {
         users.spawn(keep_sending(vec![(1, *command)], 800, end));
     }
+    if random::chance(20) {
+        users.spawn(operations::keep_cancelling(end));
+    }
+    if random::chance(20) {
+        users.spawn(operations::keep_driving(end));
+    }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);
     users.join_all().await;
@@ -130,8 +141,14 @@ mod tests {
 
     use super::*;
 
-    /// Not changes themselves, but parts of a restore and of a join.
-    const STEPS: [&str; 2] = ["GetBackup", "JoinCluster"];
+    /// Not changes themselves, but parts of a restore, of a join and of the work with operations.
+    const STEPS: [&str; 5] = [
+        "GetBackup",
+        "JoinCluster",
+        "ListOperations",
+        "WatchOperation",
+        "RenewOperation",
+    ];
 
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::v1;
@@ -10,7 +11,7 @@ use prost::bytes::Bytes;
 use tokio::time::sleep;
 
 use super::client::{self, Request};
-use super::{OPEN, new_request_id};
+use super::{LOSSES, OPEN, new_request_id};
 use crate::checks;
 use crate::cluster::{cluster, until};
 use crate::controller::{Controller, Down, PORT};
@@ -229,6 +230,7 @@ async fn take_backup() -> Vec<u8> {
 /// All controllers are lost. New ones get their addresses and the backup; some old ones power up again.
 async fn restore(backup: &[u8]) {
     let closed = OPEN.write().await;
+    LOSSES.fetch_add(1, Ordering::Relaxed);
     timeline::fault("lost controllers", "all controllers are lost");
     checks::note_loss_of_controllers();
     let mut lost = start_new_controllers();

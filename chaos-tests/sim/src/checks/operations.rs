@@ -1,0 +1,196 @@
+//! Rules for the operations of a cluster at rest: each has ended, says why if it did not succeed, and has left nothing behind.
+//!
+//! The rules do not read the operations' own records of what they have created, whose mistakes they are to find.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{Host, OperationRecord, OperationState, Snapshot, VmSpec, VmState};
+use drover_state::State;
+
+use super::room::spec_of;
+use crate::cluster::cluster;
+
+/// The start of the name of every snapshot that a user takes. Any other snapshot is a clone's temporary one.
+pub const USER_SNAPSHOT: &str = "snap";
+
+const LEAVES_NOTHING: &str = "operation-leaves-nothing";
+
+/// A broken rule, and what is wrong.
+pub type Unsettled = (&'static str, String);
+
+/// A kind of object that a client can create within an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Object {
+    /// The VM of a validation.
+    Vm,
+    /// A volume.
+    Volume,
+    /// A network.
+    Network,
+    /// A snapshot.
+    Snapshot,
+    /// An image.
+    Image,
+}
+
+/// The objects that clients have asked for within operations, and that nothing else has used so far.
+#[derive(Default)]
+pub struct Temporaries(BTreeSet<(Object, String)>);
+
+impl Temporaries {
+    pub fn insert(&mut self, object: Object, name: String) {
+        self.0.insert((object, name));
+    }
+
+    /// Forgets the objects that are used. They may stay, also after that use has ended.
+    pub fn follow(&mut self, state: &State) {
+        let vms = self.0.iter().filter(|(object, _)| *object == Object::Vm);
+        let own_vms: Vec<String> = vms.map(|(_, name)| name.clone()).collect();
+        self.0.retain(|(object, name)| {
+            // A validation's VM has the name of its volume and its network, and goes with them.
+            let is_own = |spec: &VmSpec| spec.name == *name && own_vms.contains(name);
+            let of_vms = state.vms().map(spec_of).filter(|spec| !is_own(spec));
+            let mut specs = of_vms.chain(state.snapshots().filter_map(|snapshot| snapshot.spec.as_ref()));
+            let is_used = match object {
+                Object::Volume => specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name)),
+                Object::Network => specs.any(|spec| spec.nics.iter().any(|nic| nic.network == *name)),
+                Object::Snapshot => state
+                    .vms()
+                    .filter_map(|vm| state.snapshot(&vm.restore.as_ref()?.snapshot))
+                    .any(|snapshot| snapshot.name == *name),
+                Object::Vm | Object::Image => false,
+            };
+            !is_used
+        });
+    }
+
+    /// The first broken rule. `operations` are all that the cluster lists.
+    pub fn unsettled(&self, state: &State, operations: &[OperationRecord]) -> Option<Unsettled> {
+        let mut of_operations = operations
+            .iter()
+            .filter_map(|one| unsettled_operation(state, one));
+        of_operations
+            .next()
+            .or_else(|| temporary_snapshot(state, operations))
+            .or_else(|| {
+                let (object, name) = self
+                    .0
+                    .iter()
+                    .find(|(object, name)| exists(state, *object, name))?;
+                let what =
+                    format!("{name} ({object:?}) has outlived its operation, although nothing has used it");
+                Some((LEAVES_NOTHING, what))
+            })
+    }
+}
+
+fn exists(state: &State, object: Object, name: &str) -> bool {
+    // Only one of the machines with the name of a copied host has got the order to delete.
+    let has_image = |host: &Host| {
+        host.spec.as_ref().is_some_and(|spec| {
+            spec.images.iter().any(|image| image.name == name)
+                && cluster()
+                    .server(&spec.name)
+                    .is_some_and(|server| !server.was_copied())
+        })
+    };
+    match object {
+        Object::Vm => state.vm(name).is_some(),
+        Object::Volume => state.volume(name).is_some(),
+        Object::Network => state.network(name).is_some(),
+        Object::Snapshot => state.snapshots().any(|snapshot| snapshot.name == name),
+        Object::Image => state.hosts().any(has_image),
+    }
+}
+
+fn is_active(operation: &OperationRecord) -> bool {
+    matches!(
+        operation.state(),
+        OperationState::Running | OperationState::Undoing
+    )
+}
+
+fn concerns(operation: &OperationRecord, vm: &str) -> bool {
+    operation.subjects.contains(&format!("vm/{vm}"))
+}
+
+/// Whether it says that it waits, and a restore that no host fits explains that: its own, or one that needs its snapshot.
+fn waits_for_host(state: &State, operation: &OperationRecord) -> bool {
+    let is_blocked = state.vms().filter(|vm| vm.state() == VmState::Pending).any(|vm| {
+        vm.restore.as_ref().is_some_and(|restore| {
+            let source = state.snapshot(&restore.snapshot);
+            concerns(operation, &spec_of(vm).name)
+                || source.is_some_and(|snapshot| concerns(operation, &snapshot.vm))
+        })
+    });
+    is_blocked
+        && ["clone", "restore"].contains(&operation.kind.as_str())
+        && operation.steps.iter().any(|step| step.waits_for.is_some())
+}
+
+fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Unsettled> {
+    let reason = operation.reason.as_ref();
+    let has_reason = reason.is_some_and(|reason| !reason.code.is_empty() && !reason.message.is_empty());
+    let rule = match operation.state() {
+        OperationState::Succeeded => return None,
+        OperationState::Failed | OperationState::Cancelled if has_reason => return None,
+        OperationState::Failed | OperationState::Cancelled => "operation-says-why",
+        _ if is_active(operation) && waits_for_host(state, operation) => return None,
+        _ => "operation-ends",
+    };
+    Some((rule, format!("{}: {operation:?}", operation.title)))
+}
+
+fn temporary_snapshot(state: &State, operations: &[OperationRecord]) -> Option<Unsettled> {
+    let is_needed = |snapshot: &Snapshot| {
+        let mut clones = operations
+            .iter()
+            .filter(|one| one.kind == "clone" && is_active(one));
+        clones.any(|clone| concerns(clone, &snapshot.vm))
+    };
+    let left = state
+        .snapshots()
+        .find(|snapshot| !snapshot.name.starts_with(USER_SNAPSHOT) && !is_needed(snapshot))?;
+    let what = format!("{} still has the temporary snapshot {}", left.vm, left.id);
+    Some((LEAVES_NOTHING, what))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{OperationStep, Reason};
+    use drover_proto::{ApiError, Code};
+
+    use super::*;
+
+    fn broken_rule(state: OperationState, reason: Option<Reason>) -> Option<&'static str> {
+        let operation = OperationRecord {
+            kind: "clone".to_owned(),
+            state: state.into(),
+            steps: vec![OperationStep {
+                waits_for: reason.clone(),
+                ..OperationStep::default()
+            }],
+            reason,
+            ..OperationRecord::default()
+        };
+        let found = Temporaries::default().unsettled(&State::default(), &[operation]);
+        found.map(|(rule, _)| rule)
+    }
+
+    #[test]
+    fn an_operation_must_end_and_say_why() {
+        let reason = || Some(Reason::from(ApiError::new(Code::NoHostFits, "no host fits")));
+        assert_eq!(broken_rule(OperationState::Succeeded, None), None);
+        for ended in [OperationState::Failed, OperationState::Cancelled] {
+            assert_eq!(broken_rule(ended, reason()), None);
+            assert_eq!(broken_rule(ended, None), Some("operation-says-why"));
+        }
+        for active in [OperationState::Running, OperationState::Undoing] {
+            assert_eq!(
+                broken_rule(active, reason()),
+                Some("operation-ends"),
+                "no VM waits"
+            );
+        }
+    }
+}
