@@ -258,6 +258,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("full_pool::"),
             cluster!("hotplug::"),
             cluster!("networks::"),
+            cluster!("operations::"),
             cluster!("resize::"),
             cluster!("sandbox::"),
             cluster!("snapshots::"),

@@ -34,6 +34,7 @@ mod maintenance;
 mod migration_port;
 mod moving_disks;
 mod networks;
+mod operations;
 mod packaged;
 mod post_copy;
 mod power_cuts;

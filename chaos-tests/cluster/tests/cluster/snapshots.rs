@@ -18,7 +18,7 @@ const CLONE: &str = "vm2";
 pub const SNAPSHOTS: [Capability; 2] = [Capability::UserfaultfdWriteProtect, Capability::UserfaultfdDevice];
 
 /// The VM with its journal on the volume `data`, on host1.
-fn boot_with_journal(cluster: &Cluster) -> Console {
+pub(super) fn boot_with_journal(cluster: &Cluster) -> Console {
     cluster
         .client
         .create_volume("data", BYTES)
@@ -55,7 +55,7 @@ pub(super) fn stop(cluster: &Cluster) {
 }
 
 /// The guest as the console of a restored run has it: what it said before the instant, then what it says since.
-fn restored_console(cluster: &Cluster, vm: &str, then: u64) -> Console {
+pub(super) fn restored_console(cluster: &Cluster, vm: &str, then: u64) -> Console {
     let mut console = Console::new(vm);
     let now = acknowledged(cluster, &mut console, 2);
     assert!(now > then, "{now} after the restore, {then} at the instant");
@@ -74,7 +74,7 @@ fn folders(cluster: &Cluster) -> usize {
         .count()
 }
 
-fn await_folders(cluster: &Cluster, want: usize) {
+pub(super) fn await_folders(cluster: &Cluster, want: usize) {
     drover_chaos_cluster::await_some(&format!("{want} snapshots' folders"), || match folders(cluster) {
         has if has == want => Ok(()),
         has => Err(format!("{has}")),
