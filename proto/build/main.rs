@@ -1,6 +1,7 @@
 //! Compiles the .proto files with protox, so no protoc is needed, and generates the code for their options.
 
 mod commands;
+mod messages;
 mod methods;
 mod options;
 
@@ -33,6 +34,7 @@ fn main() -> Result<()> {
     let (pool, out) = (compiler.descriptor_pool(), PathBuf::from(env::var("OUT_DIR")?));
     fs::write(out.join("methods.rs"), methods::generate(&pool)?)?;
     fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
+    fs::write(out.join("messages.rs"), messages::generate(&pool)?)?;
     // What may hold secrets has a `Debug` of its own: see src/secrets.rs.
     tonic_prost_build::configure()
         .skip_debug([

@@ -9,6 +9,8 @@ use tonic::codegen::http::StatusCode;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
+use crate::v1::MessageDetails;
+
 /// Metadata key for the stable code of an [`ApiError`].
 pub const CODE_KEY: &str = "drover-code";
 /// Metadata key for the name of the field that caused the error.
@@ -302,7 +304,7 @@ impl fmt::Display for Code {
 }
 
 /// An API error, for users and scripts to read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ApiError {
     /// The stable code.
     pub code: Code,
@@ -312,7 +314,19 @@ pub struct ApiError {
     pub field: String,
     /// Seconds after which a retry can succeed; 0 if that is unknown.
     pub retry_after_s: u16,
+    /// The typed arguments of `message`, from [`ApiError::typed`]; `None` if it has none. A `Status` does not carry them.
+    pub details: Option<Box<MessageDetails>>,
 }
+
+/// Ignores `details`, so that an error equals what a client receives of it.
+impl PartialEq for ApiError {
+    fn eq(&self, other: &Self) -> bool {
+        (self.code, &self.message, &self.field, self.retry_after_s)
+            == (other.code, &other.message, &other.field, other.retry_after_s)
+    }
+}
+
+impl Eq for ApiError {}
 
 impl ApiError {
     /// Creates an error without a field.
@@ -322,6 +336,7 @@ impl ApiError {
             message: message.into(),
             field: String::new(),
             retry_after_s: 0,
+            details: None,
         }
     }
 
@@ -383,6 +398,7 @@ impl From<&Status> for ApiError {
             message: status.message().to_owned(),
             field: text(FIELD_KEY).to_owned(),
             retry_after_s: text(RETRY_AFTER_KEY).parse().unwrap_or(0),
+            details: None,
         }
     }
 }

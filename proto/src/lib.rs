@@ -22,6 +22,7 @@ pub mod revocation;
 pub mod rpc;
 mod secrets;
 pub mod slots;
+pub mod text;
 pub mod version;
 
 /// The generated messages, clients and servers of package `drover.v1`.
@@ -29,6 +30,7 @@ pub mod version;
 pub mod v1 {
     tonic::include_proto!("drover.v1");
     include!(concat!(env!("OUT_DIR"), "/commands.rs"));
+    include!(concat!(env!("OUT_DIR"), "/messages.rs"));
 }
 
 pub use codes::{ApiError, Code};
@@ -89,8 +91,9 @@ pub fn check_free_space(pool: &str, free: u64, needed: u64) -> Result<(), ApiErr
         return Ok(());
     }
     let message = format!(
-        "{pool} has {} MiB free, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
+        "{pool} has {}{}, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
         free >> 20,
+        text::FREE_SPACE_UNIT,
         needed.div_ceil(1 << 20),
         POOL_RESERVE_BYTES >> 20
     );
@@ -137,9 +140,13 @@ impl std::fmt::Display for v1::VmmBuild {
 
 impl From<ApiError> for v1::Reason {
     fn from(fault: ApiError) -> Self {
+        if fault.details.is_some() {
+            return fault.to_reason();
+        }
         Self {
             code: fault.code.as_str().to_owned(),
             message: fault.message,
+            details: Vec::new(),
         }
     }
 }

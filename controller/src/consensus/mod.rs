@@ -406,6 +406,7 @@ impl Consensus {
     /// # Errors
     /// Like [`Self::propose`].
     pub(crate) async fn propose_timed(&self, mut command: v1::Command) -> Result<Timed, ApiError> {
+        self.read(|state| drover_state::prepare_messages(state, &mut command));
         let level = command.kind.as_ref().map_or(0, level_of);
         if level > self.read(State::feature_level) {
             self.read(|state| levels::check_not_held(state, level))?;

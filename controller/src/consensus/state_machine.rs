@@ -246,7 +246,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Normal(Proposal(command)) => {
                     self.shared.time.on_entry(command.now_ms);
                     hands_over |= holds_hand_over(&command);
-                    let (answer, effects) = drover_state::apply(&mut applied.state, &command);
+                    let (answer, effects) = drover_state::apply_with_details(&mut applied.state, &command);
                     handle_effects(effects, &mut topics);
                     Answer(answer)
                 }

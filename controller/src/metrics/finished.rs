@@ -173,6 +173,7 @@ mod tests {
         let reason = Reason {
             code: code.into(),
             message: "because".into(),
+            details: Vec::new(),
         };
         apply(
             state,

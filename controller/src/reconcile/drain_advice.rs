@@ -3,8 +3,8 @@
 //! A team may give its VMs any migration policy, and a drain obeys it. So the drain's reasons name the settings that are
 //! stricter than the cluster's, and the command that removes them.
 
-use drover_proto::Code;
 use drover_proto::v1::{MigrationNeed, Reason, Vm};
+use drover_proto::{Code, text};
 use drover_state::migration_policy::{automatic_plan, effective_policy};
 use drover_state::{State, is_committed};
 use drover_views::convergence_advice;
@@ -15,7 +15,7 @@ pub(super) fn after_aborts(state: &State, vm: &Vm, mut why: Reason) -> Reason {
     if limits.contains(&why.code.as_str()) {
         let name = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
         let advice = for_own_policy(state, vm).unwrap_or_else(|| convergence_advice(name));
-        why.message = format!("{}; {advice}", why.message);
+        why = text![&why, "; ", advice].into_reason(&why.code);
     }
     why
 }

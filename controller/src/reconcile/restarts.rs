@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use drover_proto::text;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Reason, VmPending, VmState};
+use drover_proto::v1::{VmPending, VmState};
 use drover_state::{State, Topic};
 
 use super::{Clock, Reconciler};
@@ -30,13 +31,10 @@ impl Reconciler for Restarts {
                 continue;
             }
             let message = match drover_state::is_disk_locked(&why) {
-                true => format!("waits for its disk: {}", why.message),
-                false => format!("restart {}: {}", vm.restarts + 1, why.message),
+                true => text!["waits for its disk: ", &why],
+                false => text![format!("restart {}: ", vm.restarts + 1), &why],
             };
-            let reason = Some(Reason {
-                code: why.code,
-                message,
-            });
+            let reason = Some(message.into_reason(&why.code));
             commands.push(Kind::VmPending(VmPending {
                 vm: spec.name.clone(),
                 reason,
@@ -49,7 +47,7 @@ impl Reconciler for Restarts {
 #[cfg(test)]
 mod tests {
     use drover_proto::Code;
-    use drover_proto::v1::{CreateVm, PlaceVm, RaiseFeatureLevel, ReportVmRequest, RestartPolicy};
+    use drover_proto::v1::{CreateVm, PlaceVm, RaiseFeatureLevel, Reason, ReportVmRequest, RestartPolicy};
     use drover_state::levels::FEATURE_LEVEL;
 
     use super::*;
@@ -86,6 +84,7 @@ mod tests {
         report.reason = Some(Reason {
             code: code.as_str().into(),
             message: "it died".into(),
+            details: Vec::new(),
         });
         apply(&mut state, Kind::ReportVm(report));
         state

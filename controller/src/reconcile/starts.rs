@@ -62,7 +62,7 @@ impl Reconciler for Starts {
         let reasons = plan
             .waiting
             .into_iter()
-            .map(|(vm, fault)| (vm, Reason::from(fault)));
+            .map(|(vm, fault)| (vm, fault.to_reason()));
         let new = reasons.filter(|(vm, reason)| {
             vm.state() == VmState::Stopped || vm.reason.as_ref().map(obstacles) != Some(obstacles(reason))
         });

@@ -90,6 +90,7 @@ impl From<ApiError> for RestError {
             mut message,
             mut field,
             retry_after_s,
+            details: _,
         } = fault;
         let inside = MESSAGES.iter().find_map(|name| field.strip_prefix(name));
         if let Some(inside) = inside.map(str::to_owned) {

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use drover_proto::text::Text;
 use drover_proto::v1::VmPriority;
 use drover_proto::{ApiError, Code};
 
@@ -37,11 +38,17 @@ pub(crate) fn quoted(value: &str) -> String {
 
 /// The first items for a message, and the number of the others: "a, b and 3 more".
 pub(crate) fn listed(items: &[String]) -> String {
+    let texts: Vec<Text> = items.iter().map(Text::from).collect();
+    listed_texts(&texts).full().to_owned()
+}
+
+/// [`listed`] for items with arguments.
+pub(crate) fn listed_texts(items: &[Text]) -> Text {
     const SHOWN_MAX: usize = 8;
-    let (shown, others) = items.split_at(items.len().min(SHOWN_MAX));
-    match others.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+    let shown = Text::join(items.iter().take(SHOWN_MAX).cloned(), ", ");
+    match items.len().saturating_sub(SHOWN_MAX) {
+        0 => shown,
+        more => shown.and(format!(" and {more} more")),
     }
 }
 

@@ -178,6 +178,9 @@ pub const ENDED_SOURCES: u32 = 3;
 /// The event of a post-copy that was lost has the reason.
 pub const POST_COPY_REASONS: u32 = 3;
 
+/// Reasons and events have typed arguments. [`crate::prepare_messages`] removes them from commands below this level.
+pub const TYPED_REASONS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

@@ -25,6 +25,7 @@ pub mod levels;
 pub mod limits;
 mod migrations;
 mod networks;
+mod reasons;
 mod requests;
 mod scheduling;
 mod state;
@@ -37,9 +38,9 @@ pub use scheduling::{admission, balance, drain, evacuation, placement, start_que
 pub use vms::cloud_input;
 
 pub use apply::{
-    BmcAccess, Effect, PowerChange, PowerOrder, apply, bmc_access, has_disk_problem, into_result,
-    is_disk_locked, is_permanent, known_answer, may_restart, needs_failover, power_orders, refusal,
-    with_field_of_request,
+    BmcAccess, Effect, PowerChange, PowerOrder, apply, apply_with_details, bmc_access, has_disk_problem,
+    into_result, is_disk_locked, is_permanent, known_answer, may_restart, needs_failover, power_orders,
+    refusal, with_field_of_request,
 };
 pub use desired::grants;
 pub use desired::host_view::{HostView, desired};
@@ -47,11 +48,12 @@ pub use desired::touched::Topic;
 pub use hosts::identity::{check_host_ids, check_takeover};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};
+pub use reasons::{prepare_messages, type_report};
 pub use requests::labels::{changed_labels, labels_of};
 pub use requests::revision::{Revised, revision};
 pub use requests::subjects::action_and_subject;
 pub use requests::validate::export;
-pub use scheduling::affinity::{broken_rules, group_members, rules_of_clone};
+pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
 pub use state::codec::DecodeError;
 pub use state::collections::rows_visited;
 pub use state::dependents::{check_image_unused, snapshot_reads};

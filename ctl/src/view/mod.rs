@@ -62,6 +62,7 @@ mod tests {
             Some(v1::Reason {
                 code: "no_memory".into(),
                 message: "full".into(),
+                details: Vec::new(),
             }),
         ] {
             check(&HostFitView::from(v1::HostFit {

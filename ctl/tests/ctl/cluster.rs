@@ -281,6 +281,7 @@ fn a_vm_that_fails_to_start_ends_with_1_and_its_reason() {
     failing.reason = Some(v1::Reason {
         code: "kernel_invalid".into(),
         message: "no entry point".into(),
+        details: Vec::new(),
     });
     fake.state()
         .vms

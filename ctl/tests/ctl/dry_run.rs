@@ -14,6 +14,7 @@ fn reported() -> v1::MigrationForecast {
             passed: true,
             message: "host2 is up".into(),
             code: String::new(),
+            details: Vec::new(),
         }],
         forecast: Some(v1::Forecast {
             converges: true,
@@ -38,6 +39,7 @@ fn reason(code: &str) -> Option<v1::Reason> {
     Some(v1::Reason {
         code: code.into(),
         message: "so it is".into(),
+        details: Vec::new(),
     })
 }
 

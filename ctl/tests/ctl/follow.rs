@@ -45,6 +45,7 @@ fn a_migration_is_followed_to_its_end_whose_exit_code_it_gives() {
     aborted.reason = Some(v1::Reason {
         code: "link_lost".into(),
         message: "cut".into(),
+        details: Vec::new(),
     });
     fake.state().migration = vec![migration(PreCopy), aborted];
     let ended = fake.run("migration show m1 --follow --quiet");

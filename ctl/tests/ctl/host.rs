@@ -121,6 +121,7 @@ fn a_drain_is_followed_to_its_end_which_the_exit_code_tells() {
     let why = v1::Reason {
         code: "no_host_fits".into(),
         message: "big: no host can take it".into(),
+        details: Vec::new(),
     };
     let fake = drained(v1::DrainPhase::Failed, Some(why));
     let ended = fake.run("host drain host1 --on-stuck wait --deadline 10m");

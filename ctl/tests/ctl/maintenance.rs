@@ -51,6 +51,7 @@ fn a_failed_drain_advises_what_helps_against_its_reason() {
         let why = v1::Reason {
             code: code.into(),
             message: "why".into(),
+            details: Vec::new(),
         };
         let said = drained(DrainPhase::Failed, Some(why))
             .run("host drain host1")
@@ -129,6 +130,7 @@ fn a_placement_is_explained_by_each_hosts_score_or_obstacle() {
             obstacle: Some(v1::Reason {
                 code: "no_host_fits".into(),
                 message: "runs db2".into(),
+                details: Vec::new(),
             }),
             ..Default::default()
         },

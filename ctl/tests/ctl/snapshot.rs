@@ -93,6 +93,7 @@ fn one_that_fails_ends_with_its_reason_and_one_that_is_not_waited_for_at_once() 
         reason: Some(v1::Reason {
             code: "snapshot_failed".to_owned(),
             message: "no room".to_owned(),
+            details: Vec::new(),
         }),
         ..snapshot(v1::SnapshotPhase::Failed)
     };

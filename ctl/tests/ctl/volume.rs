@@ -157,6 +157,7 @@ fn a_volume_of_an_image_is_waited_for_and_what_goes_wrong_is_the_commands_failur
         reason: Some(v1::Reason {
             code: "image_unusable".into(),
             message: "it is cut short".into(),
+            details: Vec::new(),
         }),
         ..v1::Volume::default()
     }];

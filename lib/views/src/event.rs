@@ -32,6 +32,7 @@ impl From<v1::Event> for EventView {
             subject,
             message,
             vm_uuid,
+            details: _,
         } = event;
         Self {
             seq,

@@ -270,6 +270,7 @@ mod tests {
                 passed: true,
                 message: "host2 has 768 MiB free of 1024 MiB, 256 MiB are needed".into(),
                 code: String::new(),
+                details: Vec::new(),
             }],
             forecast: Some(v1::Forecast {
                 converges,

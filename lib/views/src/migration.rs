@@ -492,6 +492,7 @@ mod tests {
             reason: Some(v1::Reason {
                 code: "cancelled".to_owned(),
                 message: "a person cancelled".to_owned(),
+                details: Vec::new(),
             }),
             receipt: None,
             ..done()

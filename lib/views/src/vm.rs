@@ -789,6 +789,7 @@ mod tests {
             reason: Some(v1::Reason {
                 code: "vmm_died".to_owned(),
                 message: "the VMM ended".to_owned(),
+                details: Vec::new(),
             }),
             ..running()
         };

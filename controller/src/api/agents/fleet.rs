@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use drover_proto::rpc::fleet as paths;
+use drover_proto::text::Messages;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
@@ -339,7 +340,9 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         }
         let is_its = epoch == request.epoch && drover_state::host_of(vm) == request.host;
         if is_its && request.state() == VmState::Paused && drover_state::occupies(vm) {
-            freezes.note(call.term, &request.vm, at, true, request.reason.clone());
+            let mut why = request.reason.clone();
+            drover_state::type_report(state, &request.host, &mut why);
+            freezes.note(call.term, &request.vm, at, true, why);
             return Some(true);
         }
         let gets_lease = vm.without_lease && !vm.left_alone && request.lease_revision == vm.lease_revision;
@@ -353,9 +356,11 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     });
     // Devices can return to an earlier value, which a replaced leader would take for no news.
     let devices_differ = |state: &State| {
-        state
-            .vm(&request.vm)
-            .is_some_and(|vm| vm.devices != request.devices)
+        state.vm(&request.vm).is_some_and(|vm| {
+            let mut known = vm.devices.clone();
+            known.remove_details();
+            known != request.devices
+        })
     };
     if let Some(current) = known {
         let has_new_devices =

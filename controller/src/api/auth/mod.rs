@@ -6,7 +6,8 @@
 //! | `access` | who may call what |
 //! | `visible` | what lists show |
 //! | `redact` | removes other teams from answers and refusals |
-//! | `redact_text` | the same for messages |
+//! | `render` | the same for typed messages |
+//! | `redact_text` | the same for messages that were stored without arguments |
 //! | `users` | users |
 //! | `tokens` | tokens |
 //! | `join_tokens` | tokens for new machines |
@@ -23,6 +24,7 @@ pub(super) mod log_in;
 pub(super) mod passwords;
 mod redact;
 mod redact_text;
+mod render;
 pub(super) mod secrets;
 pub(super) mod tokens;
 pub(super) mod users;

@@ -6,14 +6,14 @@
 use std::any::Any;
 
 use drover_proto::ApiError;
+use drover_proto::text::{Text, messages_of};
 use drover_proto::v1::{
-    Event, HostFit, ListEventsResponse, ListMigrationsResponse, ListSnapshotsResponse, ListVmsResponse,
-    ListVolumesResponse, Migration, MigrationForecast, PlacementExplanation, PreflightCheck, Reason, Role,
-    Snapshot, Vm, VmDevice, VmDevices, Volume, WatchMigrationResponse,
+    ListSnapshotsResponse, ListVmsResponse, ListVolumesResponse, MigrationForecast, PlacementExplanation,
+    PreflightCheck, Role, Snapshot, Vm, Volume,
 };
 
 use super::access::Reader;
-use super::redact_text::{placement_causes, redacted};
+use super::render::rendered;
 use super::visible::Visible;
 use crate::api::Shared;
 
@@ -25,20 +25,34 @@ impl Shared {
         mut answer: Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         if !reader.permissions.may(Role::Viewer, None) {
-            self.consensus.read(|state| {
-                let visible = &Visible::new(state, &reader.permissions);
-                match &mut answer {
-                    Ok(response) => redact_response(response, visible),
-                    Err(fault) => redact_message(fault.code.as_str(), &mut fault.message, visible),
-                }
-            });
+            self.consensus
+                .read(|state| redact_answer(&mut answer, &Visible::new(state, &reader.permissions)));
         }
         answer
     }
 }
 
-/// Responses of other types need a role for the whole cluster, or are only about the caller and its guests.
+fn redact_answer<T: Any>(answer: &mut Result<T, ApiError>, visible: &Visible<'_>) {
+    match answer {
+        Ok(response) => redact_response(response, visible),
+        Err(fault) => {
+            let reason = fault.to_reason();
+            fault.message = rendered(&reason.code, &Text::from(&reason), visible);
+            fault.details = None;
+        }
+    }
+}
+
+/// Renders all messages of any response, and removes their details. The types below have more to remove. Other ones need a
+/// role for the whole cluster, or are only about the caller and its guests.
 fn redact_response(response: &mut dyn Any, visible: &Visible<'_>) {
+    if let Some(messages) = messages_of(response) {
+        messages.visit_messages(&mut |found| {
+            let text = Text::decode(found.message, found.details);
+            *found.message = rendered(found.code, &text, visible);
+            found.details.clear();
+        });
+    }
     macro_rules! responses {
         ($($response:ty),*) => {
             $(if let Some(response) = response.downcast_mut::<$response>() {
@@ -50,22 +64,15 @@ fn redact_response(response: &mut dyn Any, visible: &Visible<'_>) {
         Vm,
         Volume,
         Snapshot,
-        Migration,
         MigrationForecast,
         PlacementExplanation,
         ListVmsResponse,
         ListVolumesResponse,
-        ListSnapshotsResponse,
-        ListMigrationsResponse,
-        ListEventsResponse,
-        WatchMigrationResponse
+        ListSnapshotsResponse
     );
 }
 
-fn redact_message(code: &str, message: &mut String, visible: &Visible<'_>) {
-    *message = redacted(code, message, |name| visible.has_vm_named(name));
-}
-
+/// Removes what is not in a message.
 trait Redact {
     fn redact(&mut self, visible: &Visible<'_>);
 }
@@ -86,7 +93,7 @@ impl<T: Redact> Redact for Vec<T> {
     }
 }
 
-/// Each row is a type, and its fields that have messages.
+/// Each row is a type, and its fields that have something to remove.
 macro_rules! redact_fields {
     ($($object:ty: $($field:ident),+;)*) => {
         $(impl Redact for $object {
@@ -98,32 +105,36 @@ macro_rules! redact_fields {
 }
 
 redact_fields! {
-    Event: message;
-    ListEventsResponse: events;
-    ListMigrationsResponse: migrations;
     ListSnapshotsResponse: snapshots;
     ListVmsResponse: vms;
     ListVolumesResponse: volumes;
-    Migration: reason;
-    MigrationForecast: findings, refusal, unknown;
-    PlacementExplanation: hosts, broken_rules;
-    Snapshot: reason, volumes;
-    Vm: reason, started_because, broken_rules, devices;
-    VmDevice: reason;
-    VmDevices: devices, cdrom_problem;
-    WatchMigrationResponse: migration;
+    MigrationForecast: findings;
+    Snapshot: volumes;
 }
 
-impl Redact for String {
+impl Redact for Vm {
     fn redact(&mut self, visible: &Visible<'_>) {
-        redact_message("", self, visible);
+        if !self.broken_rules.is_empty() {
+            self.broken_rules = broken_rules(self, visible);
+        }
     }
 }
 
-impl Redact for Reason {
+impl Redact for PlacementExplanation {
     fn redact(&mut self, visible: &Visible<'_>) {
-        redact_message(&self.code, &mut self.message, visible);
+        let vm = visible.state.vm(&self.vm).filter(|vm| visible.has_vm(vm));
+        self.broken_rules = vm.map(|vm| broken_rules(vm, visible)).unwrap_or_default();
+        // The name of the host stays, because a migration needs it.
+        for fit in &mut self.hosts {
+            (fit.memory_free_permille, fit.vcpus_free) = (0, 0);
+        }
     }
+}
+
+/// Responses have these as plain strings, so they are derived again.
+fn broken_rules(vm: &Vm, visible: &Visible<'_>) -> Vec<String> {
+    let texts = drover_state::broken_rule_texts(visible.state, vm);
+    texts.iter().map(|text| rendered("", text, visible)).collect()
 }
 
 impl Redact for Volume {
@@ -132,26 +143,16 @@ impl Redact for Volume {
         if !visible.has(&self.kept_for) {
             self.kept_for.clear();
         }
-        self.reason.redact(visible);
-        self.move_failure.redact(visible);
-    }
-}
-
-/// The name of the host stays, because a migration needs it.
-impl Redact for HostFit {
-    fn redact(&mut self, _: &Visible<'_>) {
-        (self.memory_free_permille, self.vcpus_free) = (0, 0);
-        if let Some(obstacle) = &mut self.obstacle {
-            obstacle.message = placement_causes(&obstacle.message);
-        }
     }
 }
 
 impl Redact for PreflightCheck {
-    fn redact(&mut self, visible: &Visible<'_>) {
+    fn redact(&mut self, _: &Visible<'_>) {
         if self.passed && matches!(self.check.as_str(), "memory" | "vcpus") {
             "the target has enough".clone_into(&mut self.message);
         }
-        redact_message(&self.code, &mut self.message, visible);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,12 +1,12 @@
-//! Messages without other teams' VMs and without the capacity of hosts and pools.
+//! The filter for untyped messages: those that were stored below feature level 3. `render` handles all others.
 //!
-//! Messages are stored in the replicated state as text, and may be older than the labels or the VMs that they name. A VM's
-//! name can also be any word. So names are found by the words around them, and the result of a placement, which can say
-//! anything about a host, is replaced by a list of its causes.
+//! A VM's name can be any word. So names are found by the words around them, and the result of a placement, which can say
+//! anything about a host, is replaced by a list of its causes. The lists have the wording of those messages: do not extend
+//! them for new ones.
 
 use drover_proto::Code;
 
-const HIDDEN: &str = "(hidden)";
+pub(super) const HIDDEN: &str = "(hidden)";
 
 /// The beginning of a failed placement, which other messages and events quote.
 const NO_HOST: &str = "no suitable host for ";
@@ -88,7 +88,12 @@ pub(super) fn redacted(code: &str, message: &str, sees_vm: impl Fn(&str) -> bool
 }
 
 /// Why hosts do not fit a VM, without any part of `result`.
-pub(super) fn placement_causes(result: &str) -> String {
+fn placement_causes(result: &str) -> String {
+    // The reason for a cordon can contain any of the words.
+    let (start, end) = (result.find("cordoned ("), result.find("); uncordon it"));
+    if let Some((start, end)) = start.zip(end).filter(|(start, end)| start < end) {
+        return placement_causes(&format!("{}{}", &result[..start], &result[end + 1..]));
+    }
     let found = CAUSES.iter().filter(|(words, _)| result.contains(words));
     let causes: Vec<&str> = found.map(|(_, cause)| *cause).collect();
     match causes.is_empty() {
@@ -139,6 +144,8 @@ mod tests {
     fn the_reason_for_a_cordon_is_hidden_whatever_it_says() {
         let message = "h1: cordoned (secret runs on it: wait); uncordon it with `ctl host uncordon h1`";
         assert_eq!(redacted("no_host_fits", message, |_| true), "host cordoned");
+        let message = message.replace("secret runs on it: wait", "network card");
+        assert_eq!(redacted("no_host_fits", &message, |_| true), "host cordoned");
     }
 
     proptest! {

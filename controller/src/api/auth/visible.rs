@@ -4,11 +4,11 @@
 
 use drover_proto::v1::{Event, Migration, Role, Snapshot, Vm, Volume};
 use drover_state::access::Permissions;
-use drover_state::{State, labels_of, labels_of_snapshot};
+use drover_state::{State, labels_of, labels_of_snapshot, uuid_of};
 
 /// A caller's view of the state.
 pub(crate) struct Visible<'a> {
-    state: &'a State,
+    pub(super) state: &'a State,
     permissions: &'a Permissions,
     everything: bool,
 }
@@ -32,6 +32,11 @@ impl<'a> Visible<'a> {
 
     pub(crate) fn has_vm_named(&self, name: &str) -> bool {
         self.everything || self.has_owner(self.state.vm(name))
+    }
+
+    /// Not a later VM of the same name.
+    pub(super) fn has_vm_with(&self, name: &str, uuid: &str) -> bool {
+        self.everything || self.has_owner(self.state.vm(name).filter(|vm| uuid_of(vm) == uuid))
     }
 
     /// A volume that one of its VMs has, or that no VM has and is kept for it.

@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationNeed, MigrationOptions,
     MigrationPhase, PlanMigration, PreflightCheck, Reason, Receipt,
@@ -117,9 +118,12 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
                     return Ok(to_proto(&asked.vm, &found));
                 }
                 answer.forecast = Some(forecast);
+                call.api
+                    .consensus
+                    .read(|state| drover_state::type_report(state, &found.from, &mut answer.forecast));
             }
             Err(fault) if fault.code == Code::NoLeader => return Err(fault),
-            Err(fault) => answer.unknown = Some(Reason::from(fault)),
+            Err(fault) => answer.unknown = Some(fault.to_reason()),
         }
     }
     Ok(answer)
@@ -140,15 +144,24 @@ fn check_space(call: &Call, found: &Preflight, needed: u64) -> Result<(), ApiErr
 
 fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
     let finding = |finding: &drover_state::preflight::PreflightCheck| {
-        let (message, code) = match &finding.outcome {
-            Ok(message) => (message.clone(), String::new()),
-            Err(fault) => (fault.message.clone(), fault.code.as_str().to_owned()),
+        let Reason {
+            code,
+            message,
+            details,
+        } = match &finding.outcome {
+            // The figures of these two are the free and total capacity of the target.
+            Ok(message) if matches!(finding.check, "memory" | "vcpus") => {
+                Text::capacity(message).into_reason("")
+            }
+            Ok(message) => Text::from(message).into_reason(""),
+            Err(fault) => fault.to_reason(),
         };
         PreflightCheck {
             check: finding.check.to_owned(),
             passed: finding.outcome.is_ok(),
             message,
             code,
+            details,
         }
     };
     let refusal = found.refusal().cloned();
@@ -164,7 +177,7 @@ fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
             .as_ref()
             .map(|fault| fault.field.clone())
             .unwrap_or_default(),
-        refusal: refusal.map(Reason::from),
+        refusal: refusal.as_ref().map(ApiError::to_reason),
         ..MigrationForecast::default()
     }
 }

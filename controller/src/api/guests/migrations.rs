@@ -93,6 +93,7 @@ pub(crate) async fn cancel(call: Call, request: CancelMigrationRequest) -> Resul
     let reason = Reason {
         code: Code::Cancelled.as_str().to_owned(),
         message: format!("cancelled by {}", call.caller.audit_name()),
+        details: Vec::new(),
     };
     let abort = AbortMigrationRequest {
         host: String::new(),

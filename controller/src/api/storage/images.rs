@@ -158,7 +158,7 @@ async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer
     }
     let record = |call: Call, note: NoteImportRequest| async move {
         let outcome = match note.error {
-            Some(Reason { code, message }) => Err(ApiError::new(
+            Some(Reason { code, message, .. }) => Err(ApiError::new(
                 Code::parse(&code).unwrap_or(Code::Internal),
                 message,
             )),

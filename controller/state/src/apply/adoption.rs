@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::Code;
+use drover_proto::text::Text;
 use drover_proto::v1::{
     AdoptHost, CloudInit, HostState, Migration, MigrationPhase, Network, Placement, VmDesired, VmDisk, VmNic,
     VmRef, VmRun, VmSpec, VmState, Volume,
 };
+use drover_proto::{ApiError, Code, text};
 
 use super::conflicts::{is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
@@ -380,10 +381,10 @@ impl Tx<'_> {
         let mut aborted = Migration {
             vm: name.to_owned(),
             vm_uuid: uuid_of(self.vm_mut(name)).to_owned(),
-            reason: Some(reason(
+            reason: Some(self.stored(reason(
                 Code::Recovering,
                 "all controllers were lost during the migration",
-            )),
+            ))),
             changed_ms: self.now_ms,
             ..reported.clone()
         };
@@ -428,10 +429,9 @@ impl Tx<'_> {
                 None if self.state.volumes.len() >= VOLUMES_MAX => continue,
                 None => {}
             }
-            self.abort_move(
-                &volume.name,
-                reason(Code::VolumeInUse, format!("VM {vm} runs with it")),
-            );
+            let user = Text::vm(vm, self.state.vm(vm).map_or("", uuid_of));
+            let why = ApiError::typed(Code::VolumeInUse, text!["VM ", user, " runs with it"]);
+            self.abort_move(&volume.name, why.into());
             self.state
                 .removals
                 .remove(&(volume.name.clone(), volume.content_id));

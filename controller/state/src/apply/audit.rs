@@ -55,6 +55,7 @@ impl Tx<'_> {
             error: failure_of(response).map(|error| Reason {
                 code: error.code,
                 message: short(&error.message),
+                details: Vec::new(),
             }),
         };
         self.state.audit.push(record.seq, record.clone(), AUDIT_MAX);
@@ -68,6 +69,7 @@ fn failure_of(response: &CommandResponse) -> Option<Reason> {
         on.failure.as_ref().map(|failure| Reason {
             code: failure.code.clone(),
             message: format!("{}: {}", on.host, failure.message),
+            details: Vec::new(),
         })
     };
     let refusal = response.error.clone();

@@ -18,7 +18,8 @@ impl Tx<'_> {
             self.run_failed(name, why);
             self.shorten_backoff(name);
         } else if !self.block_if_suspect(name) {
-            self.finish_run(name, &why.message);
+            let why = self.stored(why);
+            self.finish_run(name, &why);
         }
         if let Some(vm) = self.state.vms.get_mut(name) {
             vm.ordered_start = vm.state() == VmState::Pending || vm.next_start_ms != 0;

@@ -4,10 +4,11 @@
 //! Behaviour that came with [`FAILOVER`] begins with the entry that raises the feature level, so that older controllers
 //! apply all earlier entries in the same way.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{FailOverVm, Reason, RestartPolicy, SetVmAvailabilityRequest, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx, bounded, reason};
+use super::{Applied, Tx, reason};
 use crate::fields;
 use crate::hosts::fencing::awaits_power_cut;
 use crate::levels::FAILOVER;
@@ -35,9 +36,9 @@ impl Tx<'_> {
             ));
         }
         if fail_over.host.is_empty() {
-            let why = fail_over.reason.as_ref().map(bounded);
+            let why = fail_over.reason.as_ref().map(|why| self.proposed(why));
             if vm.reason != why {
-                let message = why.as_ref().map_or_else(String::new, |why| why.message.clone());
+                let message = why.as_ref().map_or_else(Text::default, Text::from);
                 self.vm_mut(name).reason = why;
                 self.vm_event("vm.waits", name, message);
             }

@@ -12,10 +12,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use drover_proto::boot::Firmware;
+use drover_proto::text::Text;
 use drover_proto::v1::{BootMode, Host, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
-use drover_proto::{ApiError, Code, slots};
+use drover_proto::{ApiError, Code, slots, text};
 
-use super::{Tx, reason};
+use super::Tx;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
@@ -267,9 +268,9 @@ fn first_usable(
         if fault.code != Code::InvalidArgument {
             code = Code::FirmwareUnusable;
         }
-        refusals.push(format!("{firmware} cannot be used: {}", fault.message));
+        refusals.push(text![format!("{firmware} cannot be used: "), &fault]);
     }
-    Err(ApiError::new(code, refusals.join("; ")))
+    Err(ApiError::typed(code, Text::join(refusals, "; ")))
 }
 
 impl Tx<'_> {
@@ -330,14 +331,14 @@ impl Tx<'_> {
                 self.create_variables(name, variables);
                 self.vm_mut(name).spec = Some(spec);
                 self.set_vm_state(name, VmState::Pending, None);
-                let message = format!(
-                    "{name} boots with {firmware} firmware from now on: {}",
-                    why.message
-                );
+                let message = text![
+                    format!("{name} boots with {firmware} firmware from now on: "),
+                    why
+                ];
                 self.vm_event("vm.boot_mode", name, message);
             }
             Err(fault) => {
-                let why = reason(fault.code, format!("{}; {}", why.message, fault.message));
+                let why = ApiError::typed(fault.code, text![why, "; ", &fault]).to_reason();
                 self.run_failed(name, super::bounded(&why));
             }
         }

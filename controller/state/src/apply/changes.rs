@@ -3,6 +3,7 @@
 //! `UpdateVm` makes all checks of `ChangeVm`, `SetVmAvailability` and `SetVmMemory` before it stores anything. Those three
 //! remain for released clients and logs.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
@@ -271,10 +272,10 @@ fn clear_memory_target(spec: &mut VmSpec) {
 /// `kernel`, and `spec.cloud_init.hostname` becomes `cloud_init.hostname`.
 pub fn with_field_of_request(fault: ApiError) -> ApiError {
     let field = fault.field.trim_start_matches("spec.").to_owned();
-    let message = fault.message.replacen(&fault.field, &field, 1);
+    let message = Text::from(&fault).replace_first(&fault.field, &field);
     ApiError {
         field,
-        message,
-        ..fault
+        retry_after_s: fault.retry_after_s,
+        ..ApiError::typed(fault.code, message)
     }
 }

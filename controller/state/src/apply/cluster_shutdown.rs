@@ -13,6 +13,7 @@ use crate::fields::invalid;
 use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step};
 use crate::hosts::{drain_phase, host_name};
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
+use crate::reasons::stored;
 use crate::vms::checks::{awaits_first_report, has_reason};
 
 impl Tx<'_> {
@@ -103,6 +104,7 @@ impl Tx<'_> {
 
     /// Like a restart, whose next run has to wait.
     fn shut_down_with_cluster(&mut self, name: &str) {
+        let level = self.state.feature_level;
         let force_after_ms = self
             .state
             .shutdown()
@@ -121,7 +123,7 @@ impl Tx<'_> {
             "the cluster is shutting down: the guest has {} s to power off",
             force_after_ms.div_ceil(1_000)
         );
-        vm.reason = Some(reason(Code::ClusterShutdown, message));
+        vm.reason = Some(stored(level, reason(Code::ClusterShutdown, message)));
         self.press_power_button(name, force_after_ms);
     }
 
@@ -141,6 +143,7 @@ impl Tx<'_> {
     }
 
     fn end_shutdown(&mut self, cause: &str) {
+        let level = self.state.feature_level;
         let Some(shutdown) = self.state.shutdown.take() else {
             return;
         };
@@ -154,7 +157,7 @@ impl Tx<'_> {
             }
             if has_reason(vm, Code::ClusterShutdown) {
                 vm.reason = None;
-                explain_restart(vm);
+                explain_restart(level, vm);
             }
         });
         self.cluster_event(

@@ -12,12 +12,14 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::Code;
+use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
+use drover_proto::{ApiError, Code, text};
 
-use super::{Tx, is_permanent, may_restart, reason};
+use super::{Tx, is_permanent, may_restart};
 use crate::levels::SAFE_RESTORES;
+use crate::reasons::vm_name;
 use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
 use crate::vms::slots::assign_slots;
 
@@ -63,16 +65,16 @@ fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 5] {
 
 impl Tx<'_> {
     /// Ends the VM's run or start, and leaves the next start to a user.
-    pub(super) fn hold(&mut self, name: &str, why: &str) {
-        let message = format!("{name} is held: {why}. To start it: ctl vm start {name}");
-        let held = reason(Code::Held, message.clone());
+    pub(super) fn hold(&mut self, name: &str, why: impl Into<Text>) {
+        let message = text![name, " is held: ", why, ". To start it: ctl vm start ", name];
+        let held = self.stored(ApiError::typed(Code::Held, &message).into());
         self.end_run_tasks(name, message.clone(), &held);
         self.set_vm_state(name, VmState::Failed, Some(held));
         self.vm_event("vm.held", name, message);
     }
 
     /// Holds a VM whose reported run must not continue.
-    pub(super) fn hold_reported(&mut self, name: &str, why: &str) {
+    pub(super) fn hold_reported(&mut self, name: &str, why: impl Into<Text>) {
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Running {
             vm.adoptable_epoch = epoch_of(vm) + 1;
@@ -111,14 +113,17 @@ impl Tx<'_> {
             let mut others = state
                 .vms_with_volume(&disk.volume)
                 .filter(|other| spec_of(other).name != name);
-            let other = &spec_of(others.find(|other| occupies(other) && contests_disk(other, disk))?).name;
-            Some(format!(
-                "VM {other} uses its volume {}; detach the volume from one of them",
-                disk.volume
-            ))
+            let other = others.find(|other| occupies(other) && contests_disk(other, disk))?;
+            Some(text![
+                "VM ",
+                vm_name(other),
+                " uses its volume ",
+                &disk.volume,
+                "; detach the volume from one of them"
+            ])
         };
-        let why = if is_unconfirmed(vm) {
-            Some("no host has reported it since the cluster was restored. It may have been stopped or deleted after the backup, or run on a host that has not reported".to_owned())
+        let why: Option<Text> = if is_unconfirmed(vm) {
+            Some("no host has reported it since the cluster was restored. It may have been stopped or deleted after the backup, or run on a host that has not reported".into())
         } else {
             spec_of(vm).disks.iter().find_map(in_use)
         };
@@ -217,10 +222,10 @@ impl Tx<'_> {
             loser,
             |disk| contests_disk(&other, disk),
             |nic| contests_nic(&other, nic),
-            &format!("VM {winner} has it now"),
+            text!["VM ", vm_name(&other), " has it now"],
         );
         if let Some(device) = lost {
-            self.hold_reported(loser, &format!("VM {winner} has {device} now"));
+            self.hold_reported(loser, text!["VM ", vm_name(&other), " has ", device, " now"]);
         }
     }
 
@@ -230,8 +235,9 @@ impl Tx<'_> {
         name: &str,
         is_lost_disk: impl Fn(&VmDisk) -> bool,
         is_lost_nic: impl Fn(&VmNic) -> bool,
-        why: &str,
+        why: impl Into<Text>,
     ) -> Option<String> {
+        let why: Text = why.into();
         let spec = self.vm_mut(name).spec.get_or_insert_default();
         if !spec.disks.iter().any(&is_lost_disk) && !spec.nics.iter().any(&is_lost_nic) {
             return None;
@@ -251,7 +257,7 @@ impl Tx<'_> {
             self.vm_event(
                 "vm.detached",
                 name,
-                format!("{device} was detached from {name}: {why}"),
+                text![device, " was detached from ", name, ": ", &why],
             );
         }
         let in_use = removed

@@ -14,10 +14,10 @@
 use std::net::IpAddr;
 
 use drover_proto::v1::{
-    AttachDisk, AttachNic, DetachDisk, DetachNic, ForceOffVm, ShutdownVm, Vm, VmDevice, VmDeviceState,
-    VmDevices, VmDisk, VmNic, VmSpec, VmState,
+    AttachDisk, AttachNic, DetachDisk, DetachNic, ForceOffVm, Reason, ShutdownVm, Vm, VmDevice,
+    VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmState,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
@@ -26,6 +26,7 @@ use crate::fields::quoted;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
 use crate::networks::{self, addresses};
+use crate::reasons::stored;
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -183,8 +184,8 @@ impl Tx<'_> {
         let has_pools = volumes::check_pools(self.state, only, host);
         let is_usable = has_pools.and_then(|()| networks::check_networks(self.state, only, host));
         is_usable.map_err(|fault| {
-            let message = format!("{} runs on {}: {}", spec.name, host_of(vm), fault.message);
-            ApiError::new(fault.code, message).field(field)
+            let message = text![&spec.name, " runs on ", host_of(vm), ": ", &fault];
+            ApiError::typed(fault.code, message).field(field)
         })
     }
 
@@ -261,7 +262,7 @@ impl Tx<'_> {
 
     /// Applies the agent's report of the VMM's devices.
     pub(super) fn on_devices_report(&mut self, name: &str, reported: &VmDevices) {
-        let mut reported = bounded_devices(reported);
+        let mut reported = bounded_devices(self.state.feature_level, reported);
         self.keep_known_addresses(name, &mut reported);
         let has = |slot: u32| {
             let mut here = reported.devices.iter().filter(|device| device.slot == slot);
@@ -300,9 +301,10 @@ impl Tx<'_> {
 
     /// Emits an event for each new disk problem.
     fn report_disk_problems(&mut self, name: &str, before: &VmDevices, now: &VmDevices) {
+        let words = |device: &VmDevice| device.reason.clone().map(|why| (why.code, why.message));
         let is_known = |device: &VmDevice| {
             let mut known = before.devices.iter().filter(|known| known.slot == device.slot);
-            known.any(|known| known.reason == device.reason)
+            known.any(|known| words(known) == words(device))
         };
         let troubled = now
             .devices
@@ -310,7 +312,7 @@ impl Tx<'_> {
             .filter(|device| has_disk_problem(device) && !is_known(device));
         for device in troubled {
             let why = device.reason.clone().unwrap_or_default();
-            let message = format!("{name}: volume {}: {}", device.volume, why.message);
+            let message = text![name, ": volume ", &device.volume, ": ", &why];
             self.vm_event("vm.disk_trouble", name, message);
         }
     }
@@ -345,11 +347,12 @@ impl Tx<'_> {
 
     /// Asks the guest to shut down, for a shutdown or a restart. Replaces an earlier request and its time limit.
     pub(super) fn press_power_button(&mut self, name: &str, force_after_ms: u64) {
+        let level = self.state.feature_level;
         let vm = self.vm_mut(name);
         // Always a new number: the VMM presses the button once per number.
         vm.shutdowns = vm.shutdowns.max(vm.shutdown) + 1;
         (vm.shutdown, vm.force_after_ms) = (vm.shutdowns, force_after_ms);
-        explain_restart(vm);
+        explain_restart(level, vm);
     }
 
     pub(super) fn force_off_vm(&mut self, force: &ForceOffVm) -> Applied {
@@ -382,11 +385,12 @@ pub fn has_disk_problem(device: &VmDevice) -> bool {
 }
 
 /// Limits the size of an agent's report.
-fn bounded_devices(reported: &VmDevices) -> VmDevices {
+fn bounded_devices(feature_level: u32, reported: &VmDevices) -> VmDevices {
+    let kept = |why: &Reason| stored(feature_level, bounded(why));
     let mut reported = reported.clone();
     let most = usize::try_from(SLOTS_MAX).expect("few slots");
     reported.devices.truncate(most);
-    reported.cdrom_problem = reported.cdrom_problem.as_ref().map(bounded);
+    reported.cdrom_problem = reported.cdrom_problem.as_ref().map(kept);
     for device in &mut reported.devices {
         if device.volume.len() > NAME_BYTES_MAX {
             device.volume.clear();
@@ -394,7 +398,7 @@ fn bounded_devices(reported: &VmDevices) -> VmDevices {
         if device.mac.len() > MAC_CHARS {
             device.mac.clear();
         }
-        device.reason = device.reason.as_ref().map(bounded);
+        device.reason = device.reason.as_ref().map(kept);
         device.addresses.retain(|ip| ip.parse::<IpAddr>().is_ok());
         device.addresses.truncate(NIC_ADDRESSES_MAX);
     }

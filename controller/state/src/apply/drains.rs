@@ -319,6 +319,7 @@ impl Tx<'_> {
     /// Starts the VMs again that were shut down only for the drain: on another host, or here after the host is
     /// uncordoned.
     pub(super) fn restart_stopped_vms(&mut self, name: &str) {
+        let level = self.state.feature_level;
         let Some(drain) = self
             .state
             .hosts
@@ -342,7 +343,7 @@ impl Tx<'_> {
                     // The request is withdrawn, so a guest that ignores it keeps running.
                     vm.force_after_ms = 0;
                 }
-                explain_restart(vm);
+                explain_restart(level, vm);
                 vm.ordered_start |= is_leaving && !occupies(vm);
             }
         }

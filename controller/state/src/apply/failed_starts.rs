@@ -53,8 +53,8 @@ impl Tx<'_> {
             host_of(vm),
             cancel.message
         );
-        let why = bounded(&reason(Code::StartTimeout, message));
-        self.vm_event("vm.start_cancelled", name, why.message.clone());
+        let why = self.stored(bounded(&reason(Code::StartTimeout, message)));
+        self.vm_event("vm.start_cancelled", name, &why);
         self.set_vm_state(name, VmState::Stopping, Some(why));
         Ok(self.vm_response(name, true))
     }

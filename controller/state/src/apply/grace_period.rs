@@ -83,7 +83,8 @@ impl Tx<'_> {
             .map(|(name, vm)| (name.clone(), host_down_message(state, vm)))
             .collect();
         for (name, message) in messages {
-            self.vm_mut(&name).reason = Some(reason(Code::HostDown, message));
+            let why = self.stored(reason(Code::HostDown, message));
+            self.vm_mut(&name).reason = Some(why);
         }
     }
 }

@@ -13,11 +13,12 @@
 //! entries: the commit is the only disk write during the blackout. Disks that move with the VM change their pool in the
 //! same step.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     AbortMigrationRequest, AdvanceMigration, CommandResponse, CommitHandoverRequest, FinishMigration,
     Forecast, Migration, MigrationPhase, Placement, PlanMigration, Reason, Receipt, RequestPostCopy, VmState,
 };
-use drover_proto::{ApiError, Code, LOCAL_ADDR};
+use drover_proto::{ApiError, Code, LOCAL_ADDR, text};
 
 use super::{Applied, Effect, Tx, bounded, reason};
 use crate::fields::quoted;
@@ -27,6 +28,7 @@ use crate::levels::{
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
 use crate::migrations::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
+use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::index::VmBy;
 use crate::state::{epoch_of, forbids_return, host_of, is_committed, is_ended, migration_number};
@@ -66,7 +68,10 @@ impl Tx<'_> {
             created_ms: self.now_ms,
             changed_ms: self.now_ms,
             requested_by: self.caller.to_owned(),
-            forecast: plan.forecast.as_ref().map(bounded_forecast),
+            forecast: plan
+                .forecast
+                .as_ref()
+                .map(|forecast| bounded_forecast(self.state.feature_level, forecast)),
             disks: disks.clone(),
             source_cordoned: self.state.feature_level >= CORDONED_SOURCES
                 && self.state.host(&from).is_some_and(|host| host.cordon.is_some()),
@@ -380,7 +385,7 @@ impl Tx<'_> {
 
     /// Uncommitted → ABORTED. `seen` is the phase that the reporter knew, which can be ahead of the log.
     pub(super) fn end_aborted(&mut self, id: &str, why: Reason, seen: Option<MigrationPhase>) {
-        let now_ms = self.now_ms;
+        let (now_ms, why) = (self.now_ms, self.stored(why));
         let migration = self.migration_mut(id);
         let ended_in = seen
             .filter(|seen| *seen < MigrationPhase::Committed)
@@ -391,10 +396,10 @@ impl Tx<'_> {
         } else {
             "stays on"
         };
-        let message = format!(
-            "{} {stays} {}: {} [{}]",
-            migration.vm, migration.from, why.message, why.code
-        );
+        let message = text![
+            format!("{} {stays} {}: ", migration.vm, migration.from),
+            with_code(&why)
+        ];
         migration.set_ended_in(ended_in);
         migration.set_phase(MigrationPhase::Aborted);
         migration.reason = Some(why.clone());
@@ -412,7 +417,7 @@ impl Tx<'_> {
         let (now_ms, level) = (self.now_ms, self.state.feature_level);
         let migration = self.migration_mut(id);
         if migration.phase() == MigrationPhase::PostCopy && receipt.is_none() {
-            migration.reason = lost;
+            migration.reason = lost.map(|why| stored(level, why));
             migration.set_ended_in(MigrationPhase::PostCopy);
         }
         migration.set_phase(MigrationPhase::Done);
@@ -422,13 +427,13 @@ impl Tx<'_> {
             .and_then(|receipt| receipt.blackout_us.as_ref())
             .map(|blackout| blackout.total);
         let way = route(&migration.from, &migration.to);
-        let message = match (blackout_us, &migration.reason) {
-            (Some(us), _) => format!("{}: {way}, blackout {us} us", migration.vm),
-            (None, Some(why)) if level >= POST_COPY_REASONS => format!(
-                "{}: {way}, ended before all pages had arrived: {} [{}]",
-                migration.vm, why.message, why.code
-            ),
-            (None, _) => format!("{}: {way}, no receipt", migration.vm),
+        let message: Text = match (blackout_us, &migration.reason) {
+            (Some(us), _) => format!("{}: {way}, blackout {us} us", migration.vm).into(),
+            (None, Some(why)) if level >= POST_COPY_REASONS => text![
+                format!("{}: {way}, ended before all pages had arrived: ", migration.vm),
+                with_code(why)
+            ],
+            (None, _) => format!("{}: {way}, no receipt", migration.vm).into(),
         };
         self.migration_event("done", id, message);
         self.ended(id);
@@ -487,7 +492,7 @@ impl Tx<'_> {
             .expect("the migration was looked up in this command")
     }
 
-    fn migration_event(&mut self, what: &str, id: &str, message: String) {
+    fn migration_event(&mut self, what: &str, id: &str, message: impl Into<Text>) {
         self.event(&format!("migration.{what}"), format!("migration/{id}"), message);
     }
 
@@ -520,12 +525,15 @@ fn route(from: &str, to: &str) -> String {
 }
 
 /// Limits the size of a forecast from outside.
-fn bounded_forecast(forecast: &Forecast) -> Forecast {
+fn bounded_forecast(feature_level: u32, forecast: &Forecast) -> Forecast {
     const SOURCE_CHARS_MAX: usize = 16;
     const WINDOWS_MAX: usize = 16;
     let mut forecast = forecast.clone();
     forecast.windows.truncate(WINDOWS_MAX);
-    forecast.reason = forecast.reason.as_ref().map(bounded);
+    forecast.reason = forecast
+        .reason
+        .as_ref()
+        .map(|why| stored(feature_level, bounded(why)));
     forecast.bandwidth_source = forecast.bandwidth_source.chars().take(SOURCE_CHARS_MAX).collect();
     forecast
 }
@@ -555,7 +563,10 @@ fn bounded_receipt(feature_level: u32, receipt: &Receipt) -> Receipt {
 
 fn ended(migration: &Migration) -> ApiError {
     let message = match (migration.phase(), migration.reason.as_ref()) {
-        (MigrationPhase::Aborted, Some(why)) => format!("{} was aborted: {}", migration.id, why.message),
+        (MigrationPhase::Aborted, Some(why)) => {
+            let message = text![&migration.id, " was aborted: ", why];
+            return ApiError::typed(Code::MigrationEnded, message).field("migration");
+        }
         (MigrationPhase::Committed, _) => format!("{} is committed and cannot be undone", migration.id),
         (MigrationPhase::PostCopy, _) => format!(
             "{} is committed and cannot be undone: {} runs on {} and is receiving its last pages",

@@ -55,6 +55,7 @@ pub use bmc_checks::{BmcAccess, bmc_access};
 pub use changes::with_field_of_request;
 pub use devices::has_disk_problem;
 
+use drover_proto::text::{Messages, Text};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AuditRecord, CertificateInfo, Command, CommandBatch, CommandResponse, Event, Reason, RequestRecord,
@@ -65,7 +66,9 @@ use prost::Message;
 use crate::access::Principal;
 use crate::desired::touched::{Topic, touched};
 use crate::fields;
+use crate::levels::TYPED_REASONS;
 use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
+use crate::reasons;
 use crate::requests::revision::check_revision;
 use crate::requests::subjects::action_and_subject;
 use crate::state::State;
@@ -88,6 +91,15 @@ pub enum Effect {
 
 /// Applies one log entry. Never fails: a refusal is a response (see [`into_result`]).
 pub fn apply(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
+    let (mut response, effects) = apply_with_details(state, command);
+    if state.feature_level < TYPED_REASONS {
+        response.remove_details();
+    }
+    (response, effects)
+}
+
+/// Like [`apply`], but a refusal is typed at any feature level. Below [`TYPED_REASONS`] that of a repeated request is not.
+pub fn apply_with_details(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
     let before = state.clone();
     let (response, mut effects) = apply_all(state, command);
     for topic in touched(&before, state) {
@@ -152,7 +164,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
 /// A refusal as a response.
 pub fn refusal(fault: &ApiError) -> CommandResponse {
     CommandResponse {
-        error: Some(fault.clone().into()),
+        error: Some(fault.to_reason()),
         field: fault.field.clone(),
         ..CommandResponse::default()
     }
@@ -165,9 +177,9 @@ pub fn refusal(fault: &ApiError) -> CommandResponse {
 pub fn into_result(response: CommandResponse) -> Result<CommandResponse, ApiError> {
     match &response.error {
         None => Ok(response),
-        Some(Reason { code, message }) => {
-            let code = Code::parse(code).unwrap_or(Code::Internal);
-            Err(ApiError::new(code, message.clone()).field(response.field))
+        Some(why) => {
+            let code = Code::parse(&why.code).unwrap_or(Code::Internal);
+            Err(ApiError::typed(code, why).field(response.field))
         }
     }
 }
@@ -227,6 +239,7 @@ fn digest_of(command: &Command) -> u64 {
         note.field.clear();
         note.hosts.clear();
     }
+    body.remove_details();
     digest(&body.encode_to_vec())
 }
 
@@ -234,9 +247,13 @@ fn remember(state: &mut State, command: &Command, response: &CommandResponse) {
     if command.request_id.is_empty() {
         return;
     }
+    let mut response = response.clone();
+    if state.feature_level < TYPED_REASONS {
+        response.remove_details();
+    }
     let record = RequestRecord {
         request_id: state.request_key(&command.caller, &command.request_id),
-        response: Some(response.clone()),
+        response: Some(response),
         digest: digest_of(command),
     };
     state.requests.order.enqueue_mut(record.request_id.clone());
@@ -300,7 +317,23 @@ impl Tx<'_> {
         ))
     }
 
-    fn event(&mut self, kind: &str, subject: String, message: String) {
+    /// A reason that was made here, as the state stores it.
+    fn stored(&self, why: Reason) -> Reason {
+        reasons::stored(self.state.feature_level, why)
+    }
+
+    /// A reason that the leader has proposed, as the state stores it. One from before the level was raised stays untyped.
+    fn proposed(&self, why: &Reason) -> Reason {
+        let why = bounded(why);
+        self.stored(Text::from(&why).into_reason(&why.code))
+    }
+
+    fn event(&mut self, kind: &str, subject: String, message: impl Into<Text>) {
+        let message: Text = message.into();
+        let (message, mut details) = message.encode();
+        if self.state.feature_level < TYPED_REASONS {
+            details = Vec::new();
+        }
         let vm = subject.strip_prefix("vm/").and_then(|name| self.state.vm(name));
         let event = Event {
             vm_uuid: vm.map_or("", uuid_of).to_owned(),
@@ -309,13 +342,14 @@ impl Tx<'_> {
             kind: kind.to_owned(),
             subject,
             message,
+            details,
         };
         self.state.next_event += 1;
         self.state.events.push(event.seq, event.clone(), EVENTS_MAX);
         self.effects.push(Effect::Event(event));
     }
 
-    fn vm_event(&mut self, kind: &str, vm: &str, message: String) {
+    fn vm_event(&mut self, kind: &str, vm: &str, message: impl Into<Text>) {
         self.event(kind, format!("vm/{vm}"), message);
     }
 
@@ -340,14 +374,18 @@ impl Tx<'_> {
 /// Limits the size of a reason from outside.
 fn bounded(reason: &Reason) -> Reason {
     let mut reason = reason.clone();
-    fields::truncate(&mut reason.message, REASON_BYTES_MAX);
+    if reason.details.is_empty() {
+        fields::truncate(&mut reason.message, REASON_BYTES_MAX);
+    } else {
+        (reason.message, reason.details) = Text::from(&reason).truncated(REASON_BYTES_MAX).encode();
+    }
     if Code::parse(&reason.code).is_none() {
         Code::Internal.as_str().clone_into(&mut reason.code);
     }
     reason
 }
 
-/// A reason that is made here.
+/// A reason without arguments that is made here. [`Tx::stored`] marks it as typed.
 fn reason(code: Code, message: impl Into<String>) -> Reason {
     ApiError::new(code, message).into()
 }

@@ -14,6 +14,7 @@ use crate::vms::checks::{stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     pub(super) fn note_outage(&mut self, note: &NoteOutage) -> Applied {
+        let level = self.state.feature_level;
         let (name, outage) = (&note.host, note.outage.as_ref().map(bounded));
         let host = self.known_host("host", name)?;
         if host.outage == outage {
@@ -31,7 +32,7 @@ impl Tx<'_> {
         for vm in self.vms_on(name) {
             let vm = self.vm_mut(&vm);
             if vm.state() == VmState::Running && vm.reason.take_if(|why| is_outage(why)).is_some() {
-                explain_restart(vm);
+                explain_restart(level, vm);
             }
         }
         Ok(self.host_response(name))
@@ -46,13 +47,13 @@ impl Tx<'_> {
             .is_some_and(|host| host.outage.is_some());
         if has_outage
             && vm.state() == VmState::Running
-            && let Some(why) = note.reason.as_ref().map(bounded)
+            && let Some(why) = note.reason.as_ref().map(|why| self.proposed(why))
             && vm
                 .reason
                 .as_ref()
                 .is_none_or(|known| is_outage(known) && *known != why)
         {
-            self.vm_event("vm.not_evacuated", name, why.message.clone());
+            self.vm_event("vm.not_evacuated", name, &why);
             self.vm_mut(name).reason = Some(why);
         }
         Ok(self.vm_response(name, true))
@@ -87,7 +88,8 @@ impl Tx<'_> {
         );
         self.vm_event("vm.evacuating", name, message.clone());
         self.force_restart(name);
-        self.vm_mut(name).reason = Some(reason(Code::PoolLost, message));
+        let why = self.stored(reason(Code::PoolLost, message));
+        self.vm_mut(name).reason = Some(why);
         Ok(self.vm_response(name, true))
     }
 

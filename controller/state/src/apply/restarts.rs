@@ -10,10 +10,11 @@
 //! controller leads then. `Vm.restarting` lasts until the run ends or a user stops the VM. A migration carries it along.
 
 use drover_proto::v1::{RestartVmRequest, StartVm, Vm, VmState};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
+use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};
 use crate::vms::checks::{check_no_restore, check_not_deleting};
@@ -36,11 +37,8 @@ impl Tx<'_> {
             _ => return self.start_vm(&StartVm { name: name.clone() }),
         }
         check_next_run(self.state, spec_of(vm), host_of(vm)).map_err(|fault| {
-            let message = format!(
-                "{name} keeps running, because it could not start again: {}",
-                fault.message
-            );
-            ApiError::new(fault.code, message).field("name")
+            let message = text![name, " keeps running, because it could not start again: ", &fault];
+            ApiError::typed(fault.code, message).field("name")
         })?;
         // A second request does not lift the time limit of the first.
         let force_after_ms = match asked.force_after_ms {
@@ -86,7 +84,7 @@ pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
         );
         (Code::HostDown, message)
     } else if let Some(held) = vm.reason.as_ref().filter(|why| why.code == Code::Held.as_str()) {
-        (Code::Held, held.message.clone())
+        return Err(ApiError::typed(Code::Held, held).field("name"));
     } else {
         return Ok(());
     };
@@ -94,7 +92,7 @@ pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
 }
 
 /// Makes the VM's reason say what its restart waits for, if it has one. Any other reason takes precedence.
-pub(super) fn explain_restart(vm: &mut Vm) {
+pub(super) fn explain_restart(feature_level: u32, vm: &mut Vm) {
     let code = vm.reason.as_ref().map(|why| why.code.as_str());
     if code.is_some_and(|code| code != Code::Restarting.as_str()) {
         return;
@@ -106,6 +104,6 @@ pub(super) fn explain_restart(vm: &mut Vm) {
         };
         let message =
             format!("waiting for the guest to shut down; if it ignores the power button, {otherwise}");
-        reason(Code::Restarting, message)
+        stored(feature_level, reason(Code::Restarting, message))
     });
 }

@@ -1,11 +1,12 @@
 //! Taking, deleting and restoring snapshots. `crate::storage::snapshots` describes the phases and the rules of a restore.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     BeginRestoreRequest, CommandResponse, CreateSnapshot, DeleteSnapshot, Reason, Removal,
     ReportSnapshotRequest, Restore, RestoreVm, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmDevice,
     VmDeviceState, VmNic, VmSpec, VmState, Volume,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::boot::new_variables_name;
 use super::{Applied, Tx, bounded, reason};
@@ -17,6 +18,7 @@ use crate::limits::{
     VOLUMES_MAX,
 };
 use crate::networks::addresses;
+use crate::reasons::{vm_name, with_code};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;
@@ -221,7 +223,8 @@ impl Tx<'_> {
             return;
         };
         let (vm, id) = (snapshot.vm.clone(), snapshot.id.clone());
-        let message = format!("{} of {vm} failed: {} [{}]", snapshot.name, why.message, why.code);
+        let why = self.stored(why);
+        let message = text![format!("{} of {vm} failed: ", snapshot.name), with_code(&why)];
         self.clear_active_snapshot(&vm, &id);
         self.set_phase(number, SnapshotPhase::Failed, Some(why));
         self.snapshot_event("failed", number, message);
@@ -445,10 +448,10 @@ impl Tx<'_> {
         volumes::check_disks(self.state, &there).map_err(field)?;
         addresses::assign_addresses_from(self.state, spec, true).map_err(|fault| {
             let message = match fault.code {
-                Code::AddressInUse => format!("{}; a restored guest keeps its addresses", fault.message),
-                _ => fault.message,
+                Code::AddressInUse => text![&fault, "; a restored guest keeps its addresses"],
+                _ => text![&fault],
             };
-            ApiError::new(fault.code, message).field("snapshot")
+            ApiError::typed(fault.code, message).field("snapshot")
         })?;
         placement::check_feasible(self.state, spec, snapshots::restore_purpose(snapshot), |host| {
             pools.iter().try_for_each(|pool| check_pool(host, pool))
@@ -520,7 +523,7 @@ impl Tx<'_> {
     pub(super) fn withdraw_restore(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         let Some(restore) = vm.restore.take() else { return };
-        let disks = spec_of(vm).disks.clone();
+        let (disks, shown) = (spec_of(vm).disks.clone(), vm_name(vm));
         undo_restored_spec(vm);
         for disk in disks.iter().filter(|disk| !disk.read_only) {
             let Some(volume) = self.state.volume(&disk.volume).cloned() else {
@@ -530,11 +533,18 @@ impl Tx<'_> {
             if volume.content_id == restore.number {
                 self.state.volumes.remove(&disk.volume);
                 let message = match restore.clone {
-                    true => format!(
-                        "{} was deleted together with {name}, which never ran",
-                        disk.volume
-                    ),
-                    false => format!("{} was deleted: the restore of {name} was cancelled", disk.volume),
+                    true => text![
+                        &disk.volume,
+                        " was deleted together with ",
+                        &shown,
+                        ", which never ran"
+                    ],
+                    false => text![
+                        &disk.volume,
+                        " was deleted: the restore of ",
+                        &shown,
+                        " was cancelled"
+                    ],
                 };
                 self.event("volume.deleted", format!("volume/{}", disk.volume), message);
             }
@@ -566,7 +576,7 @@ impl Tx<'_> {
         snapshot.changed_ms = now_ms;
     }
 
-    fn snapshot_event(&mut self, what: &str, number: u64, message: String) {
+    fn snapshot_event(&mut self, what: &str, number: u64, message: impl Into<Text>) {
         self.event(
             &format!("snapshot.{what}"),
             format!("snapshot/s{number}"),

@@ -9,12 +9,14 @@ use drover_proto::v1::VmState;
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, reason};
+use crate::reasons::stored;
 use crate::state::host_of;
 use crate::vms::checks::{is_highly_available, is_unresponsive};
 
 impl Tx<'_> {
     /// The agent has reported whether the VMM of the current run answers.
     pub(super) fn on_liveness_report(&mut self, name: &str, unresponsive: bool) -> Applied {
+        let level = self.state.feature_level;
         let vm = self.known_vm("vm", name)?;
         let is_active = matches!(vm.state(), VmState::Starting | VmState::Running | VmState::Paused);
         if !is_active || is_unresponsive(vm) == unresponsive {
@@ -32,8 +34,8 @@ impl Tx<'_> {
             false => ("vm.responsive", format!("{vmm} answers again")),
         };
         let vm = self.vm_mut(name);
-        vm.reason = unresponsive.then(|| reason(Code::VmmUnresponsive, message.clone()));
-        explain_restart(vm);
+        vm.reason = unresponsive.then(|| stored(level, reason(Code::VmmUnresponsive, message.clone())));
+        explain_restart(level, vm);
         self.vm_event(kind, name, message);
         Ok(self.vm_response(name, true))
     }

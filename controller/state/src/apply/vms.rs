@@ -13,11 +13,12 @@
 //! A run (one epoch) ends exactly once: FAILED, STOPPED, a reboot of the guest (which starts the next run), or the
 //! hand-over to the next epoch. The same entry ends its migration: aborted if it was not committed, else finished.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     CommandResponse, CreateVm, DeleteVm, PlaceVm, Placement, Reason, ReportVmRequest, StartVm, StopVm, Vm,
     VmPending, VmSpec, VmState,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::availability::{is_disk_locked, waits_for_locks};
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
@@ -29,6 +30,7 @@ use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::is_drained;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
+use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -284,7 +286,7 @@ impl Tx<'_> {
                 "only a VM that waits for a host can be pending",
             ));
         }
-        let why = pending.reason.as_ref().map(bounded);
+        let why = pending.reason.as_ref().map(|why| self.proposed(why));
         if vm.state() == VmState::Pending && vm.reason == why {
             return Ok(self.vm_response(name, true));
         }
@@ -293,7 +295,7 @@ impl Tx<'_> {
         }
         let message = why
             .as_ref()
-            .map_or_else(|| format!("{name} waits for a host"), |why| why.message.clone());
+            .map_or_else(|| text![name, " waits for a host"], Text::from);
         self.set_vm_state(name, VmState::Pending, why);
         self.vm_event(if restart { "vm.restart" } else { "vm.pending" }, name, message);
         Ok(self.vm_response(name, true))
@@ -444,32 +446,35 @@ impl Tx<'_> {
     }
 
     /// Ends the migration and the snapshot of a run that has ended by itself; `message` is the reason.
-    pub(super) fn end_run_tasks(&mut self, name: &str, message: String, why: &Reason) {
-        self.abort_uncommitted(name, reason(Code::SourceFailed, message.clone()));
+    pub(super) fn end_run_tasks(&mut self, name: &str, message: impl Into<Text>, why: &Reason) {
+        let message: Text = message.into();
+        self.abort_uncommitted(name, ApiError::typed(Code::SourceFailed, &message).into());
         self.finish_committed(name, why.clone());
-        self.fail_snapshot_of(name, reason(Code::SnapshotFailed, message));
+        self.fail_snapshot_of(name, ApiError::typed(Code::SnapshotFailed, message).into());
         self.clear_run_state(name);
     }
 
     /// The run failed, and its migration with it.
-    pub(super) fn run_failed(&mut self, name: &str, mut why: Reason) {
+    pub(super) fn run_failed(&mut self, name: &str, why: Reason) {
+        let mut why = self.stored(why);
         let starts_again = self.state.shutdown().is_some() || self.vm_mut(name).restarting;
         if starts_again && !is_permanent(&why) {
-            return self.finish_run(name, &why.message);
+            return self.finish_run(name, &why);
         }
         if is_disk_locked(&why) && !waits_for_locks(self.vm_mut(name)) {
             // Without high availability or autostart the VM does not wait for the lock; report an unusable disk.
             Code::DiskUnusable.as_str().clone_into(&mut why.code);
         }
-        self.end_run_tasks(name, format!("{name} failed: {}", why.message), &why);
-        let message = format!("{name} failed: {} [{}]", why.message, why.code);
+        self.end_run_tasks(name, text![name, " failed: ", &why], &why);
+        let message = text![name, " failed: ", with_code(&why)];
         self.set_vm_state(name, VmState::Failed, Some(why.clone()));
         self.plan_restart(name, &why);
         self.vm_event("vm.failed", name, message);
     }
 
     /// The run is over: the VM is stopped, waits for its next start, or is deleted.
-    pub(super) fn finish_run(&mut self, name: &str, why: &str) {
+    pub(super) fn finish_run(&mut self, name: &str, why: impl Into<Text>) {
+        let message = text![name, " has stopped: ", why];
         let stopped = reason(Code::VmStopped, format!("{name} was stopped"));
         self.abort_uncommitted(name, stopped.clone());
         self.finish_committed(name, stopped.clone());
@@ -495,7 +500,7 @@ impl Tx<'_> {
             .err()
             .filter(|_| next == VmState::Pending);
         self.set_vm_state(name, next, awaited.map(Reason::from));
-        self.vm_event("vm.stopped", name, format!("{name} has stopped: {why}"));
+        self.vm_event("vm.stopped", name, message);
         if was_restarting {
             let spec = spec_of(self.vm_mut(name)).clone();
             self.start_on_own_host(name, &spec);
@@ -580,11 +585,12 @@ impl Tx<'_> {
     }
 
     pub(super) fn set_vm_state(&mut self, name: &str, state: VmState, why: Option<Reason>) {
+        let level = self.state.feature_level;
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);
         vm.set_state(state);
-        vm.reason = why;
-        explain_restart(vm);
+        vm.reason = why.map(|why| stored(level, why));
+        explain_restart(level, vm);
         vm.changed_ms = now_ms;
         vm.next_start_ms = 0;
     }

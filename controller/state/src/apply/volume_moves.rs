@@ -12,15 +12,17 @@
 //! The volume of a running VM moves with a migration instead, whose commit or abort ends the move. If the VM stays on its host,
 //! that migration is a VMM upgrade: the new VMM takes over the memory and opens the copy.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     CancelVolumeMoveRequest, CommandResponse, MoveVolumeRequest, PlanMigration, Reason, ReportVolumeRequest,
     VmSpec, Volume, VolumeMove, VolumeUpdate,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::volumes::{answer, unknown_news};
 use super::{Applied, Tx, bounded, reason};
 use crate::migrations::moving_disks::Selection;
+use crate::reasons::with_code;
 use crate::state::{host_of, spec_of};
 use crate::storage::volume_moves::check_move;
 
@@ -134,10 +136,14 @@ impl Tx<'_> {
             return CommandResponse::default();
         };
         self.remove_content(&target, target.content_id);
-        let message = format!(
-            "{name} stays in pool {}, its move to pool {} has ended: {} [{}]",
-            volume.pool, target.pool, why.message, why.code
-        );
+        let why = self.stored(why);
+        let message = text![
+            format!(
+                "{name} stays in pool {}, its move to pool {} has ended: ",
+                volume.pool, target.pool
+            ),
+            with_code(&why)
+        ];
         let volume = Volume {
             moving: None,
             move_failure: Some(why),
@@ -152,12 +158,12 @@ impl Tx<'_> {
             return;
         }
         for disk in &spec.disks {
-            let why = reason(Code::VolumeInUse, format!("VM {} was started", spec.name));
-            self.end_move(&disk.volume, why);
+            let message = text!["VM ", Text::vm(&spec.name, &spec.uuid), " was started"];
+            self.end_move(&disk.volume, ApiError::typed(Code::VolumeInUse, message).into());
         }
     }
 
-    fn record_move(&mut self, kind: &str, volume: Volume, message: String) -> CommandResponse {
+    fn record_move(&mut self, kind: &str, volume: Volume, message: impl Into<Text>) -> CommandResponse {
         self.event(kind, format!("volume/{}", volume.name), message);
         self.state.volumes.insert(volume.name.clone(), volume.clone());
         answer(volume)

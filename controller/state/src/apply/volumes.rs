@@ -1,15 +1,17 @@
 //! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/internals/node-agent.md).
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
     CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, Vm,
     VmSpec, Volume, VolumeUpdate,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
+use crate::reasons::{stored, vm_name, with_code};
 use crate::requests::validate;
 use crate::state::dependents::{check_volume_resizable, check_volume_unused};
 use crate::state::{content_to_fill, spec_of, specs_of};
@@ -137,6 +139,7 @@ impl Tx<'_> {
 
     /// A host has imported an image into a volume or copied a moving one, or failed to.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
+        let level = self.state.feature_level;
         let name = &report.volume;
         let moving = self.state.volume(name).filter(|volume| volume.moving.is_some());
         if moving.and_then(content_to_fill) == Some(report.content_id) {
@@ -156,16 +159,16 @@ impl Tx<'_> {
             VolumeUpdate::Filled => {
                 (volume.importing, volume.reason) = (false, None);
                 let message = format!("{} imported image {image} into {name}", report.host);
-                ("volume.filled", message)
+                ("volume.filled", Text::from(message))
             }
             // Ignore errors of a host that is no longer responsible for the import.
             VolumeUpdate::Failed if volume.reason.is_none() && is_asked => {
                 let unsaid = || reason(Code::Internal, "its host gave no reason");
-                let why = report.reason.as_ref().map_or_else(unsaid, bounded);
-                let message = format!(
-                    "{} could not import image {image} into {name}: {} [{}]",
-                    report.host, why.message, why.code
-                );
+                let why = stored(level, report.reason.as_ref().map_or_else(unsaid, bounded));
+                let message = text![
+                    format!("{} could not import image {image} into {name}: ", report.host),
+                    with_code(&why)
+                ];
                 volume.reason = Some(why);
                 ("volume.failed", message)
             }
@@ -210,11 +213,15 @@ impl Tx<'_> {
         }
         let moved = |vm: &&Vm| !vm.migration.is_empty();
         if let Some(vm) = self.state.vms_with_volume(name).find(moved) {
-            let (vm, migration) = (&spec_of(vm).name, &vm.migration);
-            let message = format!(
-                "VM {vm} has volume {name} and is being migrated by {migration}; resize it after the migration"
-            );
-            return Err(ApiError::new(Code::MigrationActive, message).field("name"));
+            let message = text![
+                "VM ",
+                vm_name(vm),
+                format!(
+                    " has volume {name} and is being migrated by {}; resize it after the migration",
+                    vm.migration
+                )
+            ];
+            return Err(ApiError::typed(Code::MigrationActive, message).field("name"));
         }
         if let Some(vm) = self.state.vms_with_volume(name).next() {
             check_no_snapshot("name", vm)?;

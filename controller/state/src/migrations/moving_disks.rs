@@ -1,6 +1,7 @@
 //! Which disks move with a running VM, and into which pool. Derived from the state alone; the migration's entries move them.
 
-use drover_proto::v1::{Host, MovedDisk, RestartPolicy, VmDisk, VmSpec, Volume};
+use drover_proto::text::Text;
+use drover_proto::v1::{Host, MovedDisk, Obstacle, RestartPolicy, VmDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
@@ -134,5 +135,8 @@ fn check_movable(state: &State, vm: &str, disk: &VmDisk, volume: &Volume) -> Res
         return Err(ApiError::new(Code::DeviceBusy, message).field("name"));
     }
     check_unused_by_others(state, &volume.name, vm)?;
-    check_no_snapshots(state, volume)
+    check_no_snapshots(state, volume).map_err(|fault| {
+        let obstacle = Text::obstacle(Obstacle::Snapshots, &fault);
+        ApiError::typed(fault.code, obstacle).field(fault.field)
+    })
 }

@@ -4,8 +4,9 @@
 //! A plan is refused with the first failed check; the dry run lists all. Problems that the two VMMs find later are not
 //! covered.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{Host, MigrationOptions, MovedDisk, PlanMigration, Vm, VmState};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::quoted;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
@@ -15,6 +16,7 @@ use crate::migrations::migration_policy::{options_of, requested_policy};
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::migrations::recent_times::set_times;
 use crate::networks;
+use crate::reasons::obstacle_of;
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -257,8 +259,8 @@ fn check_disks_of_upgrade(state: &State, vm: &Vm, disks: Selection<'_>, found: &
     match moving_disks(state, spec_of(vm), (from, host), disks) {
         Ok(disks) => found.disks = disks,
         Err(fault) => {
-            let message = format!("{} runs on {from}: {}", spec_of(vm).name, fault.message);
-            found.add("pools", Err(ApiError::new(fault.code, message).field("pool")));
+            let message = text![&spec_of(vm).name, " runs on ", from, ": ", &fault];
+            found.add("pools", Err(ApiError::typed(fault.code, message).field("pool")));
         }
     }
 }
@@ -321,11 +323,14 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
         && let Err(fault) =
             placement::check_device_model(state, spec_of(vm), Purpose::Migrate { from: &from }, host)
     {
-        let message = format!(
-            "the VMM installed on {from} cannot take {name}: {}",
-            fault.message
+        let message = text![
+            format!("the VMM installed on {from} cannot take {name}: "),
+            &fault
+        ];
+        found.add(
+            "device_model",
+            Err(ApiError::typed(fault.code, message).field("vm")),
         );
-        found.add("device_model", refused(fault.code, "vm", message));
     }
 }
 
@@ -333,6 +338,9 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
 fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found: &mut Preflight) {
     let (from, to) = (found.from.clone(), found.to.clone());
     let refused = |code, message: String| Err(ApiError::new(code, message).field("to"));
+    let unsuitable = |message: Text| Err(ApiError::typed(Code::NoHostFits, message).field("to"));
+    let of_target =
+        |obstacle: Text| obstacle_of(&ApiError::typed(Code::NoHostFits, text![&to, ": ", obstacle]));
     let Some(host) = state.host(&to) else {
         let message = format!("host {} not found", quoted(&to));
         return found.add("target", refused(Code::HostNotFound, message));
@@ -354,23 +362,20 @@ fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found:
         },
     );
     if let Some(cordon) = &host.cordon {
-        let message = format!("{to}: {}", placement::cordon_message(&to, cordon));
-        found.add("host_up", refused(Code::NoHostFits, message));
+        let message = of_target(placement::cordon_message(&to, cordon));
+        found.add("host_up", unsuitable(message));
     }
     if let Err(fault) = placement::check_data_folder(host) {
-        found.add("host_up", refused(fault.code, format!("{to}: {}", fault.message)));
+        found.add("host_up", unsuitable(of_target(obstacle_of(&fault))));
     }
     if host.quarantined_ms != 0 && state.feature_level() >= QUARANTINED_TARGETS {
-        let message = format!("{to}: {}", placement::quarantine_message(&to));
-        found.add("host_up", refused(Code::NoHostFits, message));
+        let message = of_target(placement::quarantine_message(&to));
+        found.add("host_up", unsuitable(message));
     }
     for (check, outcome) in target_checks(state, vm, host, disks, found) {
         let outcome = match outcome {
             Ok(good) => Ok(format!("{to}: {good}")),
-            Err(fault) => refused(
-                Code::NoHostFits,
-                format!("{to} cannot take {name}: {}", fault.message),
-            ),
+            Err(fault) => unsuitable(text![&to, " cannot take ", name, ": ", obstacle_of(&fault)]),
         };
         found.add(check, outcome);
     }

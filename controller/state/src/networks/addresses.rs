@@ -8,8 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use drover_proto::text::Text;
 use drover_proto::v1::{Host, Network, NetworkKind, VmSpec};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, name, quoted};
 use crate::levels::NETWORKS;
@@ -291,11 +292,8 @@ pub(crate) fn assign_addresses_from(
     }
     let vm = spec.name.clone();
     let user_of = |mac: &str| {
-        let mut users = state
-            .vms
-            .find(VmBy::Mac, mac)
-            .map(|user| spec_of(user).name.as_str());
-        users.rfind(|user| *user != vm)
+        let mut users = state.vms.find(VmBy::Mac, mac).map(spec_of);
+        users.rfind(|user| user.name != vm)
     };
     // The addresses of other VMs by network, sorted.
     let taken_in = |network: &String| {
@@ -323,10 +321,16 @@ pub(crate) fn assign_addresses_from(
         .iter()
         .filter(|nic| !nic.mac.is_empty() && !nic.unplugged)
     {
-        let other = user_of(&nic.mac);
-        if let Some(other) = other.or((!given.insert(nic.mac.clone())).then_some(spec.name.as_str())) {
-            let message = format!("MAC {} is used by VM {other}; omit it to get a free one", nic.mac);
-            return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.mac"));
+        let other = user_of(&nic.mac).map(|other| Text::vm(&other.name, &other.uuid));
+        if let Some(other) = other.or((!given.insert(nic.mac.clone())).then(|| Text::from(&vm))) {
+            let message = text![
+                "MAC ",
+                &nic.mac,
+                " is used by VM ",
+                other,
+                "; omit it to get a free one"
+            ];
+            return Err(ApiError::typed(Code::AddressInUse, message).field("spec.nics.mac"));
         }
     }
     let mut pools = Vec::new();

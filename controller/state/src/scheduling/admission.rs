@@ -5,8 +5,9 @@
 
 use std::cmp::Reverse;
 
-use drover_proto::v1::{Host, HostState, Placement, Policy, Reason, Vm, VmSpec, VmState};
-use drover_proto::{ApiError, Code};
+use drover_proto::text::Text;
+use drover_proto::v1::{Host, HostState, Obstacle, Placement, Policy, Reason, Vm, VmSpec, VmState};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::invalid;
 use crate::hosts::host_name;
@@ -147,11 +148,12 @@ fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
 pub(crate) fn enforce(state: &State, no_spare: Option<Reason>, when: &str) -> Result<(), ApiError> {
     let Some(why) = no_spare else { return Ok(()) };
     let message = format!(
-        "{when}: {}; the policy requires capacity for {} host failures, see `ctl cluster set failures-to-tolerate`",
+        "{}; the policy requires capacity for {} host failures, see `ctl cluster set failures-to-tolerate`",
         why.message,
         state.policy().failures_to_tolerate
     );
-    Err(ApiError::new(Code::NoHostFits, message))
+    let message = text![when, ": ", Text::obstacle(Obstacle::SpareCapacity, message)];
+    Err(ApiError::typed(Code::NoHostFits, message))
 }
 
 /// Starts the VM in a simulated state, if a host fits.

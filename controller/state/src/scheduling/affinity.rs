@@ -5,14 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{DrainPhase, Host, PlacementRule, PlacementRuleKind, Snapshot, Vm, VmSpec};
-use drover_proto::{ApiError, Code};
+use drover_proto::text::Text;
+use drover_proto::v1::{DrainPhase, Host, Obstacle, PlacementRule, PlacementRuleKind, Snapshot, Vm, VmSpec};
+use drover_proto::{ApiError, text};
 
 use crate::fields::{self, invalid};
 use crate::hosts::drain_phase;
 use crate::hosts::outages::must_leave;
 use crate::levels::CLONED_RULES;
 use crate::limits::PLACEMENT_RULES_MAX;
+use crate::reasons::unsuitable;
 use crate::requests::labels::check_label;
 use crate::scheduling::purpose::Purpose;
 use crate::state::index::VmBy;
@@ -30,7 +32,7 @@ struct Rule<'a> {
     rule: &'a PlacementRule,
     /// Other members of the group: one per host. For affinity without those on lost hosts, so that a VM can restart
     /// elsewhere.
-    others: BTreeMap<&'a str, &'a str>,
+    others: BTreeMap<&'a str, &'a VmSpec>,
     /// Affinity members on the source host, which will follow this VM.
     followers: Vec<&'a VmSpec>,
     /// Whether the source host has lost something that this VM needs.
@@ -68,15 +70,14 @@ impl<'a> Rules<'a> {
                 let counts = |other: &&Vm| occupies(other) && spec_of(other).name != spec.name;
                 for other in group_members(state, rule).filter(counts) {
                     let (host, other_spec) = (destination(state, other), spec_of(other));
-                    let name = other_spec.name.as_str();
                     if rule.kind() == PlacementRuleKind::AntiAffinity {
                         // Until the hand-over the VM occupies both hosts.
-                        others.insert(host_of(other), name);
-                        others.insert(host, name);
+                        others.insert(host_of(other), other_spec);
+                        others.insert(host, other_spec);
                     } else if purpose == (Purpose::Migrate { from: host }) {
                         followers.push(other_spec);
                     } else if state.host_is_up(host) && !must_leave(state, spec, host) {
-                        others.insert(host, name);
+                        others.insert(host, other_spec);
                     }
                 }
             }
@@ -124,14 +125,14 @@ impl<'a> Rules<'a> {
         for rule in &self.rules {
             match rule.obstacle(state, self.from, host) {
                 Some(_) if rule.rule.preferred => unmet += 1,
-                Some(message) => return Err(ApiError::new(Code::NoHostFits, message)),
+                Some(message) => return Err(unsuitable(rule.cause(), message)),
                 None => {}
             }
         }
         Ok(unmet)
     }
 
-    fn obstacles(&self, state: &State, host: &Host) -> Vec<String> {
+    fn obstacles(&self, state: &State, host: &Host) -> Vec<Text> {
         let obstacles = self
             .rules
             .iter()
@@ -141,17 +142,29 @@ impl<'a> Rules<'a> {
 }
 
 impl Rule<'_> {
-    fn obstacle(&self, state: &State, from: &str, host: &Host) -> Option<String> {
+    fn cause(&self) -> Obstacle {
+        match self.rule.kind() {
+            PlacementRuleKind::Unspecified => Obstacle::Unspecified,
+            PlacementRuleKind::HostLabel => Obstacle::HostLabel,
+            PlacementRuleKind::AntiAffinity => Obstacle::AntiAffinity,
+            PlacementRuleKind::Affinity => Obstacle::Affinity,
+        }
+    }
+
+    fn obstacle(&self, state: &State, from: &str, host: &Host) -> Option<Text> {
         let name = host.spec.as_ref().map_or("", |spec| spec.name.as_str());
         let group = &self.rule.name;
         match self.rule.kind() {
             PlacementRuleKind::Unspecified => None,
-            PlacementRuleKind::HostLabel => {
-                (!host.labels.contains(group)).then(|| format!("label {group} missing"))
-            }
+            PlacementRuleKind::HostLabel => (!host.labels.contains(group)).then(|| missing_label(group)),
             PlacementRuleKind::AntiAffinity => {
                 let other = self.others.get(name)?;
-                Some(format!("runs {other}, anti-affinity group {group}"))
+                Some(text![
+                    "runs ",
+                    Text::vm(&other.name, &other.uuid),
+                    ", anti-affinity group ",
+                    group
+                ])
             }
             PlacementRuleKind::Affinity => {
                 if self.others.contains_key(name) {
@@ -163,14 +176,20 @@ impl Rule<'_> {
                     !is_left && !self.is_evacuated && drain_phase(host) != DrainPhase::Returning
                 };
                 let others = self.others.iter().next().map(|(at, other)| (*at, *other));
-                let follower = self.followers.first().map(|spec| (from, spec.name.as_str()));
+                let follower = self.followers.first().map(|spec| (from, *spec));
                 let (at, other) = others.or(follower.filter(|(from, _)| stay(from)))?;
-                Some(format!(
-                    "does not run {other}, affinity group {group}, which is on {at}"
-                ))
+                Some(text![
+                    "does not run ",
+                    Text::vm(&other.name, &other.uuid),
+                    format!(", affinity group {group}, which is on {at}")
+                ])
             }
         }
     }
+}
+
+fn missing_label(label: &str) -> Text {
+    text!["label ", Text::by_administrator(label), " missing"]
 }
 
 /// The VM's required affinity rules.
@@ -191,20 +210,23 @@ pub(crate) fn has_labels(spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     };
     match spec.rules.iter().find(lacks) {
         None => Ok(()),
-        Some(rule) => Err(ApiError::new(
-            Code::NoHostFits,
-            format!("label {} missing", rule.name),
-        )),
+        Some(rule) => Err(unsuitable(Obstacle::HostLabel, missing_label(&rule.name))),
     }
 }
 
 /// The rules that the VM's current host does not meet, as sentences.
 pub fn broken_rules(state: &State, vm: &Vm) -> Vec<String> {
+    let texts = broken_rule_texts(state, vm);
+    texts.iter().map(|text| text.full().to_owned()).collect()
+}
+
+/// [`broken_rules`] with their arguments.
+pub fn broken_rule_texts(state: &State, vm: &Vm) -> Vec<Text> {
     let Some(host) = state.host(host_of(vm)).filter(|_| occupies(vm)) else {
         return Vec::new();
     };
     let obstacles = Rules::new(state, spec_of(vm), Purpose::Start).obstacles(state, host);
-    let sentence = |obstacle| format!("{}: {obstacle}", host_of(vm));
+    let sentence = |obstacle: Text| text![host_of(vm), ": ", obstacle];
     obstacles.into_iter().map(sentence).collect()
 }
 

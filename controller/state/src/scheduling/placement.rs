@@ -12,18 +12,20 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use drover_proto::text::Text;
 use drover_proto::v1::{
-    Cordon, Host, HostCapacity, HostFit, HostState, MovedDisk, PlacementExplanation, Vm, VmSpec,
+    Cordon, Host, HostCapacity, HostFit, HostState, MovedDisk, Obstacle, PlacementExplanation, Vm, VmSpec,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
-use crate::fields::{listed, quoted, truncate};
+use crate::fields::{listed, quoted};
 use crate::hosts::{host_name, is_drained};
 use crate::limits::{
     FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
 };
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::networks;
+use crate::reasons::{obstacle_of, unsuitable};
 use crate::scheduling::affinity::{Rules, broken_rules};
 pub use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
@@ -173,26 +175,26 @@ fn no_suitable_host<'a>(
     spec: &VmSpec,
     refusals: impl Iterator<Item = (&'a str, ApiError)>,
 ) -> ApiError {
-    let mut message = format!(
+    let introduction = format!(
         "no suitable host for {} ({} vCPUs, {} MiB): ",
         spec.name, spec.vcpus, spec.memory_mib
     );
+    let obstacles = refusals
+        .take(REFUSALS_SHOWN_MAX)
+        .map(|(host, fault)| text![host, ": ", obstacle_of(&fault)]);
+    let mut hosts = Text::join(obstacles, "; ");
     if state.hosts.is_empty() {
-        message.push_str("no hosts are registered");
-    }
-    for (at, (host, fault)) in refusals.take(REFUSALS_SHOWN_MAX).enumerate() {
-        message.push_str(if at == 0 { "" } else { "; " });
-        message.push_str(&format!("{host}: {}", fault.message));
+        hosts = Text::obstacle(Obstacle::NoHosts, "no hosts are registered");
     }
     if state.hosts.len() > REFUSALS_SHOWN_MAX {
-        message.push_str(&format!(
+        hosts = hosts.and(format!(
             "; and {} more hosts",
             state.hosts.len() - REFUSALS_SHOWN_MAX
         ));
     }
     // Truncate like the VM's stored reason, so that comparing the two finds no difference.
-    truncate(&mut message, REASON_BYTES_MAX);
-    ApiError::new(Code::NoHostFits, message)
+    let message = text![introduction, Text::placement(hosts)].truncated(REASON_BYTES_MAX);
+    ApiError::typed(Code::NoHostFits, message)
 }
 
 /// All checks, the cheapest and most obvious first. Messages continue after the host's name.
@@ -209,7 +211,7 @@ fn evaluate_host(
         return Err(ApiError::new(Code::HostDown, "down, lease expired"));
     }
     if host.quarantined_ms != 0 {
-        return Err(ApiError::new(Code::HostDown, quarantine_message(name)));
+        return Err(ApiError::typed(Code::HostDown, quarantine_message(name)));
     }
     check_data_folder(host)?;
     check_pin(spec, purpose, host)?;
@@ -266,32 +268,40 @@ pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
 }
 
 fn check_cordon(host: &Host) -> Result<(), ApiError> {
-    let refusal = |cordon| ApiError::new(Code::NoHostFits, cordon_message(host_name(host), cordon));
+    let refusal = |cordon| ApiError::typed(Code::NoHostFits, cordon_message(host_name(host), cordon));
     host.cordon.as_ref().map_or(Ok(()), |cordon| Err(refusal(cordon)))
 }
 
 /// Messages continue after the host's name.
-pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> String {
+pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> Text {
     let why = if cordon.reason.is_empty() {
-        String::new()
+        Text::default()
     } else {
-        format!(" ({})", cordon.reason)
+        text![" (", Text::by_administrator(&cordon.reason), ")"]
     };
-    format!("cordoned{why}; uncordon it with `ctl host uncordon {name}`")
+    let message = text![
+        "cordoned",
+        why,
+        "; uncordon it with `ctl host uncordon ",
+        name,
+        "`"
+    ];
+    Text::obstacle(Obstacle::Cordon, message)
 }
 
 /// Messages continue after the host's name.
-pub(crate) fn quarantine_message(name: &str) -> String {
-    format!(
+pub(crate) fn quarantine_message(name: &str) -> Text {
+    let message = format!(
         "in quarantine, lost {HOST_LOSSES_MAX} times within an hour; release it with `ctl host release {name}`"
-    )
+    );
+    Text::obstacle(Obstacle::Quarantine, message)
 }
 
 /// Pinning applies only to starts.
 fn check_pin(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     if !matches!(purpose, Purpose::Migrate { .. }) && !spec.host.is_empty() && spec.host != host_name(host) {
-        return Err(ApiError::new(
-            Code::NoHostFits,
+        return Err(unsuitable(
+            Obstacle::Pinned,
             format!("the VM is pinned to {}", spec.host),
         ));
     }
@@ -303,13 +313,12 @@ fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), 
     let total = capacity_of(host).memory_mib;
     let free = total.saturating_sub(usage.memory_mib);
     if spec.memory_mib > free {
-        return Err(ApiError::new(
-            Code::NoHostFits,
-            format!(
-                "not enough memory: {free} of {total} MiB free, {} MiB needed",
-                spec.memory_mib
-            ),
-        ));
+        let message = text![
+            "not enough memory: ",
+            Text::capacity(format!("{free} of {total}")),
+            format!(" MiB free, {} MiB needed", spec.memory_mib)
+        ];
+        return Err(unsuitable(Obstacle::Memory, message));
     }
     Ok((free, total))
 }
@@ -320,13 +329,14 @@ fn check_vcpus(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u32, u32), A
     let total = cpus.saturating_mul(VCPUS_PER_CPU_MAX);
     let free = total.saturating_sub(usage.vcpus);
     if spec.vcpus > free {
-        return Err(ApiError::new(
-            Code::NoHostFits,
-            format!(
-                "not enough vCPUs: {free} of {total} free ({VCPUS_PER_CPU_MAX} per CPU, {cpus} CPUs), {} needed",
-                spec.vcpus
-            ),
-        ));
+        let message = text![
+            "not enough vCPUs: ",
+            Text::capacity(format!(
+                "{free} of {total} free ({VCPUS_PER_CPU_MAX} per CPU, {cpus} CPUs)"
+            )),
+            format!(", {} needed", spec.vcpus)
+        ];
+        return Err(unsuitable(Obstacle::Vcpus, message));
     }
     Ok((free, total))
 }
@@ -350,8 +360,13 @@ fn check_group_capacity(
     check_capacity(spec, host, usage).map_err(|fault| match followers.memory_mib {
         0 => fault,
         more => {
-            let message = format!("{}, plus {more} MiB for VMs with affinity", fault.message);
-            ApiError::new(fault.code, message)
+            let message = text![
+                &fault,
+                ", plus ",
+                Text::capacity(more),
+                " MiB for VMs with affinity"
+            ];
+            ApiError::typed(fault.code, message)
         }
     })
 }
@@ -491,7 +506,7 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
             check_cordon(host).and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage));
         let (score, obstacle) = match judged {
             Ok(score) => (Some(score), None),
-            Err(fault) => (None, Some(fault.into())),
+            Err(fault) => (None, Some(obstacle_of(&fault).into_reason(fault.code.as_str()))),
         };
         HostFit {
             host: host_name(host).to_owned(),
@@ -522,7 +537,7 @@ pub(crate) fn check_device_model(
     if spec.rng && knows < MODEL_RNG {
         let message =
             format!("supports device model {knows}, but an RNG device needs {MODEL_RNG}; upgrade it first");
-        return Err(ApiError::new(Code::NoHostFits, message));
+        return Err(unsuitable(Obstacle::OldHost, message));
     }
     boot::check_firmware(spec, purpose, host)?;
     let from = match purpose {
@@ -540,7 +555,7 @@ pub(crate) fn check_device_model(
             let message = format!(
                 "supports device model {reads}, but snapshot {snapshot} needs {writes}; upgrade it first"
             );
-            return Err(ApiError::new(Code::NoHostFits, message));
+            return Err(unsuitable(Obstacle::OldHost, message));
         }
     };
     // The device model that the VM itself needs, if its VMM reported one, else that of the source host.
@@ -553,8 +568,8 @@ pub(crate) fn check_device_model(
         version(Some(host)),
     );
     if writes > reads {
-        return Err(ApiError::new(
-            Code::NoHostFits,
+        return Err(unsuitable(
+            Obstacle::OldHost,
             format!("supports device model {reads}, but the VM on {from} needs {writes}; upgrade it first"),
         ));
     }

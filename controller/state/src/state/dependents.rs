@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use drover_proto::pool_mark::local_pool_name;
+use drover_proto::text::Text;
 use drover_proto::v1::{LeftBehind, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
-use crate::fields::listed;
+use crate::fields::{listed, listed_texts};
 use crate::levels::{IDENTITIES, TEAM_VOLUMES};
+use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
 use crate::storage::local_pools::is_local;
 use crate::storage::snapshots::{is_unchanged, is_usable, snapshot_spec};
@@ -17,21 +19,21 @@ fn users<'a>(
     state: &State,
     vms: impl Iterator<Item = &'a Vm>,
     snapshot_needs: impl Fn(&Snapshot) -> bool,
-) -> Vec<String> {
-    let vms = vms.map(|vm| format!("VM {}", spec_of(vm).name));
+) -> Vec<Text> {
+    let vms = vms.map(|vm| text!["VM ", vm_name(vm)]);
     let snapshots = state.snapshots().filter(|snapshot| {
         state.feature_level >= IDENTITIES && is_usable(snapshot) && snapshot_needs(snapshot)
     });
-    let snapshots = snapshots.map(|snapshot| format!("snapshot {} of {}", snapshot.id, snapshot.vm));
+    let snapshots = snapshots.map(|snapshot| text!["snapshot ", snapshot_name(snapshot, &snapshot.id)]);
     vms.chain(snapshots).collect()
 }
 
-fn refuse_if_used(code: Code, object: &str, users: &[String], remedy: &str) -> Result<(), ApiError> {
+fn refuse_if_used(code: Code, object: &str, users: &[Text], remedy: &str) -> Result<(), ApiError> {
     if users.is_empty() {
         return Ok(());
     }
-    let message = format!("{object} is used by {}: {remedy}", listed(users));
-    Err(ApiError::new(code, message).field("name"))
+    let message = text![object, " is used by ", listed_texts(users), ": ", remedy];
+    Err(ApiError::typed(code, message).field("name"))
 }
 
 /// Whether the snapshot can be restored only while the volume, which it does not contain, stays as it is now.
@@ -102,7 +104,7 @@ pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
         .volumes
         .values()
         .filter(|volume| is_importing(volume) && volume.image == name);
-    found.extend(imports.map(|volume| format!("the import into volume {}", volume.name)));
+    found.extend(imports.map(|volume| text!["the import into volume ", &volume.name]));
     refuse_if_used(code, &format!("image {name}"), &found, remedy)
 }
 
@@ -157,9 +159,7 @@ pub(crate) fn check_snapshot_unused(state: &State, snapshot: &Snapshot) -> Resul
             .is_some_and(|restore| restore.snapshot == snapshot.id)
     };
     let found = state.vms().filter(waits);
-    let found: Vec<String> = found
-        .map(|vm| format!("the restore of {}", spec_of(vm).name))
-        .collect();
+    let found: Vec<Text> = found.map(|vm| text!["the restore of ", vm_name(vm)]).collect();
     let remedy = "delete it after these VMs have started or were stopped";
     refuse_if_used(
         Code::SnapshotInUse,

@@ -115,6 +115,7 @@ mod tests {
             reason: Some(Reason {
                 code: "host_down".into(),
                 message: wording.into(),
+                details: Vec::new(),
             }),
             ..Vm::default()
         };

@@ -6,12 +6,13 @@
 use drover_proto::v1::{
     ExportVolumeRequest, Host, HostState, Snapshot, SnapshotPhase, Vm, Volume, VolumeContent,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, listed, quoted};
 use crate::hosts::has_pool;
+use crate::reasons::vm_name;
 use crate::requests::validate;
-use crate::state::{State, occupies, spec_of};
+use crate::state::{State, occupies};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
 use crate::storage::volumes::check_ready;
 
@@ -40,11 +41,17 @@ pub fn volume_content(state: &State, request: &ExportVolumeRequest) -> Result<Vo
     // The volumes of a new clone have no files until its restore has begun.
     let may_write = |vm: &&Vm| occupies(vm) || vm.restore.is_some();
     if let Some(vm) = state.find_user(name, "", |writes| writes).filter(may_write) {
-        let message = format!(
-            "VM {0} may write to volume {name}: stop it with `ctl vm shutdown {0}`, or take a snapshot with `ctl vm snapshot create {0}` and export that with --snapshot",
-            spec_of(vm).name
-        );
-        return Err(ApiError::new(Code::VolumeInUse, message).field("volume"));
+        let vm = vm_name(vm);
+        let message = text![
+            "VM ",
+            &vm,
+            format!(" may write to volume {name}: stop it with `ctl vm shutdown "),
+            &vm,
+            "`, or take a snapshot with `ctl vm snapshot create ",
+            &vm,
+            "` and export that with --snapshot"
+        ];
+        return Err(ApiError::typed(Code::VolumeInUse, message).field("volume"));
     }
     Ok(VolumeContent {
         volume: Some(volume.clone()),

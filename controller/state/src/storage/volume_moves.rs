@@ -1,11 +1,13 @@
 //! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the entries are in
 //! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
+use drover_proto::text::Text;
 use drover_proto::v1::{Host, HostState, Vm, VmState, Volume};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
-use crate::fields::{self, invalid, listed, quoted};
+use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
+use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::snapshots::is_usable;
 use crate::storage::volumes::{check_pool_of, check_ready};
@@ -120,11 +122,12 @@ pub(crate) fn check_no_vm_stranded(
                 && others.clone().all(|volume| check_pool_of(volume, host).is_ok())
         };
         if !state.hosts().any(fits) {
-            let message = format!(
-                "with volume {name} in pool {to}, no host could run VM {}; detach it from that VM, or choose a shared pool",
-                spec.name
-            );
-            return Err(ApiError::new(Code::VolumeInUse, message).field("pool"));
+            let message = text![
+                format!("with volume {name} in pool {to}, no host could run VM "),
+                Text::vm(&spec.name, &spec.uuid),
+                "; detach it from that VM, or choose a shared pool"
+            ];
+            return Err(ApiError::typed(Code::VolumeInUse, message).field("pool"));
         }
     }
     Ok(())
@@ -140,11 +143,16 @@ pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) ->
         check_no_restore("name", vm)?;
         // A VM that is known only from a backup may run on a host that has not reported.
         if occupies(vm) || vm.adoptable_epoch != 0 {
-            let message = format!(
-                "VM {0} may be running with volume {name}, which can move only while at most one VM runs with it: wait, or run `ctl vm shutdown {0}`",
-                spec_of(vm).name
-            );
-            return Err(ApiError::new(Code::VolumeInUse, message).field("name"));
+            let message = text![
+                "VM ",
+                vm_name(vm),
+                " may be running with volume ",
+                name,
+                ", which can move only while at most one VM runs with it: wait, or run `ctl vm shutdown ",
+                vm_name(vm),
+                "`"
+            ];
+            return Err(ApiError::typed(Code::VolumeInUse, message).field("name"));
         }
     }
     Ok(())
@@ -154,17 +162,19 @@ pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) ->
 pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
     let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
     let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
-    let snapshots: Vec<String> = snapshots
+    let snapshots: Vec<Text> = snapshots
         .filter(|snapshot| snapshot.volumes.iter().any(is_this))
-        .map(|snapshot| format!("snapshot {} of {}", snapshot.name, snapshot.vm))
+        .map(|snapshot| text!["snapshot ", snapshot_name(snapshot, &snapshot.name)])
         .collect();
     if snapshots.is_empty() {
         return Ok(());
     }
-    let message = format!(
-        "volume {} is part of {}; snapshots cannot move with it: delete them first",
-        volume.name,
-        listed(&snapshots)
-    );
-    Err(ApiError::new(Code::VolumeInUse, message).field("name"))
+    let message = text![
+        "volume ",
+        &volume.name,
+        " is part of ",
+        listed_texts(&snapshots),
+        "; snapshots cannot move with it: delete them first"
+    ];
+    Err(ApiError::typed(Code::VolumeInUse, message).field("name"))
 }

@@ -5,14 +5,16 @@
 //! deletion, also while the VM is stopped, so its data is there at the next start, and two guests never write to one
 //! disk. The VMM's lock on the file is only the second guard.
 
-use drover_proto::v1::{Host, HostState, Image, Vm, VmSpec, Volume};
-use drover_proto::{ApiError, Code};
+use drover_proto::text::Text;
+use drover_proto::v1::{Host, HostState, Image, Obstacle, Vm, VmSpec, Volume};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
 use crate::state::{State, spec_of, specs_of};
+use crate::reasons::{unsuitable, vm_name};
 use crate::storage::local_pools::local_pool;
 
 impl State {
@@ -57,11 +59,14 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
         }
         // A reader conflicts only with a writer, a writer with everyone.
         if let Some(other) = state.find_user(volume, &spec.name, |writes| writes || !disk.read_only) {
-            let message = format!(
-                "volume {volume} is used by VM {}; only read-only disks can share a volume",
-                spec_of(other).name
-            );
-            return Err(ApiError::new(Code::VolumeInUse, message).field(FIELD));
+            let message = text![
+                "volume ",
+                volume,
+                " is used by VM ",
+                vm_name(other),
+                "; only read-only disks can share a volume"
+            ];
+            return Err(ApiError::typed(Code::VolumeInUse, message).field(FIELD));
         }
     }
     Ok(())
@@ -76,16 +81,18 @@ pub(crate) fn check_ready(field: &str, volume: &Volume) -> Result<(), ApiError> 
         return check_not_moving(field, volume);
     }
     let Volume { name, image, .. } = volume;
-    let message = match &volume.reason {
+    let message: Text = match &volume.reason {
         None => {
             format!("image {image} is still being imported into volume {name}; wait until this is complete")
+                .into()
         }
-        Some(reason) => format!(
-            "importing image {image} into volume {name} failed ({}): delete the volume and create it again",
-            reason.message
-        ),
+        Some(reason) => text![
+            format!("importing image {image} into volume {name} failed ("),
+            reason,
+            "): delete the volume and create it again"
+        ],
     };
-    Err(ApiError::new(Code::VolumeNotReady, message).field(field))
+    Err(ApiError::typed(Code::VolumeNotReady, message).field(field))
 }
 
 /// Refuses a volume that is being moved.
@@ -229,11 +236,14 @@ pub fn check_nbd_support(host: &Host) -> Result<(), ApiError> {
         "ok" => Ok(()),
         "" => {
             let message = "agent too old for volumes on NBD exports; upgrade it";
-            Err(ApiError::new(Code::ProtocolVersion, message))
+            Err(ApiError::typed(
+                Code::ProtocolVersion,
+                Text::obstacle(Obstacle::NbdExports, message),
+            ))
         }
         why => {
             let message = format!("no volumes on NBD exports: {why}");
-            Err(ApiError::new(Code::NoHostFits, message))
+            Err(unsuitable(Obstacle::NbdExports, message))
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The rules for a VM's boot options, and what its firmware and its CD need of a host. `apply::boot` changes the state.
 
 use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported, check_uefi_memory};
-use drover_proto::v1::{BootDevice, BootMode, Host, HostSpec, Image, UpdateVmRequest, VmSpec};
+use drover_proto::v1::{BootDevice, BootMode, Host, HostSpec, Image, Obstacle, UpdateVmRequest, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{image_name, invalid, quoted};
 use crate::hosts::host_name;
 use crate::levels::FIRMWARE;
 use crate::limits::{MODEL_FIRMWARE, URL_BYTES_MAX};
+use crate::reasons::unsuitable;
 use crate::scheduling::purpose::Purpose;
 use crate::state::State;
 use crate::storage::images::{image_of, image_problem};
@@ -181,7 +182,7 @@ fn check_version(host: &HostSpec) -> Result<(), ApiError> {
     } else {
         return Ok(());
     };
-    Err(ApiError::new(Code::NoHostFits, message))
+    Err(unsuitable(Obstacle::OldHost, message))
 }
 
 /// Whether the VM has not chosen its mode, and the host is too old to find out which firmware it needs. Such a host can

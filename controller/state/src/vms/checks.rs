@@ -1,8 +1,9 @@
 //! Conditions of a VM that several commands check, and their errors.
 
 use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
+use crate::reasons::vm_name;
 use crate::state::{epoch_of, spec_of};
 
 /// Whether the cluster must keep the VM running.
@@ -80,23 +81,25 @@ pub(crate) fn check_no_snapshot(field: &str, vm: &Vm) -> Result<(), ApiError> {
     if vm.snapshot.is_empty() {
         return Ok(());
     }
-    let message = format!(
-        "snapshot {1} of {0} is being taken; wait until it is complete, or delete it",
-        spec_of(vm).name,
-        vm.snapshot
-    );
-    Err(ApiError::new(Code::SnapshotActive, message).field(field))
+    let message = text![
+        "snapshot ",
+        &vm.snapshot,
+        " of ",
+        vm_name(vm),
+        " is being taken; wait until it is complete, or delete it"
+    ];
+    Err(ApiError::typed(Code::SnapshotActive, message).field(field))
 }
 
 /// Refuses if the VM is being restored.
 pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
     let Some(restore) = &vm.restore else { return Ok(()) };
-    let message = format!(
-        "{} is being restored from snapshot {}",
-        spec_of(vm).name,
-        restore.snapshot
-    );
-    Err(ApiError::new(Code::RestoreActive, message).field(field))
+    let message = text![
+        vm_name(vm),
+        " is being restored from snapshot ",
+        &restore.snapshot
+    ];
+    Err(ApiError::typed(Code::RestoreActive, message).field(field))
 }
 
 /// Whether the VM's agent has reported that its VMM does not answer.

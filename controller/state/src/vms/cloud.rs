@@ -6,8 +6,9 @@
 
 use std::fmt::Write;
 
-use drover_proto::ApiError;
+use drover_proto::text::Text;
 use drover_proto::v1::{CloudInit, CloudInitChange, CloudSeed, Snapshot, Vm, VmSpec};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, quoted};
 use crate::levels::{NAT_DEFAULTS, NETWORKS};
@@ -152,10 +153,12 @@ fn check_space(state: &State, more_bytes: usize, field: &str) -> Result<(), ApiE
     if taken + more_bytes <= CLOUD_CLUSTER_BYTES_MAX {
         return Ok(());
     }
-    let message = format!(
-        "{field} adds {more_bytes} bytes of cloud-init data; VMs and snapshots use {taken} of {CLOUD_CLUSTER_BYTES_MAX} in this cluster"
-    );
-    Err(invalid(field, message))
+    let message = text![
+        format!("{field} adds {more_bytes} bytes of cloud-init data; VMs and snapshots use "),
+        Text::capacity(taken),
+        format!(" of {CLOUD_CLUSTER_BYTES_MAX} in this cluster")
+    ];
+    Err(ApiError::typed(Code::InvalidArgument, message).field(field))
 }
 
 /// Changes the cloud-init options, after removing all of them if `clear` is set.

@@ -19,11 +19,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use drover_proto::ApiError;
 use drover_proto::cpu::{CLUSTER_PROFILE, FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, VENDORS, can_go_on};
-use drover_proto::v1::{Host, HostSpec, KvmCpu, RunCpu, Vm, VmSpec};
-use drover_proto::{ApiError, Code};
+use drover_proto::v1::{Host, HostSpec, KvmCpu, Obstacle, RunCpu, Vm, VmSpec};
 
 use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, KVM_CPUS, OPTIONAL_CPU_FEATURES};
+use crate::reasons::unsuitable;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, spec_of};
 use crate::vms::host_only_flags::is_host_only;
@@ -340,7 +341,7 @@ pub(crate) fn check_cpu(
         && !can_go_on(sees, here)
     {
         let message = format!("CPU from {here}, but the guest was started on one from {sees}");
-        return Err(ApiError::new(Code::NoHostFits, message));
+        return Err(unsuitable(Obstacle::CpuVendor, message));
     }
     let run = match purpose {
         Purpose::Start => None,
@@ -392,16 +393,16 @@ fn check_kvm(
             "{} (Linux lists them, but its KVM does not offer them); use the profile cluster",
             fault.message
         );
-        ApiError::new(fault.code, message)
+        unsuitable(Obstacle::CpuFeatures, message)
     })?;
     if let Some(message) = run_cpu::address_obstacle(spec.memory_mib, host) {
-        return Err(ApiError::new(Code::NoHostFits, message));
+        return Err(unsuitable(Obstacle::CpuFeatures, message));
     }
     if let Some(mut message) = run_cpu::tsc_obstacle(run, host) {
         if matches!(purpose, Purpose::Migrate { .. }) {
             message.push_str(", or stop and start the VM");
         }
-        return Err(ApiError::new(Code::NoHostFits, message));
+        return Err(unsuitable(Obstacle::CpuFeatures, message));
     }
     refuse_missing(purpose, &run_cpu::missing_features(run, host))
 }
@@ -419,7 +420,7 @@ fn refuse_missing(purpose: Purpose<'_>, missing: &[&str]) -> Result<(), ApiError
         "CPU features that the guest has seen missing: {}{remedy}",
         missing.join(", ")
     );
-    Err(ApiError::new(Code::NoHostFits, message))
+    Err(unsuitable(Obstacle::CpuFeatures, message))
 }
 
 /// Whether a host with these features `has` those of the profile. The levels are fixed lists (System V ABI, AMD64
@@ -452,8 +453,8 @@ fn check_profile(state: &State, profile: &str, seen: &[String], has: &[String]) 
     if missing.is_empty() {
         return Ok(());
     }
-    Err(ApiError::new(
-        Code::NoHostFits,
+    Err(unsuitable(
+        Obstacle::CpuFeatures,
         format!(
             "CPU features of the profile {profile} missing: {}",
             missing.join(", ")

@@ -40,6 +40,7 @@ mod power;
 mod power_cuts;
 mod preflight;
 mod properties;
+mod quotations;
 mod reboots;
 mod receipt_levels;
 mod recent_times;

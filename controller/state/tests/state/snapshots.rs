@@ -781,6 +781,7 @@ fn a_reason_from_a_host_is_bounded() {
     failed.reason = Some(Reason {
         code: "made_up".into(),
         message: "x".repeat(100_000),
+        details: Vec::new(),
     });
     c.ok(Kind::ReportSnapshot(failed));
     let reason = c.state.snapshot("s1").unwrap().reason.clone().unwrap();

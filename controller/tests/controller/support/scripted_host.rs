@@ -185,6 +185,7 @@ impl Host {
         let reason = v1::Reason {
             code: code.into(),
             message: "scripted".into(),
+            details: Vec::new(),
         };
         let report = v1::ReportVmRequest {
             host: self.spec.name.clone(),

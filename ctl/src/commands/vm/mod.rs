@@ -465,6 +465,7 @@ mod tests {
             reason: Some(v1::Reason {
                 code: "vmm_died".to_owned(),
                 message: "it ended".to_owned(),
+                details: Vec::new(),
             }),
             ..Default::default()
         }

@@ -10,7 +10,7 @@ use drover_proto::v1::{
     Command, EvacuateVm, Migration, MigrationNeed, MigrationPhase, NoteStrandedVm, PlanMigration, Reason, Vm,
     VmState,
 };
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{apply, has_disk_problem};
 use crate::hosts::fencing::relies_on_bmc;
@@ -225,7 +225,7 @@ impl Steps<'_> {
                 command.kind
             }
             Err(fault) => {
-                (attempts.obstacle, attempts.next_ms) = (Some(fault.into()), self.now_ms + RETRY_MS);
+                (attempts.obstacle, attempts.next_ms) = (Some(fault.to_reason()), self.now_ms + RETRY_MS);
                 None
             }
         }
@@ -304,14 +304,14 @@ impl Steps<'_> {
         }
         attempts.noted_code.clone_from(&obstacle.code);
         let (name, host) = (&spec_of(vm).name, self.host);
-        let message = format!(
-            "{host} has lost {cause}, and {name} cannot migrate: {}",
-            obstacle.message
-        );
+        let message = text![
+            format!("{host} has lost {cause}, and {name} cannot migrate: "),
+            obstacle
+        ];
         Some(Kind::NoteStrandedVm(NoteStrandedVm {
             vm: name.clone(),
             expected_epoch: epoch_of(vm),
-            reason: Some(ApiError::new(cause.code(), message).into()),
+            reason: Some(message.into_reason(cause.code().as_str())),
         }))
     }
 }

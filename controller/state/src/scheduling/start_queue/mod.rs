@@ -17,8 +17,9 @@ mod room;
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{Reason, Vm, VmState};
-use drover_proto::{ApiError, Code};
+use drover_proto::text::Text;
+use drover_proto::v1::{Obstacle, Reason, Vm, VmState};
+use drover_proto::{ApiError, Code, text};
 
 use self::claims::{Claim, claims};
 pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
@@ -175,9 +176,15 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
                 if !is_untouched && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok() {
                     plan.displaced.push(at);
                     room.note_displaced(claim);
-                    fault.message = format!(
-                        "no suitable host for {}: the free capacity is reserved for waiting VMs that start first",
-                        spec_of(vm).name
+                    let why = "the free capacity is reserved for waiting VMs that start first";
+                    fault = ApiError::typed(
+                        fault.code,
+                        text![
+                            "no suitable host for ",
+                            &spec_of(vm).name,
+                            ": ",
+                            Text::obstacle(Obstacle::Unspecified, why)
+                        ],
                     );
                 }
                 plan.waiting.extend(is_due.then_some((vm, fault)));

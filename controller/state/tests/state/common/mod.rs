@@ -430,6 +430,7 @@ pub fn pending(vm: &str, message: &str) -> Kind {
     let reason = Reason {
         code: Code::NoHostFits.as_str().into(),
         message: message.into(),
+        details: Vec::new(),
     };
     Kind::VmPending(VmPending {
         vm: vm.into(),
@@ -441,6 +442,7 @@ pub fn report(host: &str, vm: &str, epoch: u64, state: VmState) -> Kind {
     let reason = (state == VmState::Failed).then(|| Reason {
         code: Code::KernelInvalid.as_str().into(),
         message: "not a kernel".into(),
+        details: Vec::new(),
     });
     Kind::ReportVm(ReportVmRequest {
         host: host.into(),
@@ -507,6 +509,7 @@ pub fn abort(id: &str, host: &str, code: Code) -> Kind {
     let reason = Reason {
         code: code.as_str().into(),
         message: "for the test".into(),
+        details: Vec::new(),
     };
     Kind::AbortMigration(AbortMigrationRequest {
         host: host.into(),

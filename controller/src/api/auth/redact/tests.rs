@@ -1,0 +1,360 @@
+//! Random commands of two teams. Every name of the other team contains [`SECRET`].
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use drover_proto::Code;
+use drover_proto::text::Messages;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{self, ArgumentKind, Command, PlacementRuleKind, RoleBinding, VmSpec, VmState};
+use drover_state::access::Permissions;
+use drover_state::levels::{FEATURE_LEVEL, TYPED_REASONS};
+use drover_state::start_queue::{self, Situation};
+use drover_state::{State, admission, epoch_of, host_of, placement, preflight};
+use prost::Message;
+
+use super::*;
+use crate::reconcile::tests_support::{apply, cluster, vm_spec};
+
+const SECRET: &str = "secret";
+const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+const VOLUMES: [&str; 2] = ["shared1", "shared2"];
+
+/// A generator that a seed replays.
+struct Dice(u64);
+
+impl Dice {
+    fn below(&mut self, count: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        usize::try_from(self.0 >> 33).unwrap() % count
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
+    }
+}
+
+fn team() -> Permissions {
+    let role = RoleBinding {
+        role: Role::Operator.into(),
+        vms: "team=own".into(),
+    };
+    Permissions::new(&[role], &[])
+}
+
+/// Three hosts with a pool, and the volumes.
+fn cluster_at(level: u32) -> State {
+    let mut state = cluster();
+    for host in HOSTS {
+        let spec = v1::HostSpec {
+            pools: vec!["default".into()],
+            snapshots: true,
+            ..state.host(host).unwrap().spec.clone().unwrap()
+        };
+        apply(&mut state, Kind::RegisterHost(spec));
+    }
+    for name in VOLUMES {
+        let volume = Some(Volume {
+            name: name.into(),
+            pool: "default".into(),
+            size_bytes: 1 << 20,
+            ..Volume::default()
+        });
+        apply(&mut state, Kind::CreateVolume(v1::CreateVolume { volume }));
+    }
+    apply(
+        &mut state,
+        Kind::RaiseFeatureLevel(v1::RaiseFeatureLevel { level }),
+    );
+    state
+}
+
+/// Proposes and applies a command, as the leader does.
+fn propose(state: &mut State, kind: Kind) -> Result<v1::CommandResponse, ApiError> {
+    let mut command = Command {
+        now_ms: 1_000 + state.last_event(),
+        kind: Some(kind),
+        ..Command::default()
+    };
+    drover_state::prepare_messages(state, &mut command);
+    drover_state::into_result(drover_state::apply_with_details(state, &command).0)
+}
+
+fn create(name: &str, team: &str, change: impl FnOnce(&mut VmSpec)) -> Kind {
+    let mut spec = VmSpec {
+        labels: vec![format!("team={team}")],
+        ..vm_spec(name, 64)
+    };
+    change(&mut spec);
+    Kind::CreateVm(v1::CreateVm {
+        spec: Some(spec),
+        start: true,
+    })
+}
+
+fn disk(volume: &str, read_only: bool) -> v1::VmDisk {
+    v1::VmDisk {
+        volume: volume.into(),
+        read_only,
+        ..v1::VmDisk::default()
+    }
+}
+
+fn cordon(host: &str, reason: &str) -> Kind {
+    Kind::CordonHost(v1::CordonHostRequest {
+        name: host.into(),
+        reason: reason.into(),
+        ..v1::CordonHostRequest::default()
+    })
+}
+
+fn plan(vm: &str, to: &str) -> v1::PlanMigration {
+    v1::PlanMigration {
+        vm: vm.into(),
+        to: to.into(),
+        ..v1::PlanMigration::default()
+    }
+}
+
+/// The report of the VM's agent. A failure names all VMs of the host.
+fn report(state: &State, vm: &Vm, reported: VmState) -> Kind {
+    let name_of = |vm: &Vm| vm.spec.as_ref().unwrap().name.clone();
+    let neighbours: Vec<String> = state.vms_on(host_of(vm)).map(name_of).collect();
+    let fault = ApiError::new(Code::VmmDied, format!("see {}", neighbours.join(", ")));
+    Kind::ReportVm(v1::ReportVmRequest {
+        host: host_of(vm).into(),
+        vm: name_of(vm),
+        epoch: epoch_of(vm),
+        state: reported.into(),
+        reason: (reported == VmState::Failed).then(|| fault.into()),
+        ..v1::ReportVmRequest::default()
+    })
+}
+
+fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
+    let name = format!("{team}{}", dice.below(3));
+    let (host, volume) = (dice.pick(&HOSTS), dice.pick(&VOLUMES));
+    let Some(vm) = state.vm(&name) else {
+        return create(&name, team, |spec| {
+            spec.memory_mib = dice.pick(&[64, 600]);
+            spec.host = dice.pick(&["", "", host]).into();
+            if dice.below(2) == 0 {
+                spec.disks = vec![disk(volume, dice.below(3) > 0)];
+            }
+            let kind = dice.pick(&[PlacementRuleKind::Affinity, PlacementRuleKind::AntiAffinity]);
+            spec.rules = vec![v1::PlacementRule {
+                kind: kind.into(),
+                name: "group".into(),
+                preferred: dice.below(3) == 0,
+            }];
+        });
+    };
+    match dice.below(14) {
+        0 => Kind::StartVm(v1::StartVm { name }),
+        1 => Kind::StopVm(v1::StopVm { name }),
+        2 => Kind::DeleteVm(v1::DeleteVm { name }),
+        3 => Kind::RestartVm(v1::RestartVmRequest {
+            name,
+            ..v1::RestartVmRequest::default()
+        }),
+        4 => Kind::AttachDisk(v1::AttachDisk {
+            vm: name,
+            disk: Some(disk(volume, dice.below(2) == 0)),
+        }),
+        5 => Kind::DeleteVolume(v1::DeleteVolume {
+            name: VOLUMES[0].into(),
+            remove_content: true,
+        }),
+        6 => Kind::PlanMigration(plan(&name, dice.pick(&["", host]))),
+        7 => Kind::CreateSnapshot(v1::CreateSnapshot {
+            vm: name,
+            name: format!("{team}-snapshot"),
+        }),
+        8 => cordon(host, "kept for secret"),
+        9 => Kind::UncordonHost(v1::UncordonHostRequest {
+            name: host.into(),
+            ..v1::UncordonHostRequest::default()
+        }),
+        10 => report(state, vm, dice.pick(&[VmState::Failed, VmState::Stopped])),
+        _ => report(state, vm, VmState::Running),
+    }
+}
+
+/// Places the VMs that wait, or records why they do.
+fn schedule(state: &mut State) {
+    let situation = Situation {
+        now_ms: 1_000 + state.last_event(),
+        is_responsive: &|_| true,
+        problems: &BTreeMap::new(),
+        starts_max: 8,
+    };
+    let before = state.clone();
+    let planned = start_queue::plan(&before, &situation);
+    let starts = planned.starts.into_iter().map(|(vm, host)| {
+        Kind::PlaceVm(v1::PlaceVm {
+            vm: vm.spec.as_ref().unwrap().name.clone(),
+            host,
+            expected_epoch: epoch_of(vm),
+        })
+    });
+    let waits = planned.waiting.into_iter().map(|(vm, fault)| {
+        Kind::VmPending(v1::VmPending {
+            vm: vm.spec.as_ref().unwrap().name.clone(),
+            reason: Some(fault.to_reason()),
+        })
+    });
+    for kind in starts.chain(waits) {
+        drop(propose(state, kind));
+    }
+}
+
+/// Fails if the team's answer has a secret or details, or needs the text filter. Returns whether it had a secret before.
+fn check<T: Any + Debug>(seed: u64, visible: &Visible<'_>, mut answer: Result<T, ApiError>) -> bool {
+    let before = format!("{answer:?}");
+    let assert_typed = |text: Text| {
+        let is_untyped = text
+            .arguments()
+            .iter()
+            .any(|it| it.kind() == ArgumentKind::Untyped);
+        assert!(!is_untyped, "seed {seed}: untyped in {before}");
+    };
+    match &mut answer {
+        Ok(response) => {
+            if let Some(messages) = messages_of(response) {
+                messages
+                    .visit_messages(&mut |found| assert_typed(Text::decode(found.message, found.details)));
+            }
+        }
+        Err(fault) => assert_typed(Text::from(&*fault)),
+    }
+    redact_answer(&mut answer, visible);
+    let shown = format!("{answer:?}");
+    let has_details = shown.matches("details: ").count()
+        > shown.matches("details: []").count() + shown.matches("details: None").count();
+    assert!(
+        !shown.contains(SECRET) && !shown.contains("of 1024") && !has_details,
+        "seed {seed}: {shown}"
+    );
+    before.contains(SECRET)
+}
+
+/// Checks what the team can read, except events. Returns the number of answers that had a secret.
+fn check_reads(seed: u64, state: &State, visible: &Visible<'_>) -> usize {
+    let mut had_secrets = Vec::new();
+    for vm in state.vms().filter(|vm| visible.has_vm(vm)) {
+        let spec = vm.spec.as_ref().unwrap();
+        let shown = Vm {
+            broken_rules: drover_state::broken_rules(state, vm),
+            ..vm.clone()
+        };
+        had_secrets.push(check(seed, visible, Ok(shown)));
+        had_secrets.push(check(seed, visible, placement::explain(state, &spec.name)));
+        had_secrets.push(check(seed, visible, admission::admit_start(state, spec)));
+        for to in ["", HOSTS[0]] {
+            let found = preflight::preflight(state, &plan(&spec.name, to)).unwrap();
+            for fault in found.checks.into_iter().filter_map(|it| it.outcome.err()) {
+                had_secrets.push(check::<()>(seed, visible, Err(fault)));
+            }
+        }
+    }
+    for volume in state.volumes_with_users() {
+        had_secrets.push(visible.has_volume(&volume) && check(seed, visible, Ok(volume)));
+    }
+    for migration in state.migrations().filter(|it| visible.has_migration(it)) {
+        had_secrets.push(check(seed, visible, Ok(migration.clone())));
+    }
+    for snapshot in state.snapshots().filter(|it| visible.has_snapshot(it)) {
+        had_secrets.push(check(seed, visible, Ok(snapshot.clone())));
+    }
+    had_secrets.into_iter().filter(|had| *had).count()
+}
+
+#[test]
+fn a_team_reads_no_name_of_another_team() {
+    let permissions = team();
+    let (mut in_refusals, mut in_reads, mut in_events) = (0, 0, 0);
+    for seed in 0..24 {
+        let (mut dice, mut state) = (Dice(seed), cluster_at(FEATURE_LEVEL));
+        for _ in 0..60 {
+            let (team, last_event) = (dice.pick(&["own", SECRET]), state.last_event());
+            let kind = random_command(&mut dice, &state, team);
+            let refusal = propose(&mut state, kind).err().filter(|_| team != SECRET);
+            schedule(&mut state);
+            let visible = Visible::new(&state, &permissions);
+            in_refusals += usize::from(check(seed, &visible, refusal.map_or(Ok(()), Err)));
+            in_reads += check_reads(seed, &state, &visible);
+            for event in state.events_after(last_event, usize::MAX) {
+                in_events +=
+                    usize::from(visible.has_event(event) && check(seed, &visible, Ok(event.clone())));
+            }
+        }
+    }
+    assert!(
+        in_refusals > 0 && in_reads > 0 && in_events > 0,
+        "nothing had to be hidden"
+    );
+}
+
+fn shown(state: &State, fault: &ApiError) -> String {
+    let mut answer = Err::<(), _>(fault.clone());
+    redact_answer(&mut answer, &Visible::new(state, &team()));
+    answer.unwrap_err().message
+}
+
+#[test]
+fn a_name_stays_hidden_after_the_team_has_taken_it() {
+    let mut state = cluster_at(FEATURE_LEVEL);
+    let writer =
+        |name: &str, team: &str| create(name, team, |spec| spec.disks = vec![disk(VOLUMES[0], false)]);
+    propose(&mut state, writer("db", SECRET)).unwrap();
+    let earlier = propose(&mut state, writer("web", "own")).unwrap_err();
+    propose(&mut state, Kind::DeleteVm(v1::DeleteVm { name: "db".into() })).unwrap();
+    propose(&mut state, writer("db", "own")).unwrap();
+    let later = propose(&mut state, writer("web", "own")).unwrap_err();
+    assert_eq!(earlier.message, later.message);
+    assert_eq!(
+        shown(&state, &earlier),
+        earlier.message.replace("VM db", "VM (hidden)")
+    );
+    assert_eq!(shown(&state, &later), later.message);
+}
+
+#[test]
+fn the_words_of_a_cordon_do_not_change_its_cause() {
+    let mut state = cluster_at(FEATURE_LEVEL);
+    for host in HOSTS {
+        propose(&mut state, cordon(host, "network card")).unwrap();
+    }
+    let fault = placement::select_host(&state, &vm_spec("web", 64), placement::Purpose::Start).unwrap_err();
+    assert!(
+        fault.message.contains("host1: cordoned (network card); "),
+        "{fault}"
+    );
+    assert_eq!(
+        shown(&state, &fault),
+        "no suitable host for web (1 vCPUs, 64 MiB): host cordoned"
+    );
+}
+
+#[test]
+fn an_older_feature_level_stores_no_details() {
+    for seed in 0..8 {
+        let (mut dice, mut state) = (Dice(seed), cluster_at(TYPED_REASONS - 1));
+        for step in 0..60 {
+            let team = dice.pick(&["own", SECRET]);
+            let mut command = Command {
+                request_id: format!("r{step}"),
+                kind: Some(random_command(&mut dice, &state, team)),
+                ..Command::default()
+            };
+            drover_state::prepare_messages(&state, &mut command);
+            command.visit_messages(&mut |found| assert!(found.details.is_empty(), "seed {seed}"));
+            drover_state::apply_with_details(&mut state, &command);
+            schedule(&mut state);
+            let mut stored = v1::StateSnapshot::decode(state.encode().as_slice()).unwrap();
+            stored.visit_messages(&mut |found| {
+                assert!(found.details.is_empty(), "seed {seed}: {}", found.message)
+            });
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! A message that quotes another one as a string loses its arguments, and teams then read them.
+
+use std::fs;
+use std::path::Path;
+
+/// The files that use `.message`, and how often. Each use stores a message with its details, quotes one that has no
+/// arguments, or makes a message that teams do not read.
+const ALLOWED: &[(&str, usize)] = &[
+    ("apply/audit.rs", 2),
+    ("apply/bmc.rs", 2),
+    ("apply/bmc_checks.rs", 1),
+    ("apply/controllers.rs", 1),
+    ("apply/devices.rs", 1),
+    ("apply/drains.rs", 3),
+    ("apply/failed_starts.rs", 2),
+    ("apply/mod.rs", 2),
+    ("apply/outages.rs", 1),
+    ("migrations/moving_disks.rs", 1),
+    ("reasons.rs", 2),
+    ("scheduling/admission.rs", 1),
+    ("scheduling/placement.rs", 1),
+    ("scheduling/start_queue/hosts.rs", 3),
+    ("storage/images.rs", 1),
+    ("vms/boot.rs", 2),
+    ("vms/cpu.rs", 1),
+];
+
+fn check_folder(root: &Path, folder: &Path) {
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            check_folder(root, &path);
+        } else if !path.ends_with("tests.rs") {
+            let source = fs::read_to_string(&path).unwrap();
+            let uses = source
+                .split("#[cfg(test)]")
+                .next()
+                .unwrap()
+                .matches(".message")
+                .count();
+            let file = path.strip_prefix(root).unwrap().to_str().unwrap();
+            let allowed = ALLOWED
+                .iter()
+                .find(|(known, _)| *known == file)
+                .map_or(0, |(_, count)| *count);
+            assert!(
+                uses <= allowed,
+                "{file} uses `.message` {uses} times: quote an error or a reason with `text![…, &fault]`"
+            );
+        }
+    }
+}
+
+#[test]
+fn errors_and_reasons_are_quoted_with_their_arguments() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    check_folder(&root, &root);
+}

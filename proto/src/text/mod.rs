@@ -1,0 +1,383 @@
+//! Messages with typed arguments, from which the controller renders what each reader may see.
+//!
+//! ```text
+//!   text!["volume data is used by VM ", Text::vm("db", uuid), "; detach it"]
+//!       message:   volume data is used by VM db; detach it
+//!       arguments:                           └┘ VM db with its UUID
+//! ```
+//!
+//! An argument refers to its bytes of the message, so the full text is stored once, and the words around an argument mean
+//! nothing. [`Text`] has no `Display`, because `format!` would drop the arguments: join texts with [`text!`](crate::text!).
+
+mod visit;
+
+use std::fmt::Display;
+use std::ops::Range;
+
+use prost::Message;
+
+pub use self::visit::{MessageMut, Messages, messages_of};
+use crate::v1::{ArgumentKind, MessageArgument, MessageDetails, Obstacle, Reason};
+use crate::{ApiError, Code};
+
+/// Arguments of a stored message: enough for a placement that lists 64 hosts. The last one covers any further ones.
+const ARGUMENTS_MAX: usize = 96;
+
+/// Follows the free space of a pool in the refusal of [`crate::check_free_space`]. Agents and VMMs send that as plain text.
+pub(crate) const FREE_SPACE_UNIT: &str = " MiB free";
+
+/// Joins strings, texts, errors and reasons into a [`Text`](crate::text::Text) that has all their arguments.
+#[macro_export]
+macro_rules! text {
+    ($($part:expr),+ $(,)?) => {
+        $crate::text::Text::default()$(.and($part))+
+    };
+}
+
+/// A message and its arguments.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Text {
+    message: String,
+    /// Sorted by their start; one that contains others comes before them.
+    arguments: Vec<MessageArgument>,
+}
+
+impl Text {
+    /// The name of a VM, for those who may see that VM.
+    pub fn vm(name: &str, uuid: &str) -> Self {
+        Self::about_vm(name, name, uuid)
+    }
+
+    /// Words for those who may see the VM, such as the name of its snapshot.
+    pub fn about_vm(words: &str, name: &str, uuid: &str) -> Self {
+        Self::from(words).within(MessageArgument {
+            vm: name.to_owned(),
+            vm_uuid: uuid.to_owned(),
+            ..argument(ArgumentKind::Vm)
+        })
+    }
+
+    /// A figure about the capacity of a host, a pool or the cluster.
+    pub fn capacity(figure: impl Display) -> Self {
+        Self::from(figure.to_string()).within(argument(ArgumentKind::Capacity))
+    }
+
+    /// Words that an administrator has chosen, such as the reason for a cordon or a host's label.
+    pub fn by_administrator(words: &str) -> Self {
+        Self::from(words).within(argument(ArgumentKind::AdministratorText))
+    }
+
+    /// Why a host cannot take a VM. Teams get only the `cause`.
+    pub fn obstacle(cause: Obstacle, explanation: impl Into<Self>) -> Self {
+        let explanation: Self = explanation.into();
+        explanation.within(MessageArgument {
+            obstacle: cause.into(),
+            ..argument(ArgumentKind::Obstacle)
+        })
+    }
+
+    /// The obstacles of many hosts. Teams get each cause once, so no other argument is kept.
+    pub fn placement(mut obstacles: Self) -> Self {
+        let mut end = 0;
+        obstacles.arguments.retain(|inner| {
+            let is_kept = inner.kind() == ArgumentKind::Obstacle && inner.start >= end;
+            if is_kept {
+                end = inner.end;
+            }
+            is_kept
+        });
+        obstacles.within(argument(ArgumentKind::Placement))
+    }
+
+    /// The text of a stored message. Without `details` all of it is one untyped argument.
+    pub fn decode(message: &str, details: &[u8]) -> Self {
+        if details.is_empty() {
+            return Self::from(message).within(argument(ArgumentKind::Untyped));
+        }
+        match MessageDetails::decode(details) {
+            Ok(details) => Self::checked(message, details),
+            Err(_) => Self::from(message).within(argument(ArgumentKind::Unspecified)),
+        }
+    }
+
+    /// The message and its encoded details, for storing.
+    pub fn encode(mut self) -> (String, Vec<u8>) {
+        self.mark_free_space();
+        if self.arguments.len() > ARGUMENTS_MAX {
+            self.arguments.truncate(ARGUMENTS_MAX);
+            let last = &mut self.arguments[ARGUMENTS_MAX - 1];
+            *last = MessageArgument {
+                start: last.start,
+                end: offset(self.message.len()),
+                ..MessageArgument::default()
+            };
+        }
+        let details = MessageDetails {
+            message_bytes: offset(self.message.len()),
+            arguments: self.arguments,
+        };
+        (self.message, details.encode_to_vec())
+    }
+
+    /// A typed reason with this text.
+    pub fn into_reason(self, code: &str) -> Reason {
+        let (message, details) = self.encode();
+        Reason {
+            code: code.to_owned(),
+            message,
+            details,
+        }
+    }
+
+    /// The full text, for readers who may see everything.
+    pub fn full(&self) -> &str {
+        &self.message
+    }
+
+    /// The arguments, sorted by their start. One that contains others comes before them.
+    pub fn arguments(&self) -> &[MessageArgument] {
+        &self.arguments
+    }
+
+    /// Appends `more`.
+    #[must_use]
+    pub fn and(mut self, more: impl Into<Self>) -> Self {
+        let more: Self = more.into();
+        let shift = offset(self.message.len());
+        self.message.push_str(&more.message);
+        for mut argument in more.arguments {
+            argument.start = argument.start.saturating_add(shift);
+            argument.end = argument.end.saturating_add(shift);
+            self.arguments.push(argument);
+        }
+        self
+    }
+
+    /// The parts with `separator` between them.
+    pub fn join(parts: impl IntoIterator<Item = Self>, separator: &str) -> Self {
+        let joined = parts.into_iter().reduce(|all, part| all.and(separator).and(part));
+        joined.unwrap_or_default()
+    }
+
+    /// Shortens the text at a character boundary.
+    #[must_use]
+    pub fn truncated(mut self, bytes_max: usize) -> Self {
+        let mut end = self.message.len().min(bytes_max);
+        while !self.message.is_char_boundary(end) {
+            end -= 1;
+        }
+        self.message.truncate(end);
+        self.arguments.retain(|argument| argument.start < offset(end));
+        for argument in &mut self.arguments {
+            argument.end = argument.end.min(offset(end));
+        }
+        self
+    }
+
+    /// Replaces the first occurrence of `old`.
+    #[must_use]
+    pub fn replace_first(mut self, old: &str, new: &str) -> Self {
+        let Some(at) = self.message.find(old) else {
+            return self;
+        };
+        let (start, old_end, new_end) = (offset(at), offset(at + old.len()), offset(at + new.len()));
+        self.message.replace_range(at..at + old.len(), new);
+        // An argument that overlaps the old words covers the new ones.
+        for argument in self.arguments.iter_mut().filter(|argument| argument.end > start) {
+            argument.start = match argument.start.checked_sub(old_end) {
+                Some(after) => new_end + after,
+                None => argument.start.min(start),
+            };
+            argument.end = new_end + argument.end.saturating_sub(old_end);
+        }
+        self.arguments.retain(|argument| argument.start < argument.end);
+        self
+    }
+
+    /// Makes the whole text one argument, which contains the present ones.
+    fn within(mut self, outer: MessageArgument) -> Self {
+        if !self.message.is_empty() {
+            let end = offset(self.message.len());
+            self.arguments.insert(0, MessageArgument { end, ..outer });
+        }
+        self
+    }
+
+    /// If the message was changed without its details, nothing tells where the arguments are, so all of it is hidden.
+    fn checked(message: &str, details: MessageDetails) -> Self {
+        let fits = |it: &MessageArgument| it.start < it.end && message.get(it.bytes()).is_some();
+        let is_valid = details.message_bytes == offset(message.len())
+            && details.arguments.iter().all(fits)
+            && details.arguments.is_sorted_by_key(|it| it.start);
+        if !is_valid {
+            return Self::from(message).within(argument(ArgumentKind::Unspecified));
+        }
+        Self {
+            message: message.to_owned(),
+            arguments: details.arguments,
+        }
+    }
+
+    fn mark_free_space(&mut self) {
+        for (end, _) in self.message.match_indices(FREE_SPACE_UNIT) {
+            let start = self.message[..end]
+                .trim_end_matches(|c: char| c.is_ascii_digit())
+                .len();
+            let (start, end) = (offset(start), offset(end));
+            if start < end && !self.arguments.iter().any(|it| it.start < end && it.end > start) {
+                let at = self.arguments.partition_point(|it| it.start < start);
+                let figure = MessageArgument {
+                    start,
+                    end,
+                    ..argument(ArgumentKind::Capacity)
+                };
+                self.arguments.insert(at, figure);
+            }
+        }
+    }
+}
+
+fn argument(kind: ArgumentKind) -> MessageArgument {
+    MessageArgument {
+        kind: kind.into(),
+        ..MessageArgument::default()
+    }
+}
+
+fn offset(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+impl MessageArgument {
+    /// Its place in the message.
+    pub fn bytes(&self) -> Range<usize> {
+        self.start as usize..self.end as usize
+    }
+}
+
+impl From<String> for Text {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            arguments: Vec::new(),
+        }
+    }
+}
+
+impl From<&str> for Text {
+    fn from(message: &str) -> Self {
+        message.to_owned().into()
+    }
+}
+
+impl From<&String> for Text {
+    fn from(message: &String) -> Self {
+        message.clone().into()
+    }
+}
+
+impl From<&Text> for Text {
+    fn from(text: &Text) -> Self {
+        text.clone()
+    }
+}
+
+impl From<&Reason> for Text {
+    fn from(reason: &Reason) -> Self {
+        Self::decode(&reason.message, &reason.details)
+    }
+}
+
+impl From<&ApiError> for Text {
+    fn from(fault: &ApiError) -> Self {
+        match &fault.details {
+            Some(details) => Self::checked(&fault.message, MessageDetails::clone(details)),
+            // It can say anything about a host.
+            None if fault.code == Code::NoHostFits => Self::obstacle(Obstacle::Unspecified, &fault.message),
+            None => Self::from(&fault.message),
+        }
+    }
+}
+
+impl ApiError {
+    /// Creates an error whose message has arguments.
+    pub fn typed(code: Code, text: impl Into<Text>) -> Self {
+        let text: Text = text.into();
+        let Text { message, arguments } = text;
+        let details = (!arguments.is_empty()).then(|| {
+            Box::new(MessageDetails {
+                message_bytes: offset(message.len()),
+                arguments,
+            })
+        });
+        Self {
+            details,
+            ..Self::new(code, message)
+        }
+    }
+
+    /// The error as a reason that is marked as typed even if it has no arguments. `Reason::from` does not mark those.
+    pub fn to_reason(&self) -> Reason {
+        Text::from(self).into_reason(self.code.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn covered(text: &Text) -> Vec<(ArgumentKind, &str)> {
+        let arguments = text.arguments().iter();
+        arguments
+            .map(|it| (it.kind(), &text.full()[it.bytes()]))
+            .collect()
+    }
+
+    #[test]
+    fn arguments_survive_quoting_and_storing() {
+        let fault = ApiError::typed(Code::VolumeInUse, text!["größe: ", Text::vm("db", "u1")]);
+        let reason = text!["failed: ", &fault, ", ", Text::capacity(7)].into_reason("internal");
+        assert_eq!(reason.message, "failed: größe: db, 7");
+        let expected = [(ArgumentKind::Vm, "db"), (ArgumentKind::Capacity, "7")];
+        assert_eq!(covered(&Text::from(&reason)), expected);
+    }
+
+    #[test]
+    fn arguments_follow_edits() {
+        let text = text!["spec.mac is used by ", Text::vm("secret", "u1"), "; omit it"];
+        let text = text.replace_first("spec.mac", "mac");
+        assert_eq!(covered(&text), [(ArgumentKind::Vm, "secret")]);
+        assert_eq!(covered(&text.truncated(18)), [(ArgumentKind::Vm, "sec")]);
+    }
+
+    #[test]
+    fn a_message_that_was_changed_without_its_details_is_one_unknown_argument() {
+        let mut reason = Text::vm("db", "u1").into_reason("internal");
+        reason.message.insert_str(0, "VM ");
+        assert_eq!(
+            covered(&Text::from(&reason)),
+            [(ArgumentKind::Unspecified, "VM db")]
+        );
+    }
+
+    #[test]
+    fn excess_arguments_are_covered_by_the_last() {
+        let many = Text::join((0..1_000).map(|_| Text::vm("db", "u1")), " ");
+        let stored = Text::from(&many.into_reason("internal"));
+        assert_eq!(stored.arguments().len(), ARGUMENTS_MAX);
+        assert_eq!(
+            stored.arguments()[ARGUMENTS_MAX - 1].bytes().end,
+            stored.full().len()
+        );
+    }
+
+    #[test]
+    fn free_space_is_an_argument_as_this_and_released_agents_report_it() {
+        let own = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
+        let released = "pool a has 777 MiB free, but the copy needs 999 MiB";
+        for message in [own.message.as_str(), released] {
+            let reason = Text::from(message).into_reason("disk_unusable");
+            assert_eq!(covered(&Text::from(&reason)), [(ArgumentKind::Capacity, "777")]);
+        }
+    }
+}
