@@ -44,6 +44,9 @@ pub const PORT_TAKEN_IN: std::time::Duration = std::time::Duration::from_secs(5)
 /// Time limit of `SendKeys`. It is below that of a REST request, and below the minute for which a VMM recognizes a retry.
 pub const TYPING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(50);
 
+/// Metadata: the ID of the operation of which a call is a part. See `BeginOperationRequest`.
+pub const OPERATION_KEY: &str = "drover-operation";
+
 /// The UDP port of tunnels, unless a network names another (RFC 7348, 5).
 pub const VXLAN_PORT: u16 = 4789;
 

@@ -181,6 +181,12 @@ pub const POST_COPY_REASONS: u32 = 3;
 /// Reasons and events have typed arguments. [`crate::prepare_messages`] removes them from commands below this level.
 pub const TYPED_REASONS: u32 = 3;
 
+/// Operations are recorded. `Command.operation` is set only from this level on.
+pub const OPERATIONS: u32 = 3;
+
+/// Old migrations are dropped by an index, and recent moves have a limit of their own.
+pub const INDEXED_HISTORY: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 

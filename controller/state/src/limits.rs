@@ -14,6 +14,22 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 pub const MIGRATIONS_ENDED_MAX: usize = 1_000;
 /// Further migrations that are kept so that balancing does not reverse them: as many as it can start in a week.
 pub const RECENT_MOVES_MAX: usize = 7 * 24 * 60;
+/// Operations that have not ended. Beyond it, clones and clients' operations are refused, and other work gets no record.
+pub const OPERATIONS_ACTIVE_MAX: usize = 4_096;
+/// Ended operations that are kept.
+pub const OPERATIONS_ENDED_MAX: usize = 1_000;
+/// Active operations that one user has begun with `BeginOperation`.
+pub const CLIENT_OPERATIONS_OF_USER_MAX: usize = 32;
+/// Steps of an operation: enough for a validation with a VM, a volume and a snapshot on each host.
+pub const OPERATION_STEPS_MAX: usize = 4_096;
+/// Steps and subjects that an ended operation keeps.
+pub const OPERATION_STEPS_KEPT_MAX: usize = 64;
+/// How long an operation waits for a host to return, or for one step of its clean-up, ms. Longer than a reboot.
+pub const OPERATION_WAIT_MS: u64 = 30 * 60_000;
+/// Default time after which an operation is abandoned if its client is silent, ms.
+pub const IDLE_TIMEOUT_MS: u32 = 150_000;
+/// The times that a client can choose instead, ms.
+pub const IDLE_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 5_000..=3_600_000;
 /// Deleted VMs whose last epoch is kept by name; older ones are merged into one minimum for all new VMs.
 pub const RETIRED_MAX: usize = 10_000;
 /// Automatic restarts of a failed VM, while a controller is too old for backoff.

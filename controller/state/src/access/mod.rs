@@ -24,6 +24,7 @@ pub use lists::{
 };
 pub use permissions::{Permissions, check_roles, without_implied};
 pub use principal::{Principal, permissions_of};
+pub(crate) use scope::cancel_scope;
 pub use scope::{Scope, Scoped};
 pub(crate) use secrets::id_of;
 pub use secrets::{HASH_BYTES, check_secret, hash_secret, new_secret, parse_token, token_text};

@@ -6,8 +6,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::{PlacementRule, Role, UpdateVmRequest};
 
 use super::targets::{
-    Target, cd, disk, groups, initrd, migration, moved_volumes, network, new_vm, of_snapshot, readers,
-    restored_devices, snapshot, vm, volume,
+    Target, cd, disk, groups, initrd, migration, moved_volumes, network, new_vm, of_snapshot, operation,
+    readers, restored_devices, snapshot, vm, volume,
 };
 use crate::levels::CHECKED_CALLERS;
 use crate::limits::{DISKS_MAX, NICS_MAX};
@@ -215,6 +215,37 @@ impl Scoped for rpc::RestoreVm {
             targets.extend(restored_devices(state, saved, request.clone.is_empty()));
         }
         Scope::Vms(targets)
+    }
+}
+
+impl Scoped for rpc::CloneVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let mut targets = vec![vm(state, "vm", &request.vm)];
+        if let Some(spec) = state.vm(&request.vm).and_then(|source| source.spec.as_ref()) {
+            // `apply` leaves out the labels that the caller may not give.
+            targets.push(new_vm(
+                "clone",
+                &spec.labels,
+                Cow::Borrowed(spec.labels.as_slice()),
+            ));
+            targets.extend(groups(state, "vm", &spec.rules, &[]));
+            targets.extend(restored_devices(state, spec, false));
+        }
+        Scope::Vms(targets)
+    }
+}
+
+impl Scoped for rpc::CancelOperation {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        cancel_scope(state, &request.id, None)
+    }
+}
+
+/// A user reaches the operations that its own client drives. Without a `caller`, that check is left to `apply`.
+pub(crate) fn cancel_scope<'a>(state: &'a State, id: &str, caller: Option<&str>) -> Scope<'a> {
+    match state.operation(id).and_then(|found| found.client()) {
+        Some(client) if caller.is_none_or(|caller| caller == client) => Scope::Visible,
+        _ => Scope::Vms(operation(state, id)),
     }
 }
 

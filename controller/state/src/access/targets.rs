@@ -10,6 +10,7 @@ use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, V
 use drover_proto::{ApiError, Code};
 
 use crate::levels::SAFE_RESTORES;
+use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
 use crate::state::dependents::snapshot_reads;
@@ -83,6 +84,18 @@ pub(super) fn migration<'a>(state: &'a State, id: &str) -> Target<'a> {
         .migration(id)
         .and_then(|migration| state.vm_of_migration(migration));
     one_of(vm.map(labels_of), hidden(Code::MigrationNotFound, "id", id))
+}
+
+/// Each VM of the operation. One without VMs needs a role for the whole cluster.
+pub(super) fn operation<'a>(state: &'a State, id: &str) -> Vec<Target<'a>> {
+    let vms = state
+        .operation(id)
+        .map_or_else(Vec::new, |found| found.labels(state));
+    let target = |labels: Option<&'a [String]>| one_of(labels, operation_not_found(id));
+    if vms.is_empty() {
+        return vec![target(None)];
+    }
+    vms.into_iter().map(Some).map(target).collect()
 }
 
 pub(super) fn snapshot<'a>(state: &'a State, vm: &str, field: &str, name: &str) -> Target<'a> {

@@ -8,7 +8,7 @@ use drover_proto::v1::{Authorization, Command, Role, Snapshot};
 use drover_proto::{ApiError, rpc};
 
 use super::Tx;
-use crate::access::{Principal, Scope, Scoped, permissions_of};
+use crate::access::{Principal, Scope, Scoped, cancel_scope, permissions_of};
 use crate::state::State;
 use crate::storage::snapshots::labels_of_snapshot;
 
@@ -105,6 +105,16 @@ fn check_role(
         }),
         Kind::AbortMigration(of) => check!(CancelMigration { id: of.migration }),
         Kind::RequestPostCopy(of) => check!(PostcopyMigration { id: of.id }),
+        Kind::CloneVm(request) => check!(CloneVm, request),
+        Kind::BeginOperation(request) => check!(BeginOperation, request),
+        Kind::EndOperation(request) => check!(EndOperation, request),
+        Kind::CancelOperation(request) => {
+            let operation = state.operation(&request.id);
+            let role = operation.map_or(role, |operation| operation.role());
+            principal.check(state, method, role, || {
+                cancel_scope(state, &request.id, Some(principal.name))
+            })
+        }
         _ => principal.check(state, method, role, || Scope::Cluster),
     }
 }

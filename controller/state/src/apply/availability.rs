@@ -13,10 +13,10 @@ use crate::fields;
 use crate::hosts::fencing::awaits_power_cut;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
 use crate::vms::checks::{
-    check_not_deleting, fails_over, has_autostart, has_reason, is_highly_available, stale_epoch,
-    wrong_vm_state,
+    fails_over, has_autostart, has_reason, is_highly_available, stale_epoch, wrong_vm_state,
 };
 
 impl Tx<'_> {
@@ -62,7 +62,7 @@ impl Tx<'_> {
 
     pub(super) fn set_vm_availability(&mut self, set: &SetVmAvailabilityRequest) -> Applied {
         let name = &set.vm;
-        check_not_deleting("vm", self.known_vm("vm", name)?)?;
+        check_free(Intent::Change, "vm", self.known_vm("vm", name)?)?;
         check_availability(set.restart, set.priority)?;
         self.store_availability(name, set.restart(), set.priority);
         Ok(self.vm_response(name, true))

@@ -20,6 +20,7 @@ use super::Tx;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -27,7 +28,6 @@ use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::local_pools::is_local;
 use crate::storage::volumes::check_pool_of;
 use crate::vms::boot;
-use crate::vms::checks::check_changeable;
 use crate::vms::slots::assign_slots;
 
 /// The kinds of firmware with which a failed run could boot, the preferred one first.
@@ -195,7 +195,7 @@ pub(super) fn check_cd_change(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(
     if now.cdrom == spec.cdrom {
         return Ok(());
     }
-    check_changeable(vm)?;
+    check_free(Intent::ChangeDevices, "vm", vm)?;
     if occupies(vm) && !now.cd_drive {
         let message = format!(
             "{0} has no CD-ROM drive: stop it with `ctl vm shutdown {0}` and insert the CD then, which adds a drive",

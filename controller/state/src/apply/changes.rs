@@ -13,13 +13,13 @@ use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
 use crate::migrations::migration_policy::changed_policy;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::labels::changed_labels;
 use crate::requests::validate;
 use crate::scheduling::affinity::check_rules;
 use crate::state::{occupies, spec_of};
 use crate::storage::images;
 use crate::storage::snapshots::start_purpose;
-use crate::vms::checks::check_not_deleting;
 use crate::vms::{boot, cloud};
 
 impl Tx<'_> {
@@ -36,7 +36,7 @@ impl Tx<'_> {
         let keeps_availability =
             [0, now.restart].contains(&asked.restart) && [0, now.priority].contains(&asked.priority);
         if spec != *now || target_mib.is_some() || !keeps_availability {
-            check_not_deleting("vm", vm)?;
+            check_free(Intent::Change, "vm", vm)?;
         }
         let of_next_run = changes_of_next_run(now, &spec);
         if !of_next_run.is_empty() {
@@ -67,7 +67,7 @@ impl Tx<'_> {
     pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
         let name = &asked.vm;
         let vm = self.known_vm("vm", name)?;
-        check_not_deleting("vm", vm)?;
+        check_free(Intent::Change, "vm", vm)?;
         if asked.vcpus != 0 || asked.memory_mib != 0 {
             check_stopped(vm, "vCPUs or memory")?;
         }

@@ -139,6 +139,10 @@ impl State {
             visit(&mut snapshot.created_ms);
             visit(&mut snapshot.changed_ms);
         });
+        self.operations.update_all(|operation| {
+            visit(&mut operation.created_ms);
+            visit(&mut operation.changed_ms);
+        });
         self.events.update_all(|event| visit(&mut event.time_ms));
         let mut times = Vec::new();
         times.extend(self.removed_hosts.values_mut());

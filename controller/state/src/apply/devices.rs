@@ -27,12 +27,12 @@ use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
 use crate::networks::{self, addresses};
 use crate::reasons::stored;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
 use crate::storage::volumes;
-use crate::vms::checks::{check_changeable, check_not_deleting};
 use crate::vms::serials;
 use crate::vms::slots::assign_slots;
 
@@ -96,7 +96,7 @@ impl Tx<'_> {
     pub(super) fn attach_disk(&mut self, attach: &AttachDisk) -> Applied {
         let name = &attach.vm;
         let vm = self.known_vm("vm", name)?;
-        check_changeable(vm)?;
+        check_free(Intent::ChangeDevices, "vm", vm)?;
         let asked = attach.disk.clone().unwrap_or_default();
         let old = spec_of(vm);
         if let Some(has) = old.disks.iter().find(|disk| disk.volume == asked.volume) {
@@ -145,7 +145,7 @@ impl Tx<'_> {
     pub(super) fn attach_nic(&mut self, attach: &AttachNic) -> Applied {
         let name = &attach.vm;
         let vm = self.known_vm("vm", name)?;
-        check_changeable(vm)?;
+        check_free(Intent::ChangeDevices, "vm", vm)?;
         let asked = attach.nic.clone().unwrap_or_default();
         let mut spec = spec_of(vm).clone();
         let (revision, slot) = next_revision_and_slot(&mut spec)?;
@@ -192,7 +192,7 @@ impl Tx<'_> {
     pub(super) fn detach_nic(&mut self, detach: &DetachNic) -> Applied {
         let name = &detach.vm;
         let vm = self.known_vm("vm", name)?;
-        check_changeable(vm)?;
+        check_free(Intent::ChangeDevices, "vm", vm)?;
         let VmNic { mac, network, .. } = find_nic(vm, &detach.nic)?.clone();
         self.request_detach(name, &format!("the NIC {mac} in {network}"), |spec, revision| {
             let nic = spec.nics.iter_mut().find(|nic| nic.mac == mac);
@@ -220,14 +220,14 @@ impl Tx<'_> {
     pub(super) fn detach_disk(&mut self, detach: &DetachDisk) -> Applied {
         let (name, volume) = (&detach.vm, &detach.volume);
         let vm = self.known_vm("vm", name)?;
-        check_changeable(vm)?;
+        check_free(Intent::ChangeDevices, "vm", vm)?;
         check_detachable(vm, volume)?;
         if !spec_of(vm).disks.iter().any(|disk| disk.volume == *volume) {
             let message = format!("{name} does not have volume {}", quoted(volume));
             return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
         }
         if let Some(volume) = self.state.volume(volume) {
-            volumes::check_not_moving("volume", volume)?;
+            check_free(Intent::ReleaseVolume, "volume", volume)?;
         }
         self.keep_volumes(name, |disk| disk.volume == *volume);
         self.request_detach(name, &format!("volume {volume}"), |spec, revision| {
@@ -326,7 +326,7 @@ impl Tx<'_> {
     pub(super) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {
         let name = asked.name.as_str();
         let vm = self.known_vm("name", name)?;
-        check_not_deleting("name", vm)?;
+        check_free(Intent::Change, "name", vm)?;
         let is_ending = vm.state() == VmState::Stopping && self.state.feature_level >= LOST_SHUTDOWNS;
         if !occupies(vm) || is_ending {
             return self.stop(name);

@@ -12,14 +12,14 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
 use crate::limits::MEMORY_MIB_MIN;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::state::spec_of;
-use crate::vms::checks::{check_no_restore, check_not_deleting};
 
 impl Tx<'_> {
     pub(super) fn set_vm_memory(&mut self, set: &SetVmMemory) -> Applied {
         let name = &set.vm;
         let vm = self.known_vm("vm", name)?;
-        check_not_deleting("vm", vm)?;
+        check_free(Intent::Change, "vm", vm)?;
         check_memory_target(vm, spec_of(vm), "memory_mib", set.memory_mib)?;
         self.store_memory_target(name, set.memory_mib);
         Ok(self.vm_response(name, true))
@@ -57,7 +57,7 @@ pub(super) fn check_memory_target(
 ) -> Result<(), ApiError> {
     // Cancelling the restore would undo the change.
     if vm.spec_before_restore.is_some() {
-        check_no_restore("vm", vm)?;
+        check_free(Intent::ChangeRestoredMemory, "vm", vm)?;
     }
     let (name, most) = (&spec.name, spec.memory_mib);
     if spec.balloon() != Balloon::On {

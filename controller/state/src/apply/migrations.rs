@@ -23,7 +23,8 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR, text};
 use super::{Applied, Effect, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::levels::{
-    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, OPTIONAL_CPU_FEATURES, POST_COPY_REASONS,
+    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, INDEXED_HISTORY, OPTIONAL_CPU_FEATURES,
+    POST_COPY_REASONS,
 };
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
@@ -454,6 +455,9 @@ impl Tx<'_> {
     /// ask for the outcome. So do those that balancing must not reverse.
     fn drop_old_migrations(&mut self) {
         let state = &mut *self.state;
+        if state.feature_level >= INDEXED_HISTORY {
+            return state.drop_spare_migrations(self.now_ms);
+        }
         let over = state.migrations.len().saturating_sub(MIGRATIONS_ENDED_MAX);
         if over == 0 {
             return;

@@ -5,7 +5,7 @@
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
-//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`; `authorization` checks the caller, and `audit` writes the audit log.
+//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`; `authorization` checks the caller, and `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -33,6 +33,7 @@ mod leases;
 mod memory;
 mod migrations;
 mod networks;
+mod operations;
 mod outages;
 mod policy;
 mod pool_reports;
@@ -148,7 +149,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         Ok(()) => {
             let response = tx
                 .check_unchanged(command)
-                .and_then(|()| tx.kind(command.kind.as_ref()))
+                .and_then(|()| tx.with_operations(command))
                 .inspect(|_| tx.note_decision(command.kind.as_ref()))
                 .unwrap_or_else(|fault| refusal(&fault));
             tx.update_gateways(command.kind.as_ref());

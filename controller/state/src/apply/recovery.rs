@@ -21,7 +21,7 @@ use drover_proto::{ApiError, Code, feature_hold};
 use super::snapshots::undo_restored_spec;
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
-use crate::levels::{ENDED_HOLDS, SAFE_RESTORES};
+use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 
@@ -63,6 +63,9 @@ impl State {
         let gap = self.restored_backup.map_or(RESTORE_GAP, |backup| backup.gap);
         self.next_migration += gap;
         self.next_snapshot += gap;
+        if self.feature_level >= OPERATIONS {
+            self.last_operation += gap;
+        }
         self.vms.update_all(|vm| {
             vm.lease_revision += gap;
         });
@@ -241,6 +244,7 @@ impl Tx<'_> {
         backup.awaited_controllers = std::mem::take(&mut self.state.awaited_controllers);
         backup.leaving_controllers = std::mem::take(&mut self.state.leaving_controllers);
         backup.last_controller = self.state.last_controller;
+        backup.last_operation = backup.last_operation.max(self.state.last_operation);
         // An authority that was set in the new cluster is newer than the backup's.
         backup.authority = self.state.authority.take().or(backup.authority);
         // What ended after the backup must not become valid again where that costs nobody more than a new login.
@@ -283,6 +287,7 @@ impl Tx<'_> {
         *self.state = backup;
         self.merge_revocations(revocations);
         self.assign_uuids();
+        self.end_restored_operations();
         let names: Vec<String> = self.state.vms.keys().cloned().collect();
         for name in names {
             if self.state.restored_backup.is_some() {

@@ -15,9 +15,9 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
 use crate::reasons::stored;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};
-use crate::vms::checks::{check_no_restore, check_not_deleting};
 
 impl Tx<'_> {
     pub(super) fn restart_vm(&mut self, asked: &RestartVmRequest) -> Applied {
@@ -66,8 +66,7 @@ impl Tx<'_> {
 
 /// A restart never overrides a stop or a hold, and so needs no admission control: that takes `StartVm`.
 pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
-    check_not_deleting("name", vm)?;
-    check_no_restore("name", vm)?;
+    check_free(Intent::Restart, "name", vm)?;
     let name = &spec_of(vm).name;
     let (code, message) = if !vm.desired_running {
         let message = match occupies(vm) {

@@ -19,13 +19,14 @@ use crate::limits::{
 };
 use crate::networks::addresses;
 use crate::reasons::{vm_name, with_code};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;
 use crate::state::{State, epoch_of, host_of, occupies, snapshot_number, spec_of};
 use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
-use crate::vms::checks::{check_no_restore, check_no_snapshot, wrong_vm_state};
+use crate::vms::checks::wrong_vm_state;
 use crate::vms::slots::assign_slots;
 use crate::vms::{cloud, cpu};
 
@@ -309,7 +310,7 @@ impl Tx<'_> {
             ));
         }
         if vm.restore.as_ref().is_some_and(|restore| restore.clone) {
-            check_no_restore("vm", vm)?;
+            check_free(Intent::RestoreClone, "vm", vm)?;
         }
         let now = spec_of(vm);
         let saved = snapshot_spec(snapshot);
@@ -610,14 +611,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     let spec = spec_of(vm);
     let name = &spec.name;
     let refused = |code, message: String| Err(ApiError::new(code, message).field("vm"));
-    if !vm.migration.is_empty() {
-        let message = format!(
-            "{name} is being migrated by {}; take the snapshot before or after the migration",
-            vm.migration
-        );
-        return refused(Code::MigrationActive, message);
-    }
-    check_no_snapshot("vm", vm)?;
+    check_free(Intent::Snapshot, "vm", vm)?;
     if vm.state() != VmState::Running || !vm.desired_running || vm.deleting {
         return Err(wrong_vm_state(name, vm, "a snapshot needs a running VM"));
     }

@@ -31,6 +31,7 @@ use crate::hosts::is_drained;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::reasons::{stored, with_code};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -38,7 +39,7 @@ use crate::state::dependents::left_behind;
 use crate::state::{epoch_of, host_of, is_committed, occupies, snapshot_number, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
-use crate::vms::checks::{check_not_deleting, stale_epoch, wrong_vm_state};
+use crate::vms::checks::{stale_epoch, wrong_vm_state};
 use crate::vms::{boot, cloud, cpu, serials};
 
 impl Tx<'_> {
@@ -113,7 +114,7 @@ impl Tx<'_> {
 
     pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
-        check_not_deleting("name", vm)?;
+        check_free(Intent::Change, "name", vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {
@@ -523,6 +524,7 @@ impl Tx<'_> {
             }
         }
         self.vm_event("vm.deleted", name, message);
+        self.keep_labels_in_operations(&vm);
         self.state.vms.remove(name);
         self.delete_variables(spec_of(&vm));
         self.retire(name, epoch_of(&vm).max(vm.epoch_floor));

@@ -2,8 +2,8 @@
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, Vm,
-    VmSpec, Volume, VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, VmSpec,
+    Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -12,12 +12,12 @@ use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
 use crate::reasons::{stored, vm_name, with_code};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::validate;
 use crate::state::dependents::{check_volume_resizable, check_volume_unused};
 use crate::state::{content_to_fill, spec_of, specs_of};
 use crate::storage::local_pools::{has_local_disks, instead_of_default, local_pool};
-use crate::storage::volumes::{self, check_not_moving, check_ready};
-use crate::vms::checks::{check_no_restore, check_no_snapshot};
+use crate::storage::volumes;
 
 /// The feature level from which on events give sizes in MiB. Events are replicated state.
 const EVENT_SIZES_IN_MIB: u32 = 1;
@@ -124,7 +124,7 @@ impl Tx<'_> {
         let name = delete.name.as_str();
         check_volume_unused(self.state, name)?;
         let volume = self.known_volume(name)?.clone();
-        check_not_moving("name", &volume)?;
+        check_free(Intent::ReleaseVolume, "name", &volume)?;
         self.state.volumes.remove(name);
         // Partly imported content is useless.
         let removes = !volume.is_on_export() && (delete.remove_content || volume.importing);
@@ -205,27 +205,17 @@ impl Tx<'_> {
         }
         let (has, bytes) = (volume.size_bytes, resize.size_bytes);
         fields::volume_bytes("size_bytes", bytes)?;
-        check_ready("name", volume)?;
+        check_free(Intent::UseVolume, "name", volume)?;
         if bytes < has {
             let message =
                 format!("size_bytes is {bytes}, but volume {name} has {has}; volumes can only grow");
             return Err(ApiError::new(Code::InvalidArgument, message).field("size_bytes"));
         }
-        let moved = |vm: &&Vm| !vm.migration.is_empty();
-        if let Some(vm) = self.state.vms_with_volume(name).find(moved) {
-            let message = text![
-                "VM ",
-                vm_name(vm),
-                format!(
-                    " has volume {name} and is being migrated by {}; resize it after the migration",
-                    vm.migration
-                )
-            ];
-            return Err(ApiError::typed(Code::MigrationActive, message).field("name"));
+        for vm in self.state.vms_with_volume(name) {
+            check_free(Intent::ResizeShared(name), "name", vm)?;
         }
         if let Some(vm) = self.state.vms_with_volume(name).next() {
-            check_no_snapshot("name", vm)?;
-            check_no_restore("name", vm)?;
+            check_free(Intent::ResizeWritten, "name", vm)?;
         }
         let mut grown = volume.clone();
         if bytes > has {

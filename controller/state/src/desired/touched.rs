@@ -26,6 +26,8 @@ pub enum Topic {
     Shutdowns,
     /// A host has a drain, and something has changed that it may depend on.
     Drains,
+    /// A stored operation.
+    Operations,
     /// The desired state of this host, without its peers.
     Host(String),
     /// The hosts in this network.
@@ -41,6 +43,7 @@ struct Changes {
     migrations: BTreeSet<u64>,
     snapshots: BTreeSet<u64>,
     removals: BTreeSet<(String, u64)>,
+    operations: BTreeSet<u64>,
 }
 
 /// The topics in which `after` may differ from `before`, its copy from the start of the entry.
@@ -53,7 +56,9 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         migrations: after.migrations.take_changes(&before.migrations),
         snapshots: after.snapshots.take_changes(&before.snapshots),
         removals: after.removals.take_changes(&before.removals),
+        operations: after.operations.take_changes(&before.operations),
     };
+    after.index_migrations(before, &changes.vms, &changes.migrations);
     let common = |state: &State| {
         (
             state.lineage,
@@ -98,6 +103,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         (objects && (has_vms(VmBy::Waiting) || has_vms(VmBy::Lost))).then_some(Topic::Starts),
         (objects && !after.hosts.tagged(By::Task, "").is_empty()).then_some(Topic::Drains),
         (!changes.migrations.is_empty()).then_some(Topic::Migrations),
+        (!changes.operations.is_empty()).then_some(Topic::Operations),
         vms.any(|vm| vm.shutdown != 0).then_some(Topic::Shutdowns),
     ];
     topics.into_iter().flatten().collect()

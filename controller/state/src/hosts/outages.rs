@@ -8,6 +8,7 @@ use drover_proto::v1::{Host, HostSpec, Network, NetworkKind, PoolStatus, Reason,
 
 use crate::hosts::has_pool;
 use crate::networks;
+use crate::operations::conflicts::{Intent, is_free};
 use crate::state::{State, host_of, spec_of};
 use crate::storage::volumes;
 use crate::vms::checks::is_highly_available;
@@ -128,7 +129,7 @@ pub(crate) fn may_end_run(state: &State, vm: &Vm, pool: &str) -> bool {
     is_highly_available(vm)
         && !vm.without_lease
         && vm.desired_running
-        && vm.migration.is_empty()
+        && is_free(Intent::Relocate, vm)
         && state.shutdown().is_none()
         && state.agent_is_reachable(vm)
         && state.host(host_of(vm)).is_some_and(has_lost_pool)

@@ -1,6 +1,7 @@
 //! Whether a migration may begin, and with which options. `apply::migrations` has its log entries.
 
 pub mod former_limits;
+pub(crate) mod history;
 pub mod host_bandwidth;
 pub mod migration_policy;
 pub(crate) mod moving_disks;

@@ -7,12 +7,13 @@ use drover_proto::{ApiError, Code};
 use crate::fields::quoted;
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::state::State;
 use crate::storage::local_pools::{is_local, local_pool};
 use crate::storage::volume_moves::{
     check_no_snapshots, check_no_vm_stranded, check_unused_by_others, supports_moves,
 };
-use crate::storage::volumes::{check_not_moving, check_pool_of, check_pools};
+use crate::storage::volumes::{check_pool_of, check_pools};
 use crate::vms::slots::assign_slots;
 
 /// The disks that a migration may move.
@@ -126,7 +127,7 @@ fn check_stays_available(state: &State, spec: &VmSpec, volume: &Volume, pool: &s
 }
 
 fn check_movable(state: &State, vm: &str, disk: &VmDisk, volume: &Volume) -> Result<(), ApiError> {
-    check_not_moving("name", volume)?;
+    check_free(Intent::ReleaseVolume, "name", volume)?;
     if disk.detach_revision > 0 || !volume.initialized {
         let message = format!(
             "volume {} is being attached to or detached from {vm}; wait until this is complete",

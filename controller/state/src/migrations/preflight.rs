@@ -17,11 +17,12 @@ use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::migrations::recent_times::set_times;
 use crate::networks;
 use crate::reasons::obstacle_of;
+use crate::operations::conflicts::{Activity, Intent, conflicts};
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, spec_of};
-use crate::vms::checks::{check_no_snapshot, wrong_vm_state};
+use crate::vms::checks::wrong_vm_state;
 
 /// The only check that refuses nothing: without post-copy support the migration uses only pre-copy.
 const POST_COPY: &str = "post_copy";
@@ -131,9 +132,17 @@ pub(crate) fn preflight_with(
     };
     let within = "valid".to_owned();
     found.add("options", options.map(|_| within));
-    found.add("migration", check_not_migrating(vm, &plan.vm));
-    if let Err(taken) = check_no_snapshot("vm", vm) {
-        found.add("snapshot", Err(taken));
+    let busy = conflicts(Intent::Migrate, "vm", vm);
+    if busy.iter().all(|(activity, _)| *activity != Activity::Migration) {
+        found.add("migration", Ok(format!("{} is not being migrated", plan.vm)));
+    }
+    for (activity, refusal) in busy {
+        let check = match activity {
+            Activity::Migration => "migration",
+            Activity::Snapshot => "snapshot",
+            _ => "state",
+        };
+        found.add(check, Err(refusal));
     }
     found.add(
         "state",
@@ -188,14 +197,6 @@ fn check_post_copy(state: &State, plan: &PlanMigration, found: &mut Preflight) {
 pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
     let status = host.spec.as_ref().map_or("", |spec| spec.post_copy.as_str());
     Some(status).filter(|status| !matches!(*status, "" | "ok"))
-}
-
-fn check_not_migrating(vm: &Vm, name: &str) -> Result<String, ApiError> {
-    if vm.migration.is_empty() {
-        return Ok(format!("{name} is not being migrated"));
-    }
-    let message = format!("{name} is already being migrated by {}", vm.migration);
-    Err(ApiError::new(Code::MigrationActive, message).field("vm"))
 }
 
 fn check_running(vm: &Vm, name: &str) -> Result<String, ApiError> {

@@ -60,8 +60,8 @@ pub fn round_trip_us(state: &State, one: &str, other: &str) -> u64 {
 
 /// The rule below [`ROUTE_TIMES`].
 fn second_largest_of_cluster(state: &State, part: Part) -> u32 {
-    let newest = state.migrations().rev().filter_map(blackout_of);
-    let mut times: Vec<u32> = newest.take(RECEIPTS_MAX).map(part).collect();
+    let newest = state.migrations_with_receipts(RECEIPTS_MAX, |migration| blackout_of(migration).is_some());
+    let mut times: Vec<u32> = newest.into_iter().filter_map(blackout_of).map(part).collect();
     times.sort_unstable_by(|one, other| other.cmp(one));
     times.get(1).or(times.first()).copied().unwrap_or(0)
 }

@@ -46,14 +46,10 @@ struct MigrationSpeed {
 impl MigrationSpeed {
     fn measured(state: &State, former_limits: &FormerLimits<'_>) -> Option<Self> {
         let (mut ms, mut memory_mib, mut sent_bytes, mut blackouts) = (0, 0, 0_u64, Vec::new());
-        let moves = state
-            .migrations()
-            .rev()
-            .filter(|migration| !migration.is_upgrade() && !former_limits.affected(migration));
-        for migration in moves
-            .filter(|migration| migration.receipt.is_some())
-            .take(RECENT_MIGRATIONS)
-        {
+        let moves = state.migrations_with_receipts(RECENT_MIGRATIONS, |migration| {
+            !migration.is_upgrade() && !former_limits.affected(migration)
+        });
+        for migration in moves {
             let (Some((took_ms, blackout_us)), Some(vm)) = (took(migration), state.vm(&migration.vm)) else {
                 continue;
             };

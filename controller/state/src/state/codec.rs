@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, VmRef,
+    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, StoredOperation, VmRef,
 };
 use prost::Message;
 
@@ -12,12 +12,15 @@ use crate::desired::touched::Topic;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
     AUDIT_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX,
-    REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX,
-    SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
+    OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, REMOVALS_MAX, REMOVED_HOSTS_MAX,
+    REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX,
+    TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
+use crate::operations::kinds::kind_named;
+use crate::operations::steps::action_named;
 use crate::state::collections::Table;
 use crate::state::view_cache::ViewCache;
-use crate::state::{Pieces, Removals, Requests, State, migration_number, snapshot_number};
+use crate::state::{Pieces, Removals, Requests, SpareMigrations, State, migration_number, snapshot_number};
 
 /// Why the bytes are not a valid state.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +66,8 @@ impl State {
             hosts: self.hosts.values().cloned().collect(),
             vms: self.vms.values().cloned().collect(),
             migrations: self.migrations.values().cloned().collect(),
+            operations: self.operations.values().cloned().collect(),
+            last_operation: self.last_operation,
             events: self.events.values().cloned().collect(),
             requests: requests.collect(),
             next_migration: self.next_migration,
@@ -204,6 +209,9 @@ impl State {
             removals: removals_of(snapshot.removals)?,
             next_snapshot,
             migrations: Table::from_iter(migrations),
+            spare_migrations: SpareMigrations::default(),
+            operations: operations_of(snapshot.operations, snapshot.last_operation)?,
+            last_operation: snapshot.last_operation,
             events: snapshot
                 .events
                 .into_iter()
@@ -256,6 +264,7 @@ impl State {
             views: ViewCache::default(),
         };
         state.restoring.push(snapshot.restoring);
+        state.index_all_migrations();
         state.invalidate(&Topic::Everything);
         Ok(state)
     }
@@ -266,6 +275,26 @@ fn checked_revocations(list: Revocations) -> Result<Revocations, DecodeError> {
     let is_valid = list.entries.len() <= REVOCATIONS_MAX + REVOKED_CONTROLLERS_MAX + 1
         && list.entries.is_sorted_by(|a, b| a.subject < b.subject);
     is_valid.then_some(list).ok_or(DecodeError::List("revocations"))
+}
+
+fn operations_of(list: Vec<StoredOperation>, last: u64) -> Result<Table<u64, StoredOperation>, DecodeError> {
+    let key = |operation: &StoredOperation| {
+        let is_valid = operation.number <= last
+            && kind_named(&operation.kind).is_some()
+            && operation.steps.len() <= OPERATION_STEPS_MAX
+            && operation
+                .steps
+                .iter()
+                .all(|step| action_named(&step.action).is_some());
+        is_valid.then_some(operation.number)
+    };
+    keyed(
+        list,
+        OPERATIONS_ACTIVE_MAX + OPERATIONS_ENDED_MAX,
+        "operations",
+        key,
+    )
+    .map(Table::from_iter)
 }
 
 fn removals_of(list: Vec<Removal>) -> Result<Removals, DecodeError> {

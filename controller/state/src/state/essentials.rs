@@ -23,6 +23,7 @@ impl State {
             snapshots: self.snapshots.values().map(snapshot).collect(),
             next_migration: self.next_migration,
             next_snapshot: self.next_snapshot,
+            last_operation: self.last_operation,
             epoch_floor: self.epoch_floor,
             retired: self.retired_refs(),
             users: self.users.values().cloned().collect(),

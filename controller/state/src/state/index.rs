@@ -27,6 +27,7 @@ pub(crate) enum VmBy {
     Mac,
     /// An affinity or anti-affinity group.
     Group,
+    Kernel,
     /// Its initrd or CD.
     Medium,
     /// The snapshot of its pending restore.
@@ -121,6 +122,7 @@ impl Row for Vm {
         let boots = self.state() == VmState::Starting && self.restore.is_none();
         let own = [
             Some((VmBy::Host, host_of(self), 0)),
+            Some((VmBy::Kernel, spec_of(self).kernel.as_str(), 0)),
             tag_if(boots, VmBy::BootsOn, host_of(self)),
             self.restore
                 .as_ref()
@@ -175,6 +177,8 @@ pub(crate) enum By {
     Host,
     /// The name of a snapshot's VM.
     Vm,
+    /// A migration has a receipt.
+    Receipt,
 }
 
 /// Facts about all hosts. Each is computed at its first use after a host has changed.
@@ -237,6 +241,7 @@ impl Row for Migration {
         let hosts = [&self.from, &self.to].into_iter();
         hosts
             .filter_map(|host| tag_if(!is_ended(self), By::Host, host))
+            .chain(tag_if(self.receipt.is_some(), By::Receipt, ""))
             .collect()
     }
 

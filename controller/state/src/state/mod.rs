@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot, Token, User, Vm,
-    Volume,
+    Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation,
+    Token, User, Vm, Volume,
 };
 use rpds::QueueSync;
 
@@ -50,6 +50,9 @@ pub struct State {
     pub(crate) snapshots: Table<u64, Snapshot>,
     pub(crate) removals: Removals,
     pub(crate) migrations: Table<u64, Migration>,
+    pub(crate) spare_migrations: SpareMigrations,
+    pub(crate) operations: Table<u64, StoredOperation>,
+    pub(crate) last_operation: u64,
     pub(crate) events: Map<u64, Event>,
     pub(crate) requests: Requests,
     pub(crate) retired: Map<String, u64>,
@@ -86,6 +89,14 @@ pub struct State {
     pub(crate) audit: Map<u64, AuditRecord>,
     pub(crate) clock: ClusterClock,
     pub(crate) views: ViewCache,
+}
+
+/// The numbers of the migrations that may be dropped: see [`crate::migrations::history`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct SpareMigrations {
+    /// Those that balancing must not reverse for a while.
+    pub(crate) moves: Map<u64, ()>,
+    pub(crate) others: Map<u64, ()>,
 }
 
 /// Bytes that arrive in pieces, by offset.
@@ -135,6 +146,9 @@ impl Default for State {
             snapshots: Table::default(),
             removals: Removals::default(),
             migrations: Table::default(),
+            spare_migrations: SpareMigrations::default(),
+            operations: Table::default(),
+            last_operation: 0,
             events: Map::default(),
             requests: Requests::default(),
             retired: Map::default(),

@@ -17,6 +17,20 @@ impl State {
         newest.filter_map(|number| self.migrations.get(number)).collect()
     }
 
+    /// The newest `limit` migrations that have a receipt and that `fit`, newest first.
+    pub(crate) fn migrations_with_receipts(
+        &self,
+        limit: usize,
+        fit: impl Fn(&Migration) -> bool,
+    ) -> Vec<&Migration> {
+        let numbers = self.migrations.tagged(By::Receipt, "");
+        let newest = numbers
+            .keys()
+            .rev()
+            .filter_map(|(_, number)| self.migrations.get(number));
+        newest.filter(|migration| fit(migration)).take(limit).collect()
+    }
+
     /// The VMs whose current or last run is on this host.
     pub fn vms_on(&self, host: &str) -> impl Iterator<Item = &Vm> + use<'_> {
         self.vms.find(VmBy::Host, host)

@@ -18,6 +18,8 @@
 //! | removal, leader's import progress → volume | stays | by content id |
 //! | move → volume | refused; that of UEFI variables ends | by content id |
 //! | volume → image | refused during the import, then history | by digest |
+//! | active operation → the object of a step | the step ends or gives the object up in the same command | by UUID, ID or creation time |
+//! | operation → VM, for its visibility | stays, with the VM's last labels | by UUID |
 //! | active migration → host | refused | |
 //! | network's gateway, BMC login, leader's leases → host | removed | |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
@@ -33,9 +35,11 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{Snapshot, Vm};
+use drover_proto::v1::{Snapshot, StepState, Vm};
 
 use crate::levels::IDENTITIES;
+use crate::operations::steps::{Claim, Status, action_of};
+use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
 use crate::storage::snapshots::{is_usable, snapshot_spec};
 use crate::vms::uuid::{self, uuid_of};
@@ -79,6 +83,23 @@ pub fn broken_references(state: &State) -> Vec<String> {
         );
         for host in [&migration.from, &migration.to] {
             broken.unless(has_ended || state.host(host).is_some(), &holder, "host", host);
+        }
+    }
+    for operation in state.operations.find(OperationBy::Active, "") {
+        let holder = format!("operation {}", id_of(operation));
+        for step in operation.steps.iter().filter(|step| !step.settled) {
+            let action = action_of(step);
+            let is_intact = match step.state() {
+                StepState::Running => {
+                    matches!(
+                        action.examine(state, operation, step),
+                        Status::Running | Status::Committed
+                    )
+                }
+                StepState::Done => action.claim(state, operation, step) == Claim::Own,
+                _ => true,
+            };
+            broken.unless(is_intact, &holder, "object", &step.name);
         }
     }
     for (name, host) in state.hosts.iter() {

@@ -13,7 +13,9 @@
 //! are never used again. So an interrupted restore changes nothing, a late agent finds the file in place, and any host
 //! with the pool can remove leftovers.
 
-use drover_proto::v1::{Host, HostState, Restore, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
+use drover_proto::v1::{
+    Host, HostState, Restore, Snapshot, SnapshotPhase, StepState, Vm, VmSpec, Volume,
+};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{listed, quoted};
@@ -73,6 +75,9 @@ impl State {
     pub fn snapshot_for_client(&self, snapshot: &Snapshot) -> Snapshot {
         Snapshot {
             vm_deleted: self.is_orphan(snapshot),
+            operation: self.operation_with(&format!("snapshot/{}", snapshot.id), |step| {
+                step.name == snapshot.id && step.state() == StepState::Running
+            }),
             ..cloud::snapshot_without_secrets(snapshot)
         }
     }

@@ -11,10 +11,10 @@ use drover_proto::{ApiError, Code, text};
 use crate::fields::{invalid, listed, quoted};
 use crate::hosts::has_pool;
 use crate::reasons::vm_name;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::validate;
 use crate::state::{State, occupies};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
-use crate::storage::volumes::check_ready;
 
 /// The content that the request asks for, if it can be exported now.
 ///
@@ -30,7 +30,7 @@ pub fn volume_content(state: &State, request: &ExportVolumeRequest) -> Result<Vo
         let message = format!("volume {} not found", quoted(name));
         return Err(ApiError::new(Code::VolumeNotFound, message).field("volume"));
     };
-    check_ready("volume", volume)?;
+    check_free(Intent::UseVolume, "volume", volume)?;
     if volume.is_on_export() {
         let message = format!(
             "volume {name} is on an NBD server; stop its VM and copy it from there: qemu-img convert -O qcow2 --image-opts '{}' {name}.qcow2",

@@ -1,6 +1,6 @@
 //! Volumes as clients see them: with their VMs, and with the reason why an import or a move waits.
 
-use drover_proto::v1::Volume;
+use drover_proto::v1::{StepState, Volume};
 
 use crate::state::{State, is_importing, spec_of};
 
@@ -20,7 +20,15 @@ impl State {
     /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
     pub fn with_users(&self, volume: &Volume) -> Volume {
         let users = self.vms_with_volume(&volume.name);
+        let new_content = volume.moving.as_ref().map(|moving| moving.content_id);
+        let new_content = new_content.or(volume.importing.then_some(volume.content_id));
+        let operation = new_content.map(|content| {
+            self.operation_with(&format!("volume/{}", volume.name), |step| {
+                step.number == content && step.state() == StepState::Running
+            })
+        });
         Volume {
+            operation: operation.unwrap_or_default(),
             vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
             pending_reason: (self.move_pending_reason(volume))
                 .unwrap_or_else(|| self.import_pending_reason(volume)),
@@ -29,7 +37,7 @@ impl State {
     }
 
     /// Why an import waits for a host; empty if it does not.
-    fn import_pending_reason(&self, volume: &Volume) -> String {
+    pub(crate) fn import_pending_reason(&self, volume: &Volume) -> String {
         if !is_importing(volume) || self.import_host(volume).is_some() {
             return String::new();
         }

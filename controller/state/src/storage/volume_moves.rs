@@ -8,10 +8,10 @@ use drover_proto::{ApiError, Code, text};
 use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::reasons::{snapshot_name, vm_name};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::snapshots::is_usable;
-use crate::storage::volumes::{check_pool_of, check_ready};
-use crate::vms::checks::check_no_restore;
+use crate::storage::volumes::check_pool_of;
 
 impl State {
     /// The host that copies a moving volume. Another one takes over if it goes down.
@@ -67,7 +67,7 @@ pub(crate) fn check_move<'a>(
         );
         return Err(invalid("name", message));
     }
-    check_ready("name", volume)?;
+    check_free(Intent::UseVolume, "name", volume)?;
     if volume.pool == to {
         return Err(invalid("pool", format!("volume {name} is already in pool {to}")));
     }
@@ -140,7 +140,7 @@ pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) ->
         .vms_with_volume(name)
         .filter(|vm| spec_of(vm).name != except)
     {
-        check_no_restore("name", vm)?;
+        check_free(Intent::MoveDisk, "name", vm)?;
         // A VM that is known only from a backup may run on a host that has not reported.
         if occupies(vm) || vm.adoptable_epoch != 0 {
             let message = text![

@@ -15,6 +15,7 @@ use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
 use crate::state::{State, spec_of, specs_of};
 use crate::reasons::{unsuitable, vm_name};
+use crate::operations::conflicts::{Intent, check_free};
 use crate::storage::local_pools::local_pool;
 
 impl State {
@@ -52,7 +53,7 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
             let message = format!("volume {} not found; create it first", quoted(volume));
             return Err(ApiError::new(Code::VolumeNotFound, message).field(FIELD));
         };
-        check_ready(FIELD, known)?;
+        check_free(Intent::UseVolume, FIELD, known)?;
         if known.read_only && !disk.read_only {
             let message = format!("volume {volume} is on a read-only export: attach it as {volume}:ro");
             return Err(ApiError::new(Code::InvalidArgument, message).field(FIELD));
@@ -70,44 +71,6 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
         }
     }
     Ok(())
-}
-
-/// Refuses a volume that is being moved, or whose image import is not complete.
-///
-/// # Errors
-/// `volume_moving`, `volume_not_ready`, of `field`.
-pub(crate) fn check_ready(field: &str, volume: &Volume) -> Result<(), ApiError> {
-    if !volume.importing {
-        return check_not_moving(field, volume);
-    }
-    let Volume { name, image, .. } = volume;
-    let message: Text = match &volume.reason {
-        None => {
-            format!("image {image} is still being imported into volume {name}; wait until this is complete")
-                .into()
-        }
-        Some(reason) => text![
-            format!("importing image {image} into volume {name} failed ("),
-            reason,
-            "): delete the volume and create it again"
-        ],
-    };
-    Err(ApiError::typed(Code::VolumeNotReady, message).field(field))
-}
-
-/// Refuses a volume that is being moved.
-///
-/// # Errors
-/// `volume_moving`, of `field`.
-pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
-    let Some(moving) = &volume.moving else {
-        return Ok(());
-    };
-    let message = format!(
-        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
-        volume.name, moving.pool
-    );
-    Err(ApiError::new(Code::VolumeMoving, message).field(field))
 }
 
 /// The host's image, if it is a disk image.

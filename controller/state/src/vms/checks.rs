@@ -1,4 +1,6 @@
 //! Conditions of a VM that several commands check, and their errors.
+//!
+//! Commands ask [`crate::operations::conflicts`] whether a VM is busy; only that table calls the refusals for it here.
 
 use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
 use drover_proto::{ApiError, Code, text};
@@ -105,19 +107,4 @@ pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
 /// Whether the VM's agent has reported that its VMM does not answer.
 pub(crate) fn is_unresponsive(vm: &Vm) -> bool {
     (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
-}
-
-/// Refuses if the VM's devices cannot be changed now.
-pub(crate) fn check_changeable(vm: &Vm) -> Result<(), ApiError> {
-    check_not_deleting("vm", vm)?;
-    if !vm.migration.is_empty() {
-        let message = format!(
-            "{} is being migrated by {}; change its devices before or after the migration",
-            spec_of(vm).name,
-            vm.migration
-        );
-        return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
-    }
-    check_no_snapshot("vm", vm)?;
-    check_no_restore("vm", vm)
 }

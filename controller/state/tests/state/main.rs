@@ -34,6 +34,7 @@ mod migration_policy;
 mod moving_disks;
 mod networks;
 mod nics;
+mod operations;
 mod placement;
 mod post_copy;
 mod power;

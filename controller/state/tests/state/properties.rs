@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::*;
+use crate::operations::{begin_operation, cancel, clone_vm};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -81,6 +82,12 @@ enum Step {
     Restore(usize, Option<usize>, bool),
     Begin(usize, i64),
     Removed(usize),
+    CloneVm(usize, usize),
+    BeginOperation,
+    /// The oldest active operation but so many is cancelled.
+    Cancel(usize),
+    /// The leader ends a wait.
+    Expire,
     /// What somebody wants of a host, or the leader finds of its drain.
     Drain(usize, usize, DrainStep),
 }
@@ -162,6 +169,10 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(s, v, anew)| Step::Restore(s, v, anew)),
         5 => (0..VMS.len(), prop_oneof![8 => Just(0_i64), 1 => Just(-1), 1 => Just(1)]).prop_map(|(v, e)| Step::Begin(v, e)),
         2 => host.clone().prop_map(Step::Removed),
+        3 => (0..VMS.len(), 0..VMS.len()).prop_map(|(v, c)| Step::CloneVm(v, c)),
+        1 => Just(Step::BeginOperation),
+        2 => (0..2_usize).prop_map(Step::Cancel),
+        1 => Just(Step::Expire),
         1 => host.clone().prop_map(Step::Down),
         1 => Just(Step::RaiseLevel),
         1 => (0..VMS.len(), -1..1_i64).prop_map(|(v, s)| Step::CancelStart(v, s)),
@@ -455,6 +466,24 @@ fn resolve(state: &State, step: &Step) -> Kind {
                 skewed(epoch(vm), skew),
                 number,
             )
+        }
+        Step::CloneVm(vm, clone) => clone_vm(VMS[vm], VMS[clone]),
+        Step::BeginOperation => begin_operation("vm-import"),
+        Step::Cancel(skipped) => {
+            let operation = state.operations(true).into_iter().rev().nth(skipped);
+            cancel(
+                &operation
+                    .map(|found| found.record(state, &|_| None).id)
+                    .unwrap_or_default(),
+            )
+        }
+        Step::Expire => {
+            let (id, revision) = state.operations_with_limited_waits().pop().unwrap_or_default();
+            Kind::ExpireOperation(drover_proto::v1::ExpireOperation {
+                id,
+                abandoned: false,
+                revision,
+            })
         }
         Step::Removed(host) => {
             let due = desired(state, HOSTS[host]).removals;

@@ -13,6 +13,7 @@ use drover_proto::Code;
 use drover_proto::v1::{BalanceMove, BalancePlan, HostState, Vm, VmState};
 
 pub use self::cpu::{CpuUse, CpuUses, SUSTAINED_MINUTES};
+use crate::operations::conflicts::{Intent, is_free};
 use crate::scheduling::affinity::broken_rules;
 use crate::scheduling::leaving::assign_to;
 use crate::scheduling::placement;
@@ -149,8 +150,7 @@ impl Planner {
         let spec = spec_of(vm);
         vm.state() == VmState::Running
             && vm.desired_running
-            && vm.migration.is_empty()
-            && vm.snapshot.is_empty()
+            && is_free(Intent::Migrate, vm)
             && spec.host.is_empty()
             && !has_local_disks(&self.state, spec)
             && !self.resting.contains(&spec.name)

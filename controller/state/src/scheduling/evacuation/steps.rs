@@ -17,6 +17,7 @@ use crate::hosts::fencing::relies_on_bmc;
 use crate::hosts::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
+use crate::operations::conflicts::{Intent, is_free};
 use crate::scheduling::admission::restart_order;
 use crate::scheduling::affinity::{are_together, group_members};
 use crate::scheduling::drain::migrations_at_once;
@@ -179,7 +180,7 @@ impl Steps<'_> {
             track(&mut attempts.disk_problem_since_ms, has_problem, self.now_ms);
             commands.extend(match vm.state() {
                 VmState::Stopping => self.abandon(state, vm, attempts),
-                VmState::Running | VmState::Paused if vm.migration.is_empty() => self
+                VmState::Running | VmState::Paused if is_free(Intent::Relocate, vm) => self
                     .restart(later, vm, attempts)
                     .or_else(|| self.migrate(later, vm, attempts))
                     .or_else(|| self.explain(vm, cause, attempts)),

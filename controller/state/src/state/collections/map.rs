@@ -85,6 +85,12 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         entries.inspect(|_| count_visit()).map(|(_, value)| value)
     }
 
+    /// The entries whose keys are at least `key`.
+    pub(crate) fn starting_at(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
+        let entries = self.0.range((Bound::Included(key), Bound::Unbounded));
+        entries.inspect(|_| count_visit())
+    }
+
     pub(crate) fn first(&self) -> Option<&V> {
         self.0.first().map(|(_, value)| value)
     }

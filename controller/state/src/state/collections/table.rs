@@ -192,6 +192,11 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         }
     }
 
+    /// The keys of the rows that may have changed since the last [`Self::take_changes`].
+    pub(crate) fn changed_keys(&self) -> impl Iterator<Item = &K> {
+        self.changed.iter()
+    }
+
     /// The keys of the rows that differ from `before`, a copy from the time of the last call.
     pub(crate) fn take_changes(&mut self, before: &Self) -> BTreeSet<K> {
         self.close();

@@ -1,0 +1,242 @@
+//! Operations whose steps are a client's calls: what these create is recorded, so that it can be removed.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::note_action::Action as Noted;
+use drover_proto::v1::{
+    BeginOperationRequest, Command, CommandResponse, EndOperationRequest, OperationState, Reason,
+    RecordImage, ReportImageRemoval, StepState, StoredOperation,
+};
+use drover_proto::{ApiError, Code};
+
+use super::commands::operation_response;
+use super::engine::stop_steps;
+use super::history::settle;
+use crate::access::Scope;
+use crate::apply::{Applied, Tx, applied, bounded};
+use crate::fields::{self, invalid, quoted};
+use crate::limits::{
+    CLIENT_OPERATIONS_OF_USER_MAX, DISKS_MAX, IDLE_TIMEOUT_MS, IDLE_TIMEOUTS_MS, NAME_BYTES_MAX,
+    OPERATION_STEPS_MAX,
+};
+use crate::operations::kinds::{VALIDATION, VM_CREATION, VM_IMPORT};
+use crate::operations::steps::created::{NewImage, NewNetwork, NewSnapshot, NewVm, NewVolume};
+use crate::operations::steps::{Action, add_subject, new_step};
+use crate::operations::table::{OperationBy, id_of};
+use crate::state::{State, spec_of};
+use crate::storage::images::image_on;
+
+impl Tx<'_> {
+    pub(in crate::apply) fn begin_operation(&mut self, request: &BeginOperationRequest) -> Applied {
+        self.check_operation_fits()?;
+        let BeginOperationRequest { kind, vm, .. } = request;
+        let title = match kind.as_str() {
+            name if name == VM_IMPORT.name => format!("import {vm}"),
+            name if name == VM_CREATION.name => format!("create {vm}"),
+            name if name == VALIDATION.name => "validate the cluster".to_owned(),
+            other => {
+                let message = format!(
+                    "kind is {}, expected vm-import, vm-creation or validation",
+                    quoted(other)
+                );
+                return Err(invalid("kind", message));
+            }
+        };
+        let is_validation = kind == VALIDATION.name;
+        if !is_validation {
+            fields::name("vm", vm)?;
+        } else if let Some(principal) = &self.principal {
+            // Otherwise a team could keep everybody from validating.
+            principal.check(self.state, "a validation", VALIDATION.role, || Scope::Cluster)?;
+        }
+        let idle_timeout_ms = match request.idle_timeout_ms {
+            0 => IDLE_TIMEOUT_MS,
+            asked => asked,
+        };
+        fields::check_range("idle_timeout_ms", idle_timeout_ms.into(), IDLE_TIMEOUTS_MS)?;
+        let others: Vec<_> = self.state.operations.find(OperationBy::Client, "").collect();
+        if let Some(other) = others.iter().find(|other| is_validation && other.kind == *kind) {
+            let id = id_of(other);
+            let message = format!(
+                "validation {id} of {} is in progress; wait for it, or run `ctl operation cancel {id}`",
+                other.requested_by
+            );
+            return Err(ApiError::new(Code::OperationConflict, message).field("kind"));
+        }
+        let own = others.iter().filter(|other| other.requested_by == self.caller);
+        if own.count() >= CLIENT_OPERATIONS_OF_USER_MAX {
+            let message = format!(
+                "{} has begun {CLIENT_OPERATIONS_OF_USER_MAX} operations, the maximum: end or cancel some first",
+                self.caller
+            );
+            return Err(ApiError::new(Code::InvalidArgument, message));
+        }
+        let id = self.insert_operation(StoredOperation {
+            kind: kind.clone(),
+            title,
+            subjects: Vec::from_iter((!is_validation).then(|| format!("vm/{vm}"))),
+            idle_timeout_ms,
+            ..StoredOperation::default()
+        });
+        Ok(operation_response(&id))
+    }
+
+    pub(in crate::apply) fn end_operation(&mut self, request: &EndOperationRequest) -> Applied {
+        self.check_operations_enabled()?;
+        let mut operation = self.state.operation_of_client(&request.id, self.caller)?.clone();
+        if operation.state() == OperationState::Running {
+            stop_steps(&mut operation, request.failure.as_ref().map(bounded_failure));
+            self.store_operation(operation);
+        }
+        Ok(operation_response(&request.id))
+    }
+
+    /// Applies a command, and records what it creates in the operation that it names.
+    pub(super) fn as_part(&mut self, command: &Command) -> Applied {
+        let (id, kind) = (command.operation.as_str(), command.kind.as_ref());
+        let is_part = !id.is_empty()
+            && !matches!(
+                kind,
+                // The action of a note has happened, and must reach the audit log.
+                Some(
+                    Kind::NoteAction(_)
+                        | Kind::BeginOperation(_)
+                        | Kind::EndOperation(_)
+                        | Kind::CancelOperation(_)
+                )
+            );
+        if is_part {
+            self.check_step_fits(id)
+                .map_err(|fault| fault.field("operation"))?;
+        }
+        let response = self.kind(kind)?;
+        match kind {
+            Some(Kind::NoteAction(note)) if self.caller.starts_with("user/") && note.error.is_none() => {
+                match &note.action {
+                    Some(Noted::ImportImage(name)) => self.release_image(name, id),
+                    Some(Noted::DeleteImage(name)) => self.release_image(name, ""),
+                    _ => {}
+                }
+            }
+            Some(kind) if is_part => self.record_created(id, kind, &response),
+            _ => {}
+        }
+        Ok(response)
+    }
+
+    fn check_step_fits(&self, id: &str) -> Result<(), ApiError> {
+        self.state.check_operation_open(id, self.caller)?;
+        let steps = self
+            .state
+            .stored_operation(id)
+            .map_or(0, |found| found.steps.len());
+        // A restore as a new VM creates the most objects.
+        if steps + DISKS_MAX + 2 <= OPERATION_STEPS_MAX {
+            return Ok(());
+        }
+        let message = format!("operation {id} has created {steps} objects, the maximum: end it");
+        Err(ApiError::new(Code::InvalidArgument, message))
+    }
+
+    fn record_created(&mut self, id: &str, kind: &Kind, response: &CommandResponse) {
+        let state = &*self.state;
+        let Some(mut operation) = state.stored_operation(id).cloned() else {
+            return;
+        };
+        match kind {
+            Kind::CreateVm(_) => {
+                add_step(state, &mut operation, &NewVm, response);
+                if operation.kind != VALIDATION.name {
+                    if let Some(step) = operation.steps.last_mut() {
+                        (step.kept, step.settled) = (true, true);
+                    }
+                    stop_steps(&mut operation, None);
+                }
+            }
+            Kind::RestoreVm(restore) if !restore.clone.is_empty() => {
+                add_step(state, &mut operation, &NewVm, response);
+                let disks = response.vm.iter().flat_map(|vm| &spec_of(vm).disks);
+                for disk in disks.filter(|disk| !disk.read_only) {
+                    let created = CommandResponse {
+                        volume: state.volume(&disk.volume).cloned(),
+                        ..CommandResponse::default()
+                    };
+                    add_step(state, &mut operation, &NewVolume, &created);
+                }
+            }
+            Kind::CreateSnapshot(_) | Kind::CloneVm(_) => {
+                add_step(state, &mut operation, &NewSnapshot, response)
+            }
+            Kind::CreateVolume(_) => add_step(state, &mut operation, &NewVolume, response),
+            Kind::CreateNetwork(_) => add_step(state, &mut operation, &NewNetwork, response),
+            Kind::RecordImage(RecordImage { name }) => {
+                // An image that a host has already, or that another operation brings, is not this one's to remove.
+                let is_new = state.operations_on(&format!("image/{name}")).next().is_none()
+                    && state.hosts().all(|host| image_on(host, name).is_none());
+                if !is_new {
+                    return self.release_image(name, id);
+                }
+                add_subject(&mut operation, "image", name);
+                let mut step = new_step(&NewImage, StepState::Done);
+                step.name.clone_from(name);
+                operation.steps.push(step);
+            }
+            _ => return,
+        }
+        self.store_operation(operation);
+    }
+
+    /// The image is somebody else's now: no operation but `except` removes it.
+    fn release_image(&mut self, name: &str, except: &str) {
+        let holders = self.state.operations_on(&format!("image/{name}"));
+        let holders: Vec<_> = holders.filter(|found| id_of(found) != except).cloned().collect();
+        for mut operation in holders {
+            for step in &mut operation.steps {
+                if step.action == NewImage.name() && step.name == name && !step.settled {
+                    step.set_state(StepState::Done);
+                    (step.kept, step.settled) = (true, true);
+                }
+            }
+            self.store_operation(operation);
+        }
+    }
+
+    /// Precedes the first byte of an image. `as_part` records it.
+    pub(in crate::apply) fn record_image(&mut self, record: &RecordImage) -> Applied {
+        fields::image_name("name", &record.name)?;
+        Ok(applied())
+    }
+
+    pub(in crate::apply) fn report_image_removal(&mut self, report: &ReportImageRemoval) -> Applied {
+        let Some(mut operation) = self.state.stored_operation(&report.operation).cloned() else {
+            return Ok(CommandResponse::default());
+        };
+        let is_undoing = operation.state() == OperationState::Undoing;
+        let mut images = operation
+            .steps
+            .iter_mut()
+            .filter(|step| step.action == NewImage.name());
+        let step = images.find(|step| step.name == report.name && step.undo_begun && !step.settled);
+        let Some(step) = step.filter(|_| is_undoing) else {
+            return Ok(CommandResponse::default());
+        };
+        settle(step, report.failure.as_ref().map(bounded));
+        self.store_operation(operation);
+        Ok(applied())
+    }
+}
+
+fn add_step(state: &State, operation: &mut StoredOperation, action: &dyn Action, response: &CommandResponse) {
+    let at = operation.steps.len();
+    operation.steps.push(new_step(action, StepState::Done));
+    action.bind(state, response, operation, at);
+}
+
+/// Limits the size of a client's reason. Clients have codes of their own, such as `check_failed`.
+fn bounded_failure(failure: &Reason) -> Reason {
+    let mut why = bounded(failure);
+    let is_code = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
+    if (1..=NAME_BYTES_MAX).contains(&failure.code.len()) && failure.code.bytes().all(is_code) {
+        why.code.clone_from(&failure.code);
+    }
+    why
+}

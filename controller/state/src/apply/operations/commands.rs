@@ -1,0 +1,154 @@
+//! The commands that clone a VM, cancel an operation, and end a wait.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AbortDrainRequest, AbortMigrationRequest, CancelOperationRequest, CloneVmRequest, CommandResponse,
+    CreateSnapshot, ExpireOperation, OperationState, ReportSnapshotRequest, SnapshotUpdate,
+};
+use drover_proto::{ApiError, Code};
+
+use super::engine::stop_steps;
+use crate::apply::{Applied, Tx, applied, reason};
+use crate::levels::OPERATIONS;
+use crate::limits::OPERATIONS_ACTIVE_MAX;
+use crate::operations::steps::restore::{as_clone, clone_request};
+use crate::operations::table::is_client_driven;
+use crate::operations::{Operation, operation_not_found};
+
+impl Tx<'_> {
+    /// The leader may propose a command as soon as all controllers support it, shortly before it raises the level.
+    pub(super) fn check_operations_enabled(&self) -> Result<(), ApiError> {
+        let level = self.state.feature_level;
+        if level >= OPERATIONS {
+            return Ok(());
+        }
+        let message = format!(
+            "operations need feature level {OPERATIONS}, but the cluster has {level}; upgrade all controllers"
+        );
+        Err(ApiError::new(Code::ProtocolVersion, message))
+    }
+
+    pub(super) fn check_operation_fits(&self) -> Result<(), ApiError> {
+        self.check_operations_enabled()?;
+        if self.state.active_operations() < OPERATIONS_ACTIVE_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster has {OPERATIONS_ACTIVE_MAX} active operations, the maximum: wait, or cancel some"
+        );
+        Err(ApiError::new(Code::InvalidArgument, message))
+    }
+
+    /// Takes the temporary snapshot, after a trial of the whole clone on a copy of the state.
+    pub(in crate::apply) fn clone_vm(&mut self, request: &CloneVmRequest) -> Applied {
+        self.check_operation_fits()?;
+        self.known_vm("vm", &request.vm)?;
+        let name = &request.clone;
+        self.check_new_name("clone", name)?;
+        let mut others = self.state.operations_on(&format!("vm/{name}"));
+        if others.any(|other| {
+            other.state() == OperationState::Running
+                && clone_request(other).is_some_and(|of| of.clone == *name)
+        }) {
+            let message = format!("another operation is creating a clone named {name}: choose another name");
+            return Err(ApiError::new(Code::OperationConflict, message).field("clone"));
+        }
+        let take = Kind::CreateSnapshot(CreateSnapshot {
+            vm: request.vm.clone(),
+            name: String::new(),
+        });
+        let (state, effects) = (self.state.clone(), self.effects.len());
+        let trial = self.try_clone(&take, request);
+        *self.state = state;
+        self.effects.truncate(effects);
+        trial.map_err(|fault| match fault.field.as_str() {
+            "snapshot" => fault.field("vm"),
+            _ => fault,
+        })?;
+        self.kind(Some(&take))
+    }
+
+    fn try_clone(&mut self, take: &Kind, request: &CloneVmRequest) -> Applied {
+        let snapshot = self.kind(Some(take))?.snapshot.unwrap_or_default();
+        self.report_snapshot(&ReportSnapshotRequest {
+            host: snapshot.host,
+            snapshot: snapshot.id.clone(),
+            epoch: snapshot.epoch,
+            news: SnapshotUpdate::Done.into(),
+            ..ReportSnapshotRequest::default()
+        })?;
+        self.kind(Some(&as_clone(request, &snapshot.id)))
+    }
+
+    pub(in crate::apply) fn cancel_operation(&mut self, request: &CancelOperationRequest) -> Applied {
+        self.check_operations_enabled()?;
+        let id = &request.id;
+        let operation = self.state.operation(id).ok_or_else(|| operation_not_found(id))?;
+        let is_undoing = matches!(operation, Operation::Stored(stored)
+            if stored.state() == OperationState::Undoing && stored.reason.is_some());
+        if is_undoing {
+            return Ok(operation_response(id));
+        }
+        if !operation.can_cancel() {
+            let message = match operation.is_active() {
+                true => {
+                    format!("operation {id} is past the point at which it can be undone; wait until it ends")
+                }
+                false => format!("operation {id} has ended"),
+            };
+            return Err(ApiError::new(Code::OperationEnded, message).field("id"));
+        }
+        let why = Some(reason(Code::Cancelled, format!("cancelled by {}", self.caller)));
+        match operation {
+            Operation::Stored(stored) => {
+                let mut stored = stored.clone();
+                stop_steps(&mut stored, why);
+                self.store_operation(stored);
+            }
+            Operation::Migration(_) => {
+                self.abort_migration(&AbortMigrationRequest {
+                    migration: id.clone(),
+                    reason: why,
+                    ..AbortMigrationRequest::default()
+                })?;
+            }
+            Operation::Drain(host, _) => {
+                let abort = AbortDrainRequest {
+                    name: host.to_owned(),
+                    ..AbortDrainRequest::default()
+                };
+                self.abort_drain(&abort)?;
+            }
+        }
+        Ok(operation_response(id))
+    }
+
+    /// The leader has waited long enough for a client or a host. Ignored if the operation has changed since.
+    pub(in crate::apply) fn expire_operation(&mut self, expire: &ExpireOperation) -> Applied {
+        let Some(mut operation) = self.state.stored_operation(&expire.id).cloned() else {
+            return Ok(CommandResponse::default());
+        };
+        let is_running = operation.state() == OperationState::Running;
+        if expire.abandoned && is_running && is_client_driven(&operation) {
+            let message = format!(
+                "its client has been silent for {} s, so the operation was abandoned",
+                operation.idle_timeout_ms / 1_000
+            );
+            stop_steps(&mut operation, Some(reason(Code::DeadlineExceeded, message)));
+            self.store_operation(operation);
+        } else if !expire.abandoned
+            && expire.revision == operation.revision
+            && (!is_running || self.state.current_work(&operation).is_limited)
+        {
+            self.advance(operation.number, true);
+        }
+        Ok(applied())
+    }
+}
+
+pub(super) fn operation_response(id: &str) -> CommandResponse {
+    CommandResponse {
+        operation: id.to_owned(),
+        ..applied()
+    }
+}

@@ -1,0 +1,345 @@
+//! Advances the operations whose subjects a command has changed, until none of them can go on.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Command, CommandResponse, OperationState, Reason, StepState, StoredOperation};
+use drover_proto::{ApiError, Code};
+
+use super::history::settle;
+use crate::apply::{Applied, Tx, reason};
+use crate::hosts::has_pool;
+use crate::levels::OPERATIONS;
+use crate::limits::{OPERATION_WAIT_MS, OPERATIONS_ACTIVE_MAX};
+use crate::operations::kinds::{SNAPSHOT_DELETION, kind_of, started_by};
+use crate::operations::steps::restore::clone_request;
+use crate::operations::steps::{Claim, Status, action_of, add_subject, new_step};
+use crate::operations::table::{OperationBy, id_of, is_active, is_client_driven};
+use crate::state::{State, specs_of};
+
+impl Tx<'_> {
+    /// Applies a command, with what follows from it for operations.
+    pub(in crate::apply) fn with_operations(&mut self, command: &Command) -> Applied {
+        let mut response = self.as_part(command)?;
+        if let Some(kind) = command
+            .kind
+            .as_ref()
+            .filter(|_| self.state.feature_level >= OPERATIONS)
+        {
+            self.start_operation(command, kind, &mut response);
+            if matches!(kind, Kind::RemoveHost(_) | Kind::RemovePool(_)) {
+                self.expire_without_pools();
+            }
+            self.advance_touched();
+        }
+        Ok(response)
+    }
+
+    /// Records the operation that an accepted command has started, and names it in the response.
+    fn start_operation(&mut self, command: &Command, request: &Kind, response: &mut CommandResponse) {
+        let Some((kind, title)) = started_by(request, response) else {
+            return;
+        };
+        let steps = kind
+            .steps
+            .iter()
+            .map(|action| new_step(*action, StepState::Pending));
+        let mut operation = StoredOperation {
+            kind: kind.name.to_owned(),
+            title,
+            steps: steps.collect(),
+            parent: command.operation.clone(),
+            request: (kind.steps.len() > 1).then(|| command.clone()),
+            ..StoredOperation::default()
+        };
+        operation.steps[0].set_state(StepState::Running);
+        kind.steps[0].bind(self.state, response, &mut operation, 0);
+        if let Some(name) = clone_request(&operation).map(|request| request.clone.clone()) {
+            add_subject(&mut operation, "vm", &name);
+        }
+        // A snapshot can be deleted repeatedly.
+        let mut same = self
+            .state
+            .operations_on(&format!("snapshot/{}", operation.steps[0].name));
+        let same = same.find(|other| kind.name == SNAPSHOT_DELETION.name && other.kind == kind.name);
+        let id = match same.map(id_of) {
+            Some(id) => id,
+            // The work goes on without a record, as it does below this feature level.
+            None if self.state.active_operations() >= OPERATIONS_ACTIVE_MAX => return,
+            None => self.insert_operation(operation),
+        };
+        let fields = [
+            response.vm.as_mut().map(|vm| &mut vm.operation),
+            response.volume.as_mut().map(|volume| &mut volume.operation),
+            response.snapshot.as_mut().map(|snapshot| &mut snapshot.operation),
+            Some(&mut response.operation),
+        ];
+        for field in fields.into_iter().flatten() {
+            field.clone_from(&id);
+        }
+    }
+
+    /// Ends the waits for pools that have left the cluster.
+    fn expire_without_pools(&mut self) {
+        let state = &*self.state;
+        let is_gone = |pool: &String| !state.hosts().any(|host| has_pool(host, pool));
+        let active = state.operations.find(OperationBy::Active, "");
+        let hopeless: Vec<u64> = active
+            .filter(|operation| state.current_work(operation).pools.iter().any(is_gone))
+            .map(|operation| operation.number)
+            .collect();
+        for number in hopeless {
+            self.advance(number, true);
+        }
+    }
+
+    /// Terminates, because the steps of an operation only move forward.
+    fn advance_touched(&mut self) {
+        let mut has_advanced = true;
+        while std::mem::take(&mut has_advanced) && self.state.active_operations() > 0 {
+            for number in touched_operations(self.state) {
+                has_advanced |= self.advance(number, false);
+            }
+        }
+    }
+
+    /// Takes an operation as far as it can go, and returns whether it has changed. `expired`: its current wait is over.
+    pub(super) fn advance(&mut self, number: u64, mut expired: bool) -> bool {
+        let stored = self.state.operations.get(&number);
+        let Some(before) = stored.filter(|operation| is_active(operation)).cloned() else {
+            return false;
+        };
+        let mut operation = before.clone();
+        for at in 0..operation.steps.len() {
+            update_claim(self.state, &mut operation, at);
+        }
+        if operation.state() == OperationState::Running && !is_client_driven(&operation) {
+            self.run_steps(&mut operation, &mut expired);
+        }
+        let has_ended = operation.state() == OperationState::Undoing
+            && self.undo_steps(&mut operation, &mut expired)
+            && (expired || !self.state.awaits_removals(&operation));
+        if !has_ended && operation == before {
+            return false;
+        }
+        // A step may have deleted a VM, whose last labels were stored meanwhile.
+        let stored = self.state.operations.get(&number);
+        for (vm, stored) in operation
+            .vms
+            .iter_mut()
+            .zip(stored.iter().flat_map(|stored| &stored.vms))
+        {
+            vm.labels.clone_from(&stored.labels);
+        }
+        match has_ended {
+            true => self.finish_operation(operation),
+            false => self.store_operation(operation),
+        }
+        true
+    }
+
+    fn run_steps(&mut self, operation: &mut StoredOperation, expired: &mut bool) {
+        for at in 0..operation.steps.len() {
+            let action = action_of(&operation.steps[at]);
+            let started = match operation.steps[at].state() {
+                StepState::Pending => self.start_step(operation, at),
+                StepState::Running => Ok(()),
+                _ => continue,
+            };
+            let status = match started {
+                Ok(()) => action.examine(self.state, operation, &operation.steps[at]),
+                Err(fault) => Status::Failed(fault.into()),
+            };
+            let keeps_failed = kind_of(operation).keeps_failed;
+            let step = &mut operation.steps[at];
+            step.committed |= matches!(status, Status::Committed);
+            let why = match status {
+                Status::Done => {
+                    step.set_state(StepState::Done);
+                    *expired = false;
+                    continue;
+                }
+                Status::Failed(why) => {
+                    (step.kept, *expired) = (keeps_failed, false);
+                    why
+                }
+                _ if std::mem::take(expired) => {
+                    action.work(self.state, step).waits_for.unwrap_or_else(too_slow)
+                }
+                _ => return,
+            };
+            if at > 0 && action.is_clean_up() {
+                step.set_state(StepState::Failed);
+                step.problem = Some(why);
+                continue;
+            }
+            if why.code != Code::Cancelled.as_str() {
+                step.set_state(StepState::Failed);
+            }
+            return stop_steps(operation, Some(why));
+        }
+        stop_steps(operation, None);
+    }
+
+    fn start_step(&mut self, operation: &mut StoredOperation, at: usize) -> Result<(), ApiError> {
+        let action = action_of(&operation.steps[at]);
+        operation.steps[at].set_state(StepState::Running);
+        let Some(kind) = action.start(self.state, operation) else {
+            return Ok(());
+        };
+        let command = match &operation.request {
+            Some(request) if !action.is_clean_up() => Command {
+                kind: Some(kind),
+                ..request.clone()
+            },
+            _ => unchecked(operation, kind),
+        };
+        let response = self.nested(&command)?;
+        action.bind(self.state, &response, operation, at);
+        Ok(())
+    }
+
+    /// Undoes one step after the other, and returns whether all are undone. What cannot be undone stays, with the reason.
+    fn undo_steps(&mut self, operation: &mut StoredOperation, expired: &mut bool) -> bool {
+        if operation.reason.is_none() && !is_client_driven(operation) {
+            return true;
+        }
+        let mut order: Vec<usize> = (0..operation.steps.len()).collect();
+        order.retain(|at| operation.steps[*at].state() != StepState::Pending);
+        order.sort_by_cached_key(|at| (action_of(&operation.steps[*at]).layer(), Reverse(*at)));
+        for at in order {
+            update_claim(self.state, operation, at);
+            let step = &operation.steps[at];
+            if step.settled {
+                continue;
+            }
+            let action = action_of(step);
+            let undo = action
+                .undo(self.state, step)
+                .filter(|_| !step.undo_begun && !step.kept);
+            let undo = undo.map(|kind| unchecked(operation, kind));
+            let refusal = undo.and_then(|command| self.nested(&command).err());
+            let step = &mut operation.steps[at];
+            step.undo_begun = true;
+            if step.state() != StepState::Failed {
+                step.set_state(StepState::Undoing);
+            }
+            let problem = match refusal {
+                Some(fault) => Some(fault.into()),
+                None if action.is_undone(self.state, step) => None,
+                None if *expired => Some(too_slow()),
+                None => return false,
+            };
+            *expired = false;
+            settle(step, problem);
+        }
+        true
+    }
+
+    /// Applies the command of a step, with the checks of its caller's access if it asks for them.
+    pub(super) fn nested(&mut self, command: &Command) -> Applied {
+        let mut tx = Tx {
+            state: &mut *self.state,
+            now_ms: self.now_ms,
+            caller: &command.caller,
+            token: &command.token,
+            in_use: &[],
+            principal: None,
+            effects: Vec::new(),
+        };
+        let response = tx.authorize(command).and_then(|()| tx.as_part(command));
+        let effects = tx.effects;
+        self.effects.extend(effects);
+        response
+    }
+}
+
+/// Ends the forward steps. The clean-up follows.
+pub(super) fn stop_steps(operation: &mut StoredOperation, why: Option<Reason>) {
+    operation.set_state(OperationState::Undoing);
+    operation.reason = why;
+}
+
+/// A command that removes the operation's own objects, whatever its user may do by now.
+fn unchecked(operation: &StoredOperation, kind: Kind) -> Command {
+    Command {
+        caller: operation.requested_by.clone(),
+        kind: Some(kind),
+        ..Command::default()
+    }
+}
+
+fn too_slow() -> Reason {
+    let minutes = OPERATION_WAIT_MS / 60_000;
+    let message =
+        format!("the hosts have not finished the removal within {minutes} minutes; they keep trying");
+    reason(Code::DeadlineExceeded, message)
+}
+
+/// Gives up the object of a finished step if it is gone, or somebody else's.
+fn update_claim(state: &State, operation: &mut StoredOperation, at: usize) {
+    let step = &operation.steps[at];
+    if step.settled || step.state() != StepState::Done {
+        return;
+    }
+    let claim = action_of(step).claim(state, operation, step);
+    let step = &mut operation.steps[at];
+    match claim {
+        Claim::Own => {}
+        Claim::Gone => {
+            step.set_state(StepState::Undone);
+            step.settled = true;
+        }
+        Claim::Taken => (step.kept, step.settled) = (true, true),
+    }
+}
+
+/// The operations that the changes of this log entry may concern. Advancing any other one would change nothing.
+fn touched_operations(state: &State) -> BTreeSet<u64> {
+    if state.hosts.changed_keys().next().is_some() {
+        // A clean-up waits only for hosts that are up.
+        let active = state.operations.tagged(OperationBy::Active, "");
+        return active.keys().map(|(_, number)| *number).collect();
+    }
+    let mut subjects = BTreeSet::new();
+    for name in state.vms.changed_keys() {
+        subjects.insert(format!("vm/{name}"));
+        let Some(vm) = state.vm(name) else { continue };
+        subjects.extend(
+            vm.restore
+                .iter()
+                .map(|restore| format!("snapshot/{}", restore.snapshot)),
+        );
+        for spec in specs_of(vm) {
+            subjects.extend(spec.disks.iter().map(|disk| format!("volume/{}", disk.volume)));
+            subjects.extend(spec.nics.iter().map(|nic| format!("network/{}", nic.network)));
+            subjects.extend([&spec.kernel, &spec.initrd, &spec.cdrom].map(|image| format!("image/{image}")));
+        }
+    }
+    subjects.extend(state.volumes.changed_keys().map(|name| format!("volume/{name}")));
+    subjects.extend(
+        state
+            .removals
+            .changed_keys()
+            .map(|(name, _)| format!("volume/{name}")),
+    );
+    subjects.extend(
+        state
+            .networks
+            .changed_keys()
+            .map(|name| format!("network/{name}")),
+    );
+    subjects.extend(
+        state
+            .snapshots
+            .changed_keys()
+            .map(|number| format!("snapshot/s{number}")),
+    );
+    let concerned = subjects.iter().flat_map(|subject| state.operations_on(subject));
+    let changed = state.operations.changed_keys().copied();
+    concerned
+        .map(|operation| operation.number)
+        .chain(changed)
+        .collect()
+}

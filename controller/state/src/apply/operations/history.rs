@@ -1,0 +1,116 @@
+//! Stores operations, ends them, and bounds their history.
+
+use drover_proto::Code;
+use drover_proto::v1::{OperationState, Reason, StepState, StoredOperation, StoredStep, Vm};
+
+use crate::apply::{Tx, reason};
+use crate::limits::{OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX};
+use crate::operations::outcome;
+use crate::operations::table::{OperationBy, id_of};
+use crate::state::{State, spec_of};
+
+impl State {
+    pub(super) fn active_operations(&self) -> usize {
+        self.operations.tagged(OperationBy::Active, "").len()
+    }
+}
+
+impl Tx<'_> {
+    /// Returns the ID of the new operation.
+    pub(super) fn insert_operation(&mut self, mut operation: StoredOperation) -> String {
+        self.state.last_operation += 1;
+        operation.number = self.state.last_operation;
+        operation.set_state(OperationState::Running);
+        self.caller.clone_into(&mut operation.requested_by);
+        operation.created_ms = self.now_ms;
+        let id = id_of(&operation);
+        let message = format!("{} started {id}: {}", self.caller, operation.title);
+        self.event("operation.started", format!("operation/{id}"), message);
+        self.store_operation(operation);
+        id
+    }
+
+    pub(super) fn store_operation(&mut self, mut operation: StoredOperation) {
+        operation.changed_ms = self.now_ms;
+        operation.revision += 1;
+        self.state.operations.insert(operation.number, operation);
+    }
+
+    /// Moves an operation into the history, and drops the one that ended first if that is full.
+    pub(super) fn finish_operation(&mut self, mut operation: StoredOperation) {
+        let state = outcome(operation.reason.as_ref());
+        let result = match (state, &operation.reason) {
+            (OperationState::Failed, Some(why)) => format!("has failed [{}]", why.code),
+            (OperationState::Cancelled, _) => "was cancelled".to_owned(),
+            _ => "has succeeded".to_owned(),
+        };
+        let is_incomplete = operation.steps.iter().any(|step| step.problem.is_some());
+        let remark = if is_incomplete {
+            ", with an incomplete clean-up"
+        } else {
+            ""
+        };
+        let id = id_of(&operation);
+        let message = format!("{id} {result}{remark}: {}", operation.title);
+        operation.set_state(state);
+        (operation.request, operation.end_event) = (None, self.state.next_event);
+        if operation.steps.len() > OPERATION_STEPS_KEPT_MAX {
+            // Those that name a leftover matter most.
+            operation.steps.sort_by_key(|step| step.problem.is_none());
+            operation.steps.truncate(OPERATION_STEPS_KEPT_MAX);
+            operation.subjects.truncate(OPERATION_STEPS_KEPT_MAX);
+            if operation.vms.len() > OPERATION_STEPS_KEPT_MAX {
+                // Without VMs, only its own user and roles for the whole cluster see it.
+                operation.vms.clear();
+            }
+        }
+        self.event("operation.ended", format!("operation/{id}"), message);
+        self.store_operation(operation);
+        let ended = self.state.operations.tagged(OperationBy::Ended, "");
+        for (_, number) in ended
+            .keys()
+            .take(ended.len().saturating_sub(OPERATIONS_ENDED_MAX))
+        {
+            self.state.operations.remove(number);
+        }
+    }
+
+    /// Stores the last labels of a VM that is being removed. They decide who sees its operations from now on.
+    pub(in crate::apply) fn keep_labels_in_operations(&mut self, vm: &Vm) {
+        let spec = spec_of(vm);
+        for (_, number) in self.state.operations.tagged(OperationBy::Vm, &spec.uuid).keys() {
+            let vms = self.state.operations.get_mut(number).into_iter();
+            for then in vms.flat_map(|operation| &mut operation.vms) {
+                if then.uuid == spec.uuid {
+                    then.labels.clone_from(&spec.labels);
+                }
+            }
+        }
+    }
+
+    /// Ends the active operations of a restored backup. Nothing is undone: they may have succeeded since, and their objects
+    /// may hold data by now.
+    pub(in crate::apply) fn end_restored_operations(&mut self) {
+        let active = self.state.operations.find(OperationBy::Active, "");
+        for mut operation in active.cloned().collect::<Vec<_>>() {
+            for step in &mut operation.steps {
+                if matches!(step.state(), StepState::Running | StepState::Undoing) {
+                    step.set_state(StepState::Failed);
+                }
+            }
+            let message = "the cluster was restored from a backup, so the outcome is unknown and nothing was undone; check the operation's subjects, and delete those that you do not need";
+            operation.reason = Some(reason(Code::Recovering, message));
+            self.finish_operation(operation);
+        }
+    }
+}
+
+/// Ends the undoing of a step. `problem`: why something remains.
+pub(super) fn settle(step: &mut StoredStep, problem: Option<Reason>) {
+    if problem.is_some() {
+        step.set_state(StepState::Failed);
+    } else if step.state() != StepState::Failed {
+        step.set_state(StepState::Undone);
+    }
+    (step.settled, step.problem) = (true, problem);
+}

@@ -1,0 +1,169 @@
+//! The conflict table: whether a VM or a volume is too busy for a change.
+//!
+//! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
+//! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
+
+use drover_proto::v1::{Vm, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::state::spec_of;
+use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
+
+/// What is happening to a VM or a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Deletion,
+    Migration,
+    Snapshot,
+    Restore,
+    /// A volume is being filled from an image, or that has failed.
+    Import,
+    Move,
+}
+
+/// What somebody wants to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Intent<'a> {
+    /// Starting or shutting down a VM, or changing its settings.
+    Change,
+    ChangeDevices,
+    /// Changing the memory target of a VM whose specification a restore has replaced.
+    ChangeRestoredMemory,
+    Restart,
+    Migrate,
+    /// Choosing a VM for a drain or an evacuation. The preflight of its migration follows.
+    Relocate,
+    Snapshot,
+    /// Restoring a clone in place.
+    RestoreClone,
+    /// Resizing this volume, for each VM that has it.
+    ResizeShared(&'a str),
+    /// Resizing a volume, for the first VM that has it: only that one can be a writer.
+    ResizeWritten,
+    /// Moving a volume that the VM has, without its migration.
+    MoveDisk,
+    /// Attaching, exporting, resizing or moving a volume.
+    UseVolume,
+    /// Detaching or deleting a volume, or taking it along in a migration.
+    ReleaseVolume,
+}
+
+impl Intent<'_> {
+    /// The activities that prevent it. The first one found is the refusal.
+    fn conflicts(self) -> &'static [Activity] {
+        use Activity::{Deletion, Import, Migration, Move, Restore, Snapshot};
+        match self {
+            Self::Change => &[Deletion],
+            Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
+            Self::Restart => &[Deletion, Restore],
+            Self::Migrate | Self::Snapshot => &[Migration, Snapshot],
+            Self::Relocate | Self::ResizeShared(_) => &[Migration],
+            Self::ResizeWritten => &[Snapshot, Restore],
+            Self::ChangeRestoredMemory | Self::RestoreClone | Self::MoveDisk => &[Restore],
+            Self::UseVolume => &[Import, Move],
+            Self::ReleaseVolume => &[Move],
+        }
+    }
+}
+
+/// An object that can be busy.
+pub(crate) trait Busy {
+    /// Refuses `intent` if the object has this activity.
+    fn check_without(&self, activity: Activity, intent: Intent<'_>, field: &str) -> Result<(), ApiError>;
+}
+
+/// Each activity of the object that prevents `intent`, with its refusal of `field`.
+pub(crate) fn conflicts(intent: Intent<'_>, field: &str, object: &impl Busy) -> Vec<(Activity, ApiError)> {
+    let refusal =
+        |activity: &Activity| Some((*activity, object.check_without(*activity, intent, field).err()?));
+    intent.conflicts().iter().filter_map(refusal).collect()
+}
+
+/// Refuses `intent` if the object is busy.
+pub(crate) fn check_free(intent: Intent<'_>, field: &str, object: &impl Busy) -> Result<(), ApiError> {
+    let mut activities = intent.conflicts().iter();
+    activities.try_for_each(|activity| object.check_without(*activity, intent, field))
+}
+
+pub(crate) fn is_free(intent: Intent<'_>, object: &impl Busy) -> bool {
+    check_free(intent, "", object).is_ok()
+}
+
+/// Whether a drain may choose the VM for its next migration.
+pub fn can_relocate(vm: &Vm) -> bool {
+    is_free(Intent::Relocate, vm)
+}
+
+impl Busy for Vm {
+    fn check_without(&self, activity: Activity, intent: Intent<'_>, field: &str) -> Result<(), ApiError> {
+        match activity {
+            Activity::Deletion => check_not_deleting(field, self),
+            Activity::Migration => check_no_migration(intent, field, self),
+            Activity::Snapshot => check_no_snapshot(field, self),
+            Activity::Restore => check_no_restore(field, self),
+            Activity::Import | Activity::Move => Ok(()),
+        }
+    }
+}
+
+impl Busy for Volume {
+    fn check_without(&self, activity: Activity, _: Intent<'_>, field: &str) -> Result<(), ApiError> {
+        match activity {
+            Activity::Import => check_filled(field, self),
+            Activity::Move => check_not_moving(field, self),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {
+    let (name, migration) = (&spec_of(vm).name, &vm.migration);
+    if migration.is_empty() {
+        return Ok(());
+    }
+    let message = match intent {
+        Intent::ChangeDevices => {
+            format!(
+                "{name} is being migrated by {migration}; change its devices before or after the migration"
+            )
+        }
+        Intent::Snapshot => {
+            format!(
+                "{name} is being migrated by {migration}; take the snapshot before or after the migration"
+            )
+        }
+        Intent::ResizeShared(volume) => format!(
+            "VM {name} has volume {volume} and is being migrated by {migration}; resize it after the migration"
+        ),
+        _ => format!("{name} is already being migrated by {migration}"),
+    };
+    Err(ApiError::new(Code::MigrationActive, message).field(field))
+}
+
+fn check_filled(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    if !volume.importing {
+        return Ok(());
+    }
+    let Volume { name, image, .. } = volume;
+    let message = match &volume.reason {
+        None => {
+            format!("image {image} is still being imported into volume {name}; wait until this is complete")
+        }
+        Some(reason) => format!(
+            "importing image {image} into volume {name} failed ({}): delete the volume and create it again",
+            reason.message
+        ),
+    };
+    Err(ApiError::new(Code::VolumeNotReady, message).field(field))
+}
+
+fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
+    let Some(moving) = &volume.moving else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {0} is being moved to pool {1}; wait until this is complete, or run `ctl volume move {0} --cancel`",
+        volume.name, moving.pool
+    );
+    Err(ApiError::new(Code::VolumeMoving, message).field(field))
+}

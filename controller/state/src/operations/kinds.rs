@@ -1,0 +1,96 @@
+//! The kinds of operations, and the commands that start them.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CommandResponse, Role, StoredOperation};
+
+use super::steps::{Action, restore, snapshots, volumes};
+
+pub(crate) struct OperationKind {
+    pub(crate) name: &'static str,
+    /// The command that starts the operation also starts the first step. Empty: a client's calls are the steps.
+    pub(crate) steps: &'static [&'static dyn Action],
+    /// The role that cancelling needs: the one that starting needs.
+    pub(crate) role: Role,
+    /// Whether an object stays that has failed or was stopped. Clients of the calls that start these kinds read the
+    /// outcome from the object.
+    pub(crate) keeps_failed: bool,
+}
+
+const fn kind(name: &'static str, steps: &'static [&'static dyn Action]) -> OperationKind {
+    OperationKind {
+        name,
+        steps,
+        role: Role::Operator,
+        keeps_failed: true,
+    }
+}
+
+pub(crate) const CLONE: OperationKind = OperationKind {
+    keeps_failed: false,
+    ..kind(
+        "clone",
+        &[&snapshots::Take, &restore::Restore, &snapshots::Delete],
+    )
+};
+const SNAPSHOT: OperationKind = OperationKind {
+    role: Role::VmUser,
+    ..kind("snapshot", &[&snapshots::Take])
+};
+pub(crate) const SNAPSHOT_DELETION: OperationKind = kind("snapshot-deletion", &[&snapshots::Delete]);
+const RESTORE: OperationKind = kind("restore", &[&restore::Restore]);
+const VOLUME_CREATION: OperationKind = kind("volume-creation", &[&volumes::Fill]);
+const VOLUME_MOVE: OperationKind = kind("volume-move", &[&volumes::Move]);
+pub(crate) const VM_IMPORT: OperationKind = kind("vm-import", &[]);
+pub(crate) const VM_CREATION: OperationKind = kind("vm-creation", &[]);
+pub(crate) const VALIDATION: OperationKind = kind("validation", &[]);
+
+const KINDS: &[OperationKind] = &[
+    CLONE,
+    SNAPSHOT,
+    SNAPSHOT_DELETION,
+    RESTORE,
+    VOLUME_CREATION,
+    VOLUME_MOVE,
+    VM_IMPORT,
+    VM_CREATION,
+    VALIDATION,
+];
+
+pub(crate) fn kind_named(name: &str) -> Option<&'static OperationKind> {
+    KINDS.iter().find(|kind| kind.name == name)
+}
+
+pub(crate) fn kind_of(operation: &StoredOperation) -> &'static OperationKind {
+    kind_named(&operation.kind).expect("the state has only operations of known kinds")
+}
+
+/// The kind and the title of the operation that an accepted command starts.
+pub(crate) fn started_by(command: &Kind, response: &CommandResponse) -> Option<(OperationKind, String)> {
+    let snapshot = || {
+        let snapshot = response.snapshot.as_ref()?;
+        Some(format!("snapshot {} of {}", snapshot.name, snapshot.vm))
+    };
+    Some(match command {
+        Kind::CloneVm(of) => (CLONE, format!("clone {} as {}", of.vm, of.clone)),
+        Kind::CreateSnapshot(_) => (SNAPSHOT, format!("take {}", snapshot()?)),
+        Kind::DeleteSnapshot(_) => (SNAPSHOT_DELETION, format!("delete {}", snapshot()?)),
+        Kind::RestoreVm(of) if of.clone.is_empty() => (
+            RESTORE,
+            format!("restore {} from snapshot {}", of.vm, of.snapshot),
+        ),
+        Kind::RestoreVm(of) => {
+            let title = format!("restore snapshot {} of {} as {}", of.snapshot, of.vm, of.clone);
+            (RESTORE, title)
+        }
+        Kind::CreateVolume(_) => {
+            let volume = response.volume.as_ref().filter(|volume| volume.importing)?;
+            let title = format!("create volume {} from image {}", volume.name, volume.image);
+            (VOLUME_CREATION, title)
+        }
+        Kind::MoveVolume(of) => (
+            VOLUME_MOVE,
+            format!("move volume {} to pool {}", of.name, of.pool),
+        ),
+        _ => return None,
+    })
+}

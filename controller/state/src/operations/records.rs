@@ -1,0 +1,310 @@
+//! Operations as clients see them. The records of migrations and drains are derived from their own state machines.
+
+use drover_proto::v1::{
+    Drain, DrainPhase, Migration, MigrationPhase, OperationRecord, OperationState, OperationStep, Reason,
+    Role, SnapshotProgress, StepState, StoredOperation, StoredStep,
+};
+use drover_proto::{ApiError, Code};
+
+use super::kinds::kind_of;
+use super::steps::{ProgressSource, Work, action_of};
+use super::table::{OperationBy, id_of, is_active, is_client_driven};
+use crate::hosts::host_name;
+use crate::requests::labels::labels_of;
+use crate::state::{State, is_committed, is_ended};
+use crate::vms::uuid::uuid_of;
+
+/// What the ID of a drain has before the name of its host.
+const DRAIN_PREFIX: &str = "drain-";
+
+/// Looks up progress, which is not in the state.
+type Progress<'a> = &'a dyn Fn(&ProgressSource) -> Option<SnapshotProgress>;
+
+/// An operation of any kind.
+#[derive(Clone, Copy, Debug)]
+pub enum Operation<'a> {
+    /// One that the engine advances.
+    Stored(&'a StoredOperation),
+    /// A migration.
+    Migration(&'a Migration),
+    /// The latest drain of the host with this name.
+    Drain(&'a str, &'a Drain),
+}
+
+impl State {
+    /// One operation, by its ID: "o7", "m7" or "drain-host1".
+    pub fn operation(&self, id: &str) -> Option<Operation<'_>> {
+        if let Some(name) = id.strip_prefix(DRAIN_PREFIX) {
+            let host = self.host(name)?;
+            return Some(Operation::Drain(host_name(host), host.drain.as_ref()?));
+        }
+        let stored = self.stored_operation(id).map(Operation::Stored);
+        stored.or_else(|| self.migration(id).map(Operation::Migration))
+    }
+
+    /// All operations, or only the active ones. Those that have not ended come first, and each group has the newest first.
+    pub fn operations(&self, only_active: bool) -> Vec<Operation<'_>> {
+        let hosts = self.hosts_with_drains();
+        let drains = hosts.filter_map(|host| Some(Operation::Drain(host_name(host), host.drain.as_ref()?)));
+        let mut all: Vec<Operation<'_>> = drains.collect();
+        if only_active {
+            all.retain(|drain| drain.is_active());
+            all.extend(
+                self.operations
+                    .find(OperationBy::Active, "")
+                    .map(Operation::Stored),
+            );
+            all.extend(self.active_migrations().map(Operation::Migration));
+        } else {
+            all.extend(self.operations.values().map(Operation::Stored));
+            all.extend(self.migrations().map(Operation::Migration));
+        }
+        all.sort_by_key(|operation| (operation.is_active(), operation.created_ms()));
+        all.reverse();
+        all
+    }
+}
+
+impl<'a> Operation<'a> {
+    /// Whether it has not ended.
+    pub fn is_active(self) -> bool {
+        match self {
+            Self::Stored(operation) => is_active(operation),
+            Self::Migration(migration) => !is_ended(migration),
+            Self::Drain(_, drain) => drain.phase() == DrainPhase::Moving,
+        }
+    }
+
+    fn created_ms(self) -> u64 {
+        match self {
+            Self::Stored(operation) => operation.created_ms,
+            Self::Migration(migration) => migration.created_ms,
+            Self::Drain(_, drain) => drain.started_ms,
+        }
+    }
+
+    /// The objects that it works on, such as `vm/web`.
+    pub fn subjects(self) -> Vec<String> {
+        match self {
+            Self::Stored(operation) => operation.subjects.clone(),
+            Self::Migration(migration) => {
+                let volumes = migration
+                    .disks
+                    .iter()
+                    .map(|disk| format!("volume/{}", disk.volume));
+                [format!("vm/{}", migration.vm)]
+                    .into_iter()
+                    .chain(volumes)
+                    .collect()
+            }
+            Self::Drain(host, _) => vec![format!("host/{host}")],
+        }
+    }
+
+    /// The labels of each of its VMs; the last ones of a deleted VM. A role for some VMs must cover all of them, and does not
+    /// reach an operation without VMs.
+    pub fn labels(self, state: &'a State) -> Vec<&'a [String]> {
+        match self {
+            Self::Stored(operation) => (operation.vms.iter())
+                .map(|then| {
+                    let now = state.vm(&then.name).filter(|vm| uuid_of(vm) == then.uuid);
+                    now.map_or(then.labels.as_slice(), labels_of)
+                })
+                .collect(),
+            Self::Migration(migration) => Vec::from_iter(state.vm_of_migration(migration).map(labels_of)),
+            Self::Drain(..) => Vec::new(),
+        }
+    }
+
+    /// The user whose calls are its steps, if it has one.
+    pub fn client(self) -> Option<&'a str> {
+        match self {
+            Self::Stored(operation) if is_client_driven(operation) => Some(operation.requested_by.as_str()),
+            _ => None,
+        }
+    }
+
+    /// The role that cancelling it needs.
+    pub(crate) fn role(self) -> Role {
+        match self {
+            Self::Stored(operation) => kind_of(operation).role,
+            Self::Migration(_) | Self::Drain(..) => Role::Operator,
+        }
+    }
+
+    pub(crate) fn can_cancel(self) -> bool {
+        match self {
+            Self::Stored(operation) => {
+                operation.state() == OperationState::Running
+                    && operation.steps.iter().all(|step| !step.committed)
+            }
+            Self::Migration(migration) => self.is_active() && !is_committed(migration),
+            Self::Drain(..) => self.is_active(),
+        }
+    }
+
+    /// Its record, with the progress that `progress` finds for the running step.
+    pub fn record(self, state: &State, progress: Progress<'_>) -> OperationRecord {
+        let record = match self {
+            Self::Stored(operation) => of_stored(state, operation, progress),
+            Self::Migration(migration) => of_migration(state, migration, progress),
+            Self::Drain(host, drain) => of_drain(host, drain),
+        };
+        OperationRecord {
+            subjects: self.subjects(),
+            created_ms: self.created_ms(),
+            can_cancel: self.can_cancel(),
+            ..record
+        }
+    }
+}
+
+/// The final state of an operation with this reason.
+pub(crate) fn outcome(reason: Option<&Reason>) -> OperationState {
+    match reason {
+        None => OperationState::Succeeded,
+        Some(why) if why.code == Code::Cancelled.as_str() => OperationState::Cancelled,
+        Some(_) => OperationState::Failed,
+    }
+}
+
+fn of_stored(state: &State, operation: &StoredOperation, progress: Progress<'_>) -> OperationRecord {
+    let step = |step: &StoredStep| {
+        let action = action_of(step);
+        let work = match step.state() {
+            StepState::Running => action.work(state, step),
+            _ => Work::default(),
+        };
+        OperationStep {
+            title: action.title(step),
+            state: step.state,
+            host: work.host,
+            progress: work.progress.as_ref().and_then(progress),
+            waits_for: work.waits_for.or_else(|| step.problem.clone()),
+        }
+    };
+    let shown = match operation.state() {
+        // It has done its work, and removes what it needs no more.
+        OperationState::Undoing if operation.reason.is_none() => OperationState::Running,
+        other => other,
+    };
+    OperationRecord {
+        id: id_of(operation),
+        kind: operation.kind.clone(),
+        title: operation.title.clone(),
+        state: shown.into(),
+        steps: operation.steps.iter().map(step).collect(),
+        reason: operation.reason.clone(),
+        parent: operation.parent.clone(),
+        requested_by: operation.requested_by.clone(),
+        changed_ms: operation.changed_ms,
+        ..OperationRecord::default()
+    }
+}
+
+fn of_migration(state: &State, migration: &Migration, progress: Progress<'_>) -> OperationRecord {
+    let Migration { id, vm, from, to, .. } = migration;
+    let phase = match migration.phase() {
+        MigrationPhase::Aborted => migration.ended_in(),
+        phase => phase,
+    };
+    let current = match phase {
+        MigrationPhase::Unspecified | MigrationPhase::Planned | MigrationPhase::Preparing => 0,
+        MigrationPhase::PreCopy | MigrationPhase::Switchover | MigrationPhase::Ready => 1,
+        _ => 2,
+    };
+    let overall = match is_ended(migration) {
+        true => outcome(migration.reason.as_ref()),
+        false => OperationState::Running,
+    };
+    let titles = [
+        ("prepare the target", to),
+        ("copy the guest", from),
+        ("resume on the target", to),
+    ];
+    let steps = titles.into_iter().enumerate().map(|(at, (title, host))| {
+        let step = match at.cmp(&current) {
+            std::cmp::Ordering::Less => StepState::Done,
+            std::cmp::Ordering::Equal => last_step(overall),
+            std::cmp::Ordering::Greater => StepState::Pending,
+        };
+        let source = (step == StepState::Running && at > 0).then(|| ProgressSource::Migration(id.clone()));
+        OperationStep {
+            title: title.to_owned(),
+            state: step.into(),
+            host: host.clone(),
+            progress: source.as_ref().and_then(progress),
+            waits_for: None,
+        }
+    });
+    OperationRecord {
+        id: id.clone(),
+        kind: "migration".to_owned(),
+        title: match migration.is_upgrade() {
+            true => format!("replace the VMM of {vm} on {to}"),
+            false => format!("migrate {vm} from {from} to {to}"),
+        },
+        state: overall.into(),
+        steps: steps.collect(),
+        reason: migration.reason.clone(),
+        parent: parent_of(state, migration).unwrap_or_default(),
+        requested_by: migration.requested_by.clone(),
+        changed_ms: migration.changed_ms,
+        ..OperationRecord::default()
+    }
+}
+
+/// The volume move or the drain that has planned the migration.
+fn parent_of(state: &State, migration: &Migration) -> Option<String> {
+    if let Some(operation) = state
+        .operations
+        .find(OperationBy::Migration, &migration.id)
+        .next()
+    {
+        return Some(id_of(operation));
+    }
+    let drain = state.host(&migration.from)?.drain.as_ref()?;
+    let is_during = drain.started_ms <= migration.created_ms
+        && (drain.phase() == DrainPhase::Moving || migration.created_ms <= drain.changed_ms);
+    let is_planned_by_it = is_during && migration.source_cordoned && migration.requested_by == "leader";
+    is_planned_by_it.then(|| format!("{DRAIN_PREFIX}{}", migration.from))
+}
+
+/// The state of the step that an operation in this state has reached.
+fn last_step(state: OperationState) -> StepState {
+    match state {
+        OperationState::Running => StepState::Running,
+        OperationState::Succeeded => StepState::Done,
+        OperationState::Cancelled => StepState::Undone,
+        _ => StepState::Failed,
+    }
+}
+
+fn of_drain(host: &str, drain: &Drain) -> OperationRecord {
+    let aborted = || Reason::from(ApiError::new(Code::Cancelled, "the drain was aborted"));
+    let (state, reason) = match drain.phase() {
+        DrainPhase::Moving => (OperationState::Running, None),
+        DrainPhase::Failed => (OperationState::Failed, drain.reason.clone()),
+        DrainPhase::Aborted => (OperationState::Cancelled, Some(aborted())),
+        _ => (OperationState::Succeeded, None),
+    };
+    let obstacle = drain.vms.iter().find_map(|vm| vm.reason.clone());
+    let step = OperationStep {
+        title: "migrate the host's VMs".to_owned(),
+        state: last_step(state).into(),
+        host: host.to_owned(),
+        progress: None,
+        waits_for: obstacle.filter(|_| state == OperationState::Running),
+    };
+    OperationRecord {
+        id: format!("{DRAIN_PREFIX}{host}"),
+        kind: "drain".to_owned(),
+        title: format!("drain {host}"),
+        state: state.into(),
+        steps: vec![step],
+        reason,
+        requested_by: drain.requested_by.clone(),
+        changed_ms: drain.changed_ms,
+        ..OperationRecord::default()
+    }
+}

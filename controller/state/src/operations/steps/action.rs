@@ -1,0 +1,167 @@
+//! What the engine asks of a step.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CommandResponse, OperationVm, Reason, StoredOperation, StoredStep, Vm};
+use drover_proto::{ApiError, Code};
+
+use crate::state::{State, spec_of};
+use crate::vms::uuid::uuid_of;
+
+/// The behaviour of a step. No method may scan a table: the engine calls them whenever a subject has changed.
+pub(crate) trait Action {
+    /// Stored in `StoredStep.action`, so it never changes.
+    fn name(&self) -> &'static str;
+
+    fn title(&self, step: &StoredStep) -> String;
+
+    /// The command that starts a step other than the first; `None` if there is nothing to do.
+    fn start(&self, _state: &State, _operation: &StoredOperation) -> Option<Kind> {
+        None
+    }
+
+    /// Records the object that the step's command has returned. Whatever `examine` reads must become a subject.
+    fn bind(&self, state: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize);
+
+    fn examine(&self, _state: &State, _operation: &StoredOperation, _step: &StoredStep) -> Status {
+        Status::Done
+    }
+
+    /// Whether the step only tidies up. It then needs no access of the user, and its failure does not fail the operation.
+    fn is_clean_up(&self) -> bool {
+        false
+    }
+
+    /// Who works on the running step, or what it waits for.
+    fn work(&self, _state: &State, _step: &StoredStep) -> Work {
+        Work::default()
+    }
+
+    /// Whose the object of a finished step is by now.
+    fn claim(&self, _state: &State, _operation: &StoredOperation, _step: &StoredStep) -> Claim {
+        Claim::Own
+    }
+
+    /// The command that undoes the step; `None` if there is nothing to undo. It must check the object's identity.
+    fn undo(&self, _state: &State, _step: &StoredStep) -> Option<Kind> {
+        None
+    }
+
+    /// Whether the hosts have finished undoing it.
+    fn is_undone(&self, _state: &State, _step: &StoredStep) -> bool {
+        true
+    }
+
+    fn layer(&self) -> Layer;
+}
+
+/// The order of undoing: an object goes before those that it may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Layer {
+    Vm,
+    Snapshot,
+    Volume,
+    Network,
+    Image,
+}
+
+pub(crate) enum Status {
+    Running,
+    /// Running, and the operation can no longer be cancelled.
+    Committed,
+    Done,
+    /// The code `cancelled` ends the operation as cancelled.
+    Failed(Reason),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    Own,
+    /// It was deleted, and its name may be used again.
+    Gone,
+    /// A VM from outside the operation uses it.
+    Taken,
+}
+
+/// Where the leader's memory has the progress of a step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProgressSource {
+    /// The ID of a snapshot.
+    Snapshot(String),
+    /// The content ID of a volume that is being filled, or the number of a restore.
+    Content(u64),
+    /// The ID of a migration.
+    Migration(String),
+}
+
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) host: String,
+    pub(crate) progress: Option<ProgressSource>,
+    pub(crate) waits_for: Option<Reason>,
+    /// Whether the step fails if this lasts too long.
+    pub(crate) is_limited: bool,
+    /// The pools that it waits for.
+    pub(crate) pools: Vec<String>,
+}
+
+impl Work {
+    pub(crate) fn on(host: &str, progress: ProgressSource) -> Self {
+        Self {
+            host: host.to_owned(),
+            progress: Some(progress),
+            ..Self::default()
+        }
+    }
+
+    /// No host that is up can do the work.
+    pub(crate) fn without_host(message: String, pools: &[&str]) -> Self {
+        Self {
+            waits_for: Some(ApiError::new(Code::HostDown, message).into()),
+            is_limited: true,
+            pools: pools.iter().map(|pool| (*pool).to_owned()).collect(),
+            ..Self::default()
+        }
+    }
+}
+
+pub(crate) fn cancelled(message: String) -> Status {
+    Status::Failed(ApiError::new(Code::Cancelled, message).into())
+}
+
+/// The failure with the reason that an object has recorded.
+pub(crate) fn failed(why: Option<&Reason>) -> Status {
+    let unknown = || Reason::from(ApiError::new(Code::Internal, "no reason was recorded"));
+    Status::Failed(why.cloned().unwrap_or_else(unknown))
+}
+
+pub(crate) fn add_subject(operation: &mut StoredOperation, kind: &str, name: &str) {
+    let subject = format!("{kind}/{name}");
+    if !operation.subjects.contains(&subject) {
+        operation.subjects.push(subject);
+    }
+}
+
+/// Adds a VM that a team must see in order to see the operation.
+pub(crate) fn add_vm(operation: &mut StoredOperation, name: &str, uuid: &str, labels: &[String]) {
+    add_subject(operation, "vm", name);
+    if operation.vms.iter().all(|vm| vm.uuid != uuid) {
+        operation.vms.push(OperationVm {
+            name: name.to_owned(),
+            uuid: uuid.to_owned(),
+            labels: labels.to_vec(),
+        });
+    }
+}
+
+/// Makes `vm` the object of a step.
+pub(crate) fn bind_vm(vm: &Vm, operation: &mut StoredOperation, at: usize) {
+    let spec = spec_of(vm);
+    add_vm(operation, &spec.name, &spec.uuid, &spec.labels);
+    operation.steps[at].name.clone_from(&spec.name);
+    operation.steps[at].uuid.clone_from(&spec.uuid);
+}
+
+/// The VM of a step, and not a later one of its name.
+pub(crate) fn vm_of<'a>(state: &'a State, step: &StoredStep) -> Option<&'a Vm> {
+    state.vm(&step.name).filter(|vm| uuid_of(vm) == step.uuid)
+}

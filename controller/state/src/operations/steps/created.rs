@@ -1,0 +1,208 @@
+//! The objects that a client has created as a part of its operation.
+//!
+//! The engine asks for the claim after every command that concerns the object. So a step gives up its object before a
+//! successor can take the name, and for good once a VM from outside has used it.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CommandResponse, DeleteNetwork, DeleteVm, StoredOperation, StoredStep, Vm};
+
+use super::action::{Action, Claim, Layer, add_subject, bind_vm, vm_of};
+use super::snapshots::Take;
+use super::volumes::deletion;
+use crate::state::State;
+use crate::state::index::VmBy;
+use crate::vms::uuid::uuid_of;
+
+fn claim_with<'a>(
+    exists: bool,
+    operation: &StoredOperation,
+    mut users: impl Iterator<Item = &'a Vm>,
+) -> Claim {
+    let is_own = |vm: &Vm| {
+        let mut steps = operation.steps.iter();
+        steps.any(|step| !step.kept && step.uuid == uuid_of(vm))
+    };
+    match exists {
+        false => Claim::Gone,
+        true if users.all(is_own) => Claim::Own,
+        true => Claim::Taken,
+    }
+}
+
+pub(crate) struct NewVm;
+
+impl Action for NewVm {
+    fn name(&self) -> &'static str {
+        "new-vm"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        format!("create VM {}", step.name)
+    }
+
+    fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        if let Some(vm) = &response.vm {
+            bind_vm(vm, operation, at);
+        }
+    }
+
+    fn claim(&self, state: &State, _: &StoredOperation, step: &StoredStep) -> Claim {
+        vm_of(state, step).map_or(Claim::Gone, |_| Claim::Own)
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        let name = step.name.clone();
+        vm_of(state, step).map(|_| Kind::DeleteVm(DeleteVm { name }))
+    }
+
+    fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
+        vm_of(state, step).is_none()
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Vm
+    }
+}
+
+pub(crate) struct NewSnapshot;
+
+impl Action for NewSnapshot {
+    fn name(&self) -> &'static str {
+        "new-snapshot"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        Take.title(step)
+    }
+
+    fn bind(&self, state: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        Take.bind(state, response, operation, at);
+    }
+
+    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+        let restored = state.vms.find(VmBy::Restore, &step.name);
+        claim_with(state.snapshot(&step.name).is_some(), operation, restored)
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        Take.undo(state, step)
+    }
+
+    fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
+        Take.is_undone(state, step)
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Snapshot
+    }
+}
+
+/// `StoredStep.number` is the volume's creation time, which a move or a restore does not change.
+pub(crate) struct NewVolume;
+
+impl Action for NewVolume {
+    fn name(&self) -> &'static str {
+        "new-volume"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        format!("create volume {}", step.name)
+    }
+
+    fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        let Some(volume) = &response.volume else { return };
+        add_subject(operation, "volume", &volume.name);
+        operation.steps[at].name.clone_from(&volume.name);
+        operation.steps[at].number = volume.created_ms;
+    }
+
+    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+        let exists = state
+            .volume(&step.name)
+            .is_some_and(|found| found.created_ms == step.number);
+        claim_with(exists, operation, state.vms_with_volume(&step.name))
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        let volume = state.volume(&step.name);
+        volume
+            .filter(|found| found.created_ms == step.number)
+            .map(deletion)
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Volume
+    }
+}
+
+/// `StoredStep.number` is the network's creation time.
+pub(crate) struct NewNetwork;
+
+fn has_network(state: &State, step: &StoredStep) -> bool {
+    state
+        .network(&step.name)
+        .is_some_and(|found| found.created_ms == step.number)
+}
+
+impl Action for NewNetwork {
+    fn name(&self) -> &'static str {
+        "new-network"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        format!("create network {}", step.name)
+    }
+
+    fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        let Some(network) = &response.network else { return };
+        add_subject(operation, "network", &network.name);
+        operation.steps[at].name.clone_from(&network.name);
+        operation.steps[at].number = network.created_ms;
+    }
+
+    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+        claim_with(
+            has_network(state, step),
+            operation,
+            state.vms_in_network(&step.name),
+        )
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        let name = step.name.clone();
+        has_network(state, step).then_some(Kind::DeleteNetwork(DeleteNetwork { name }))
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Network
+    }
+}
+
+/// Images are files on hosts. The leader deletes them, and ends the step with `ReportImageRemoval`.
+pub(crate) struct NewImage;
+
+impl Action for NewImage {
+    fn name(&self) -> &'static str {
+        "new-image"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        format!("import image {}", step.name)
+    }
+
+    /// No response names an image: `RecordImage` sets the name.
+    fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
+
+    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+        let booted = state.vms.find(VmBy::Kernel, &step.name);
+        claim_with(true, operation, booted.chain(state.vms_with_medium(&step.name)))
+    }
+
+    fn is_undone(&self, _: &State, _: &StoredStep) -> bool {
+        false
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Image
+    }
+}

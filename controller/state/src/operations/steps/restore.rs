@@ -1,0 +1,164 @@
+//! Starting a VM from a snapshot. `StoredStep.number` is that of the restore.
+//!
+//! The commit point is `BeginRestore`: from then on the guest may have run, and nothing is undone.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    CloneVmRequest, CommandResponse, DeleteVm, RestoreVm, StopVm, StoredOperation, StoredStep, Vm, VmState,
+};
+
+use super::action::{
+    Action, Layer, ProgressSource, Status, Work, add_subject, bind_vm, cancelled, failed, vm_of,
+};
+use super::snapshots::add_snapshot;
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::vms::checks::has_reason;
+
+pub(crate) struct Restore;
+
+impl Action for Restore {
+    fn name(&self) -> &'static str {
+        "restore"
+    }
+
+    fn title(&self, step: &StoredStep) -> String {
+        match step.name.as_str() {
+            "" => "start the clone from the snapshot".to_owned(),
+            vm => format!("start {vm} from the snapshot"),
+        }
+    }
+
+    fn start(&self, _: &State, operation: &StoredOperation) -> Option<Kind> {
+        Some(as_clone(
+            clone_request(operation)?,
+            &operation.steps.first()?.name,
+        ))
+    }
+
+    fn bind(&self, state: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        let Some(vm) = &response.vm else { return };
+        let Some((restore, snapshot)) = state.restore_source(vm) else {
+            return;
+        };
+        add_snapshot(state, snapshot, operation);
+        bind_vm(vm, operation, at);
+        operation.steps[at].number = restore.number;
+        for disk in spec_of(vm).disks.iter().filter(|disk| !disk.read_only) {
+            add_subject(operation, "volume", &disk.volume);
+        }
+    }
+
+    fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
+        let name = &step.name;
+        let Some(vm) = vm_of(state, step).filter(|vm| !vm.deleting) else {
+            return cancelled(format!("{name} was deleted"));
+        };
+        if vm.restored == step.number {
+            return match vm.state() {
+                VmState::Failed => failed(vm.reason.as_ref()),
+                VmState::Starting | VmState::Unknown => Status::Committed,
+                _ => Status::Done,
+            };
+        }
+        if step.committed {
+            // The guest has rebooted or failed over.
+            return Status::Done;
+        }
+        if !vm.desired_running {
+            return cancelled(format!("{name} was stopped"));
+        }
+        if !is_pending(vm, step) {
+            return cancelled(format!("another restore of {name} has replaced this one"));
+        }
+        let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
+        match vm.state() {
+            VmState::Failed => failed(vm.reason.as_ref()),
+            VmState::Pending if !waits_for_host && has_reason(vm, Code::NoHostFits) => {
+                failed(vm.reason.as_ref())
+            }
+            _ => Status::Running,
+        }
+    }
+
+    fn work(&self, state: &State, step: &StoredStep) -> Work {
+        let Some(vm) = vm_of(state, step) else {
+            return Work::default();
+        };
+        if vm.state() == VmState::Unknown {
+            return Work::without_host(format!("host {} is down", host_of(vm)), &[]);
+        }
+        if occupies(vm) {
+            return Work::on(host_of(vm), ProgressSource::Content(step.number));
+        }
+        match state
+            .restore_source(vm)
+            .map(|(_, snapshot)| snapshot.pool.as_str())
+        {
+            Some(pool) if state.removal_host(pool, "").is_none() => {
+                let message = format!("no host that is up has pool {pool}, which contains the snapshot");
+                Work::without_host(message, &[pool])
+            }
+            _ => Work {
+                waits_for: vm.reason.clone(),
+                ..Work::default()
+            },
+        }
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        let vm = vm_of(state, step).filter(|vm| is_pending(vm, step))?;
+        let name = step.name.clone();
+        Some(match vm.restore.as_ref()?.clone {
+            // It takes its volumes along.
+            true => Kind::DeleteVm(DeleteVm { name }),
+            false => Kind::StopVm(StopVm { name }),
+        })
+    }
+
+    fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
+        vm_of(state, step)
+            .is_none_or(|vm| !is_pending(vm, step) || !vm.deleting && vm.state() != VmState::Stopping)
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Vm
+    }
+}
+
+/// The command that creates the clone from its temporary snapshot.
+pub(crate) fn as_clone(request: &CloneVmRequest, snapshot: &str) -> Kind {
+    Kind::RestoreVm(RestoreVm {
+        vm: request.vm.clone(),
+        snapshot: snapshot.to_owned(),
+        clone: request.clone.clone(),
+        new_addresses: true,
+    })
+}
+
+pub(crate) fn clone_request(operation: &StoredOperation) -> Option<&CloneVmRequest> {
+    match operation.request.as_ref()?.kind.as_ref()? {
+        Kind::CloneVm(request) => Some(request),
+        _ => None,
+    }
+}
+
+fn is_pending(vm: &Vm, step: &StoredStep) -> bool {
+    vm.restore
+        .as_ref()
+        .is_some_and(|restore| restore.number == step.number)
+}
+
+impl State {
+    /// The ID of the operation that restores the VM; empty if there is none.
+    pub fn operation_of_vm(&self, vm: &Vm) -> String {
+        let number = vm.restore.as_ref().map_or(vm.restored, |restore| restore.number);
+        if number == 0 {
+            return String::new();
+        }
+        let subject = format!("vm/{}", spec_of(vm).name);
+        self.operation_with(&subject, |step| {
+            step.action == Restore.name() && step.number == number
+        })
+    }
+}

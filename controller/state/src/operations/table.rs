@@ -1,0 +1,120 @@
+//! The stored operations and their index. `apply` finds them only through the index, so the history costs it nothing.
+
+use drover_proto::v1::{OperationState, StoredOperation, StoredStep};
+use drover_proto::{ApiError, Code};
+
+use crate::fields::quoted;
+use crate::state::State;
+use crate::state::collections::{Row, Tag};
+
+/// The tags of operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum OperationBy {
+    Active,
+    /// A subject of an active operation.
+    Subject,
+    /// An active operation that a client drives.
+    Client,
+    /// In the order in which they ended.
+    Ended,
+    /// The UUID of one of its VMs.
+    Vm,
+    /// The ID of a migration that is a part of it.
+    Migration,
+}
+
+impl Row for StoredOperation {
+    type By = OperationBy;
+    type Totals = ();
+
+    fn tags(&self) -> Vec<Tag<'_, OperationBy>> {
+        let vms = self.vms.iter().map(|vm| (OperationBy::Vm, vm.uuid.as_str(), 0));
+        let mut tags: Vec<_> = vms.collect();
+        for subject in &self.subjects {
+            tags.extend(is_active(self).then_some((OperationBy::Subject, subject.as_str(), 0)));
+            tags.extend(
+                subject
+                    .strip_prefix("migration/")
+                    .map(|id| (OperationBy::Migration, id, 0)),
+            );
+        }
+        if is_active(self) {
+            tags.push((OperationBy::Active, "", 0));
+            tags.extend(is_client_driven(self).then_some((OperationBy::Client, "", 0)));
+        } else {
+            tags.push((OperationBy::Ended, "", self.end_event));
+        }
+        tags
+    }
+}
+
+pub(crate) fn is_active(operation: &StoredOperation) -> bool {
+    matches!(
+        operation.state(),
+        OperationState::Running | OperationState::Undoing
+    )
+}
+
+pub(crate) fn is_client_driven(operation: &StoredOperation) -> bool {
+    operation.idle_timeout_ms > 0
+}
+
+pub(crate) fn id_of(operation: &StoredOperation) -> String {
+    format!("o{}", operation.number)
+}
+
+/// The refusal for an unknown operation, and for one that the caller may not see.
+pub fn operation_not_found(id: &str) -> ApiError {
+    let message = format!("operation {} not found, or it ended long ago", quoted(id));
+    ApiError::new(Code::OperationNotFound, message).field("id")
+}
+
+impl State {
+    /// One stored operation, by its ID ("o7").
+    pub(crate) fn stored_operation(&self, id: &str) -> Option<&StoredOperation> {
+        let number: u64 = id.strip_prefix('o')?.parse().ok()?;
+        self.operations.get(&number).filter(|found| id_of(found) == id)
+    }
+
+    /// The active operations on an object such as `vm/web`, oldest first.
+    pub(crate) fn operations_on(&self, subject: &str) -> std::vec::IntoIter<&StoredOperation> {
+        self.operations.find(OperationBy::Subject, subject)
+    }
+
+    /// The ID of the newest active operation on `subject` with a step that `fits`; empty if there is none.
+    pub(crate) fn operation_with(&self, subject: &str, fits: impl Fn(&StoredStep) -> bool) -> String {
+        let mut newest_first = self.operations_on(subject).rev();
+        let found = newest_first.find(|operation| operation.steps.iter().any(&fits));
+        found.map(id_of).unwrap_or_default()
+    }
+
+    /// The operation that `caller` has begun with `BeginOperation`, in any state.
+    pub(crate) fn operation_of_client(&self, id: &str, caller: &str) -> Result<&StoredOperation, ApiError> {
+        let operation = self.stored_operation(id).ok_or_else(|| operation_not_found(id))?;
+        if operation.requested_by != caller {
+            let message = format!("operation {id} belongs to another user; begin one of your own");
+            return Err(ApiError::new(Code::Denied, message).field("id"));
+        }
+        if !is_client_driven(operation) {
+            let message =
+                format!("operation {id} runs without a client; it can only be watched or cancelled");
+            return Err(ApiError::new(Code::InvalidArgument, message).field("id"));
+        }
+        Ok(operation)
+    }
+
+    /// Whether `caller` may renew the operation, and make calls as a part of it.
+    ///
+    /// # Errors
+    /// `operation_not_found`, `operation_ended`, `denied`; `invalid_argument` if no client drives the operation.
+    pub fn check_operation_open(&self, id: &str, caller: &str) -> Result<(), ApiError> {
+        let operation = self.operation_of_client(id, caller)?;
+        if operation.state() == OperationState::Running {
+            return Ok(());
+        }
+        let why = operation.reason.as_ref();
+        let why = why.map_or("it has succeeded", |why| why.message.as_str());
+        let message = format!("operation {id} has ended: {why}");
+        Err(ApiError::new(Code::OperationEnded, message).field("id"))
+    }
+}

@@ -1,0 +1,61 @@
+//! What operations wait for. `apply` has no clock of its own, so the leader measures these waits.
+
+use drover_proto::v1::{OperationState, StepState, StoredOperation};
+
+use super::steps::created::NewImage;
+use super::steps::{Action, Work, action_of};
+use super::table::{OperationBy, id_of};
+use crate::state::State;
+
+impl State {
+    /// The work of the step that is running.
+    pub(crate) fn current_work(&self, operation: &StoredOperation) -> Work {
+        let running = operation
+            .steps
+            .iter()
+            .find(|step| step.state() == StepState::Running);
+        running.map_or_else(Work::default, |step| action_of(step).work(self, step))
+    }
+
+    /// Whether a host that is up still has to remove an old content of one of the operation's volumes.
+    pub(crate) fn awaits_removals(&self, operation: &StoredOperation) -> bool {
+        let subjects = operation.subjects.iter();
+        subjects
+            .filter_map(|subject| subject.strip_prefix("volume/"))
+            .any(|name| {
+                let removals = self.removals.starting_at((name.to_owned(), 0));
+                let mut own = removals.take_while(|(key, _)| key.0 == name);
+                own.any(|(_, pool)| self.removal_host(pool, "").is_some())
+            })
+    }
+
+    /// The IDs of the operations that wait for their clients, with their idle timeouts in milliseconds.
+    pub fn operations_with_clients(&self) -> Vec<(String, u32)> {
+        let all = self.operations.find(OperationBy::Client, "");
+        all.filter(|operation| operation.state() == OperationState::Running)
+            .map(|operation| (id_of(operation), operation.idle_timeout_ms))
+            .collect()
+    }
+
+    /// The IDs and revisions of the operations whose current wait has a time limit: for a host to return, or for a clean-up.
+    pub fn operations_with_limited_waits(&self) -> Vec<(String, u64)> {
+        let all = self.operations.find(OperationBy::Active, "");
+        all.filter(|found| found.state() == OperationState::Undoing || self.current_work(found).is_limited)
+            .map(|operation| (id_of(operation), operation.revision))
+            .collect()
+    }
+
+    /// The images that the leader must delete from the hosts: the ID of the operation, and the name of the image.
+    pub fn images_to_remove(&self) -> Vec<(String, String)> {
+        let all = self.operations.find(OperationBy::Client, "");
+        all.filter_map(|operation| {
+            let mut images = operation
+                .steps
+                .iter()
+                .filter(|step| step.action == NewImage.name());
+            let due = images.find(|step| step.undo_begun && !step.settled)?;
+            Some((id_of(operation), due.name.clone()))
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,562 @@
+//! Every operation ends with its complete result or without leftovers, whatever happens at any of its steps.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    BeginOperationRequest, CancelOperationRequest, CloneVmRequest, Command, CommandResponse, CreateVolume,
+    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord,
+    OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, SnapshotPhase,
+    SnapshotUpdate, VmState, Volume, VolumeUpdate,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::limits::{MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX};
+use drover_state::{
+    State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
+};
+
+use crate::common::*;
+use crate::indexes::apply_checked;
+use crate::recovery::{formed, formed_at_level, pieces};
+use crate::volume_moves::{copied, with_both_pools};
+
+const MIB: u64 = 1 << 20;
+const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+
+/// vm1 runs on host1 with the volume `data`. No VM has the volume `spare`. Only host1 has the image `debian`.
+fn cluster() -> Cluster {
+    let mut c = formed("prod", 1_000);
+    for host in HOSTS {
+        let mut spec = with_both_pools(host);
+        spec.images.extend((host == "host1").then(|| Image {
+            name: "debian".into(),
+            kind: "qcow2".into(),
+            disk_bytes: MIB,
+            ..Image::default()
+        }));
+        c.ok(Kind::RegisterHost(spec));
+    }
+    for volume in ["data", "spare"] {
+        c.ok(create_volume(volume, "", MIB));
+    }
+    c.ok(create_with_disks("vm1", &["data"]));
+    c.run("vm1", "host1");
+    c
+}
+
+pub fn clone_vm(vm: &str, clone: &str) -> Kind {
+    Kind::CloneVm(CloneVmRequest {
+        vm: vm.into(),
+        clone: clone.into(),
+        ..CloneVmRequest::default()
+    })
+}
+
+pub fn begin_operation(kind: &str) -> Kind {
+    Kind::BeginOperation(BeginOperationRequest {
+        kind: kind.into(),
+        vm: "vm2".into(),
+        ..BeginOperationRequest::default()
+    })
+}
+
+pub fn cancel(id: &str) -> Kind {
+    Kind::CancelOperation(CancelOperationRequest {
+        id: id.into(),
+        ..CancelOperationRequest::default()
+    })
+}
+
+fn end_operation(id: &str, failure: Option<Code>) -> Kind {
+    Kind::EndOperation(EndOperationRequest {
+        id: id.into(),
+        failure: failure.map(|code| ApiError::new(code, "said by the client").into()),
+        ..EndOperationRequest::default()
+    })
+}
+
+fn from_image(name: &str) -> Kind {
+    Kind::CreateVolume(CreateVolume {
+        volume: Some(Volume {
+            name: name.into(),
+            image: "debian".into(),
+            ..Volume::default()
+        }),
+    })
+}
+
+fn record_image(name: &str) -> Kind {
+    Kind::RecordImage(RecordImage { name: name.into() })
+}
+
+fn record(c: &Cluster, id: &str) -> OperationRecord {
+    c.state.operation(id).unwrap().record(&c.state, &|_| None)
+}
+
+/// Applies a command as a part of `operation`, and goes on with a state that was encoded and decoded.
+fn part(c: &mut Cluster, operation: &str, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
+    c.now_ms += 1;
+    let command = Command {
+        now_ms: c.now_ms,
+        request_id: request_id.into(),
+        caller: "user/test".into(),
+        operation: operation.into(),
+        kind: Some(kind),
+        ..Command::default()
+    };
+    let response = apply_checked(&mut c.state, &command);
+    c.state = State::decode(&c.state.encode()).unwrap();
+    assert_eq!(broken_references(&c.state), [""; 0], "after {command:?}");
+    into_result(response)
+}
+
+/// The next report of a host or the leader: for work that has succeeded, and for work that has failed.
+fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
+    if let Some(of) = state
+        .snapshots()
+        .find(|found| found.phase() == SnapshotPhase::Creating)
+    {
+        let say = |update| news(&of.host, &of.id, of.epoch, update);
+        return Some((say(SnapshotUpdate::Done), Some(say(SnapshotUpdate::Failed))));
+    }
+    for vm in state.vms() {
+        let (name, host, epoch) = (&vm.spec.as_ref().unwrap().name, host_of(vm), epoch_of(vm));
+        let say = |reached| report(host, name, epoch, reached);
+        return Some(match (vm.state(), &vm.restore) {
+            (VmState::Pending, _) => (
+                place(name, "host2", epoch),
+                Some(pending(name, "all hosts are full")),
+            ),
+            (VmState::Starting, Some(of)) => {
+                (begin(host, name, epoch, of.number), Some(say(VmState::Failed)))
+            }
+            (VmState::Starting, None) => (say(VmState::Running), Some(say(VmState::Failed))),
+            (VmState::Stopping, _) => (say(VmState::Stopped), Some(say(VmState::Failed))),
+            _ => continue,
+        });
+    }
+    for volume in state.volumes_with_users() {
+        if let Some(content) = content_to_fill(&volume) {
+            let say = |update| copied("host1", &volume.name, content, update);
+            return Some((say(VolumeUpdate::Filled), Some(say(VolumeUpdate::Failed))));
+        }
+    }
+    if let Some(removal) = HOSTS.iter().flat_map(|host| desired(state, host).removals).next() {
+        let removed = ReportSnapshotRequest {
+            news: SnapshotUpdate::Removed.into(),
+            removal: Some(removal),
+            ..ReportSnapshotRequest::default()
+        };
+        return Some((Kind::ReportSnapshot(removed), None));
+    }
+    let (operation, name) = state.images_to_remove().into_iter().next()?;
+    let say = |failure: Option<ApiError>| {
+        Kind::ReportImageRemoval(ReportImageRemoval {
+            operation: operation.clone(),
+            name: name.clone(),
+            failure: failure.map(Into::into),
+        })
+    };
+    Some((
+        say(None),
+        Some(say(Some(ApiError::new(Code::HostDown, "host3 is down")))),
+    ))
+}
+
+fn settle(c: &mut Cluster) {
+    while let Some((kind, _)) = next_report(&c.state) {
+        c.ok(kind);
+    }
+}
+
+/// The cluster's objects. `with_failed`: also the records in which a failed snapshot or import shows its reason.
+fn objects(c: &Cluster, with_failed: bool) -> Vec<String> {
+    let vms = c
+        .state
+        .vms()
+        .map(|vm| format!("vm {}", vm.spec.as_ref().unwrap().name));
+    let volumes = c.state.volumes_with_users().into_iter();
+    let volumes = volumes
+        .filter(|volume| with_failed || volume.reason.is_none())
+        .map(|volume| {
+            // Other content ids come from the time.
+            let restore = Some(volume.content_id).filter(|id| *id < 1_000);
+            let is_busy = volume.importing || volume.moving.is_some();
+            format!("volume {} {} {restore:?} {is_busy}", volume.name, volume.pool)
+        });
+    let snapshots = c
+        .state
+        .snapshots()
+        .filter(|snapshot| with_failed || !snapshot.cleared);
+    let snapshots = snapshots.map(|snapshot| format!("snapshot {} {:?}", snapshot.id, snapshot.phase()));
+    let networks = c
+        .state
+        .networks()
+        .map(|network| format!("network {}", network.name));
+    vms.chain(volumes).chain(snapshots).chain(networks).collect()
+}
+
+struct Case {
+    kind: &'static str,
+    prepare: Vec<Kind>,
+    start: Kind,
+    /// The calls of its client.
+    calls: Vec<Kind>,
+    /// The number of objects that it adds.
+    adds: isize,
+}
+
+fn cases() -> Vec<Case> {
+    let case = |kind, prepare, start, adds| Case {
+        kind,
+        prepare,
+        start,
+        calls: Vec::new(),
+        adds,
+    };
+    let of_client = |kind, adds, last: Vec<Kind>| {
+        let mut calls = vec![
+            record_image("disk.raw"),
+            from_image("new"),
+            create_volume("unused", "", MIB),
+            create_network("net", 5, ""),
+            create_with_disks("vm2", &["new"]),
+        ];
+        calls.extend(last);
+        Case {
+            calls,
+            ..case(kind, vec![], begin_operation(kind), adds)
+        }
+    };
+    let move_spare = Kind::MoveVolume(MoveVolumeRequest {
+        name: "spare".into(),
+        pool: "fast".into(),
+        ..MoveVolumeRequest::default()
+    });
+    vec![
+        case("clone", vec![], clone_vm("vm1", "vm2"), 2),
+        case("snapshot", vec![], take("vm1", "a"), 1),
+        case(
+            "snapshot-deletion",
+            vec![take("vm1", "a")],
+            drop_snapshot("vm1", "a"),
+            -1,
+        ),
+        case(
+            "restore",
+            vec![take("vm1", "a"), stop("vm1")],
+            restore("vm1", "a", ""),
+            0,
+        ),
+        case("volume-creation", vec![], from_image("new"), 1),
+        case("volume-move", vec![], move_spare, 0),
+        of_client("vm-import", 2, vec![]),
+        of_client("vm-creation", 2, vec![]),
+        of_client(
+            "validation",
+            0,
+            vec![
+                take("vm2", "a"),
+                clone_vm("vm2", "vm3"),
+                end_operation("o1", None),
+            ],
+        ),
+    ]
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Mishap {
+    Fail,
+    Repeat,
+    Cancel,
+    Abandon,
+}
+
+/// Runs the operation and all other work to the end, with a mishap at one step. Returns its ID and the number of steps.
+fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String, usize) {
+    let id = part(c, "", "start", case.start.clone()).unwrap().operation;
+    let mut calls = case.calls.iter();
+    for at in 0..100 {
+        let (operation, request_id, (mut kind, failure)) = match next_report(&c.state) {
+            Some(reports) => ("", String::new(), reports),
+            None => match calls.next() {
+                Some(call) => {
+                    let failure = end_operation(&id, Some(Code::ImageInvalid));
+                    (id.as_str(), format!("r{at}"), (call.clone(), Some(failure)))
+                }
+                None => return (id.clone(), at),
+            },
+        };
+        // Each of these commands may come too late, and is refused then.
+        match mishap.filter(|(step, _)| *step == at).map(|(_, mishap)| mishap) {
+            Some(Mishap::Fail) => kind = failure.unwrap_or(kind),
+            Some(Mishap::Repeat) => drop(part(c, operation, &request_id, kind.clone())),
+            Some(Mishap::Cancel) => drop(part(c, "", "", cancel(&id))),
+            Some(Mishap::Abandon) => {
+                let expire = ExpireOperation {
+                    id: id.clone(),
+                    abandoned: true,
+                    revision: 0,
+                };
+                part(c, "", "", Kind::ExpireOperation(expire)).unwrap();
+            }
+            None => {}
+        }
+        if part(c, operation, &request_id, kind).is_err() && !operation.is_empty() {
+            part(c, "", "", end_operation(&id, Some(Code::VmState))).unwrap();
+        }
+    }
+    panic!("{} does not end after {mishap:?}", case.kind)
+}
+
+#[test]
+fn every_kind_finishes_or_is_undone_whatever_happens_at_any_step() {
+    for case in cases() {
+        let mut prepared = cluster();
+        for kind in &case.prepare {
+            prepared.ok(kind.clone());
+            settle(&mut prepared);
+        }
+        let with_failed = !matches!(case.kind, "snapshot" | "volume-creation");
+        let (before, mut c) = (objects(&prepared, with_failed), prepared.clone());
+        let (id, steps) = run(&mut c, &case, None);
+        let (complete, ended) = (objects(&c, with_failed), record(&c, &id));
+        assert_eq!(
+            (ended.kind.as_str(), ended.state()),
+            (case.kind, OperationState::Succeeded)
+        );
+        assert_eq!(
+            Some(complete.len()),
+            before.len().checked_add_signed(case.adds),
+            "{complete:?}"
+        );
+
+        let mut is_undone_once = false;
+        for step in 0..steps {
+            for mishap in [Mishap::Fail, Mishap::Repeat, Mishap::Cancel, Mishap::Abandon] {
+                let mut c = prepared.clone();
+                run(&mut c, &case, Some((step, mishap)));
+                let ended = record(&c, &id);
+                let context = format!("{mishap:?} at step {step}: {ended:#?}");
+                assert!(c.state.operations(true).is_empty(), "{context}");
+                let has_succeeded = ended.state() == OperationState::Succeeded;
+                assert_eq!(ended.reason.is_none(), has_succeeded, "{context}");
+                assert!(has_succeeded || mishap != Mishap::Repeat, "{context}");
+                assert!(
+                    has_succeeded
+                        || (mishap == Mishap::Cancel) == (ended.state() == OperationState::Cancelled)
+                );
+                // A guest that may have run keeps its volumes.
+                let has_run = c.state.vms().any(|vm| vm.restored != 0);
+                let expected = if has_succeeded || has_run {
+                    &complete
+                } else {
+                    &before
+                };
+                assert_eq!(&objects(&c, with_failed), expected, "{context}");
+                is_undone_once |= !has_succeeded;
+            }
+        }
+        assert_eq!(is_undone_once, case.kind != "snapshot-deletion", "{}", case.kind);
+    }
+}
+
+#[test]
+fn a_clone_that_cannot_succeed_is_refused_before_its_snapshot() {
+    let mut c = cluster();
+    c.ok(create_volume("vm3-data", "", MIB));
+    for (name, code) in [
+        ("vm1", Code::VmExists),
+        ("vm3", Code::VolumeExists),
+        ("-a", Code::InvalidArgument),
+        ("a".repeat(60).as_str(), Code::InvalidArgument),
+    ] {
+        let fault = c.fault(clone_vm("vm1", name));
+        assert_eq!((fault.code, fault.field.as_str()), (code, "clone"), "{name}");
+    }
+    c.ok(clone_vm("vm1", "vm2"));
+    assert_eq!(c.refused(clone_vm("vm1", "vm2")), Code::OperationConflict);
+}
+
+#[test]
+fn a_clone_whose_name_was_taken_meanwhile_leaves_that_vm_alone() {
+    let mut c = cluster();
+    c.ok(clone_vm("vm1", "vm2"));
+    c.ok(create("vm2"));
+    settle(&mut c);
+    assert_eq!(record(&c, "o1").reason.unwrap().code, Code::VmExists.as_str());
+    assert_eq!(
+        (c.vm("vm2").state(), c.state.snapshots().count()),
+        (VmState::Running, 0)
+    );
+}
+
+#[test]
+fn undoing_spares_what_others_have_used_or_created_again() {
+    let mut c = cluster();
+    c.ok(begin_operation("vm-import"));
+    for name in ["used", "again", "own"] {
+        part(&mut c, "o1", "", create_volume(name, "", MIB)).unwrap();
+    }
+    part(&mut c, "o1", "", record_image("debian")).unwrap();
+    c.ok(create_with_disks("other", &["used"]));
+    c.ok(delete("other"));
+    c.ok(delete_volume("again"));
+    c.ok(create_volume("again", "", MIB));
+    c.ok(cancel("o1"));
+    while let Some((kind, _)) = next_report(&c.state) {
+        assert!(c.state.images_to_remove().is_empty(), "a host had it before");
+        c.ok(kind);
+    }
+    assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
+    let exists = ["used", "again", "own"].map(|name| c.state.volume(name).is_some());
+    assert_eq!(exists, [true, true, false]);
+    let late = part(&mut c, "o1", "", create_volume("late", "", MIB));
+    assert_eq!(late.unwrap_err().code, Code::OperationEnded);
+}
+
+#[test]
+fn only_one_validation_runs_at_a_time() {
+    let mut c = cluster();
+    c.ok(begin_operation("validation"));
+    assert_eq!(c.refused(begin_operation("validation")), Code::OperationConflict);
+    c.ok(end_operation("o1", None));
+    c.ok(begin_operation("validation"));
+}
+
+#[test]
+fn an_operation_whose_host_does_not_return_ends_and_says_why() {
+    let mut c = cluster();
+    c.ok(from_image("new"));
+    assert!(c.state.operations_with_limited_waits().is_empty());
+    c.ok(host_down("host1"));
+    let (id, revision) = c.state.operations_with_limited_waits().remove(0);
+    let expire = |revision| {
+        Kind::ExpireOperation(ExpireOperation {
+            id: id.clone(),
+            abandoned: false,
+            revision,
+        })
+    };
+    c.ok(expire(revision + 1));
+    assert!(c.state.volume("new").is_some(), "that was another wait");
+    c.ok(expire(revision));
+    settle(&mut c);
+    let ended = record(&c, &id);
+    assert_eq!(ended.state(), OperationState::Failed);
+    assert!(
+        ended
+            .reason
+            .unwrap()
+            .message
+            .contains("no host that is up has pool default")
+    );
+    assert!(c.state.volume("new").is_none());
+}
+
+#[test]
+fn removing_the_last_host_of_a_pool_ends_the_move_into_it() {
+    let mut c = cluster();
+    let mut spec = with_both_pools("host4");
+    spec.pools = vec!["default".into(), "far".into()];
+    c.ok(Kind::RegisterHost(spec));
+    c.ok(Kind::MoveVolume(MoveVolumeRequest {
+        name: "spare".into(),
+        pool: "far".into(),
+        ..MoveVolumeRequest::default()
+    }));
+    c.ok(host_down("host4"));
+    c.ok(Kind::RemoveHost(RemoveHostRequest {
+        name: "host4".into(),
+        ..RemoveHostRequest::default()
+    }));
+    assert_eq!(record(&c, "o1").state(), OperationState::Failed);
+    c.ok(delete_volume("spare"));
+}
+
+#[test]
+fn a_restored_cluster_ends_its_operations_and_deletes_nothing() {
+    let mut old = cluster();
+    old.ok(begin_operation("vm-import"));
+    part(&mut old, "o1", "", create_volume("new", "", MIB)).unwrap();
+    let mut c = formed("prod", 5_000);
+    for piece in pieces(&old.state) {
+        c.ok(piece);
+    }
+    assert_eq!(record(&c, "o1").reason.unwrap().code, Code::Recovering.as_str());
+    assert!(c.state.operations(true).is_empty() && c.state.volume("new").is_some());
+}
+
+#[test]
+fn migrations_and_drains_are_shown_and_cancelled_as_operations() {
+    let mut c = cluster();
+    let migration = c.copying("vm1", "host2");
+    c.ok(Kind::DrainHost(DrainHostRequest {
+        name: "host3".into(),
+        ..DrainHostRequest::default()
+    }));
+    assert_eq!(c.state.operations(true).len(), 2);
+    for id in [migration.as_str(), "drain-host3"] {
+        assert!(record(&c, id).can_cancel);
+        c.ok(cancel(id));
+        assert_eq!(record(&c, id).state(), OperationState::Cancelled);
+        assert_eq!(c.refused(cancel(id)), Code::OperationEnded);
+    }
+}
+
+#[test]
+fn an_operation_keeps_the_last_labels_of_its_deleted_vm() {
+    let mut c = cluster();
+    c.ok(take("vm1", "a"));
+    settle(&mut c);
+    c.ok(update("vm1", |change| {
+        change.set_labels = vec!["team=web".into()]
+    }));
+    c.ok(delete("vm1"));
+    settle(&mut c);
+    c.ok(create("vm1"));
+    assert_eq!(
+        c.state.operation("o1").unwrap().labels(&c.state).concat(),
+        ["team=web"]
+    );
+}
+
+#[test]
+fn operations_need_feature_level_3() {
+    let mut c = formed_at_level("prod", 1_000, 2);
+    assert_eq!(c.refused(begin_operation("validation")), Code::ProtocolVersion);
+    assert_eq!(c.refused(clone_vm("vm1", "vm2")), Code::ProtocolVersion);
+}
+
+#[test]
+fn apply_visits_no_more_rows_with_a_full_history() {
+    let mut c = cluster();
+    let mut round = |number: usize| {
+        let (operation, migration) = (format!("o{number}"), format!("m{number}"));
+        let before = rows_visited();
+        for kind in [
+            begin_operation("validation"),
+            cancel(&operation),
+            plan("vm1", "host2"),
+            cancel(&migration),
+        ] {
+            let command = Command {
+                kind: Some(kind),
+                ..Command::default()
+            };
+            into_result(apply(&mut c.state, &command).0).unwrap();
+        }
+        rows_visited() - before
+    };
+    let rounds = OPERATIONS_ENDED_MAX.max(MIGRATIONS_ENDED_MAX) + 10;
+    let visited: Vec<u64> = (1..=rounds).map(&mut round).collect();
+    // Dropping the oldest operation and migration takes a few rows.
+    assert!(
+        visited[rounds - 1] <= visited[5] + 50,
+        "{} and {}",
+        visited[5],
+        visited[rounds - 1]
+    );
+    let kept = OPERATIONS_ENDED_MAX + MIGRATIONS_ENDED_MAX + 1;
+    assert_eq!(c.state.operations(false).len(), kept);
+    assert!(c.state.operation("o1").is_none() && c.state.operation("m1").is_none());
+    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
