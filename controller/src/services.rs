@@ -109,6 +109,10 @@ impl Services {
         ));
         tasks.spawn(certificate::run(consensus.clone(), credentials));
         tasks.spawn_on(api.clone().remove_unused_downloads(), &Threads::Planning.handle());
+        tasks.spawn_on(
+            api.clone().remove_images_of_operations(),
+            &Threads::Planning.handle(),
+        );
         tasks.spawn(bmc::check_regularly(consensus.clone(), bmcs.clone()));
         tasks.spawn(bmc::switch_off_lost_hosts(consensus.clone(), bmcs));
         Ok(Self {

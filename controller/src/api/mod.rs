@@ -8,6 +8,7 @@
 //! | `cluster` | handlers for the cluster and its hosts |
 //! | `guests` | handlers for VMs |
 //! | `storage` | handlers for volumes and images |
+//! | `operations` | handlers for long-running operations |
 //! | `memory` | what only the leader holds, shared with reconcilers and metrics |
 //!
 //! Handlers are thin, because `apply` validates requests on every replica. A handler identifies the caller, forwards
@@ -19,6 +20,7 @@ mod calls;
 mod cluster;
 mod guests;
 pub mod memory;
+mod operations;
 mod storage;
 
 use std::net::SocketAddr;

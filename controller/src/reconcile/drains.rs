@@ -145,7 +145,7 @@ impl HostDrain<'_> {
         }
         let failed = self.failed();
         let mut stuck = Vec::new();
-        for vm in vms.iter().filter(|vm| vm.migration.is_empty()) {
+        for vm in vms.iter().filter(|vm| drover_state::can_relocate(vm)) {
             let why = match self.plan_move(vm, "", &failed) {
                 Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
                 Next::Later => continue,
@@ -241,7 +241,7 @@ impl HostDrain<'_> {
                 let why = ApiError::new(Code::DeadlineExceeded, "it could not be migrated in time");
                 return stays(Some(why.into()));
             }
-            if !vm.migration.is_empty() {
+            if !drover_state::can_relocate(vm) {
                 continue;
             }
             // One that has failed for good, or finds no host, must not hold the end up until the deadline.

@@ -23,6 +23,7 @@ pub mod leases;
 pub mod levels;
 mod members;
 pub mod migrations;
+mod operations;
 mod overdue_starts;
 pub mod placement;
 pub mod quarantine;
@@ -111,6 +112,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
         overdue_starts::OverdueStarts::new(memory.clone()),
     );
     start(&mut tasks, consensus, starts::Starts::new(memory.clone()));
+    start(&mut tasks, consensus, operations::Operations::new(memory.clone()));
     start(&mut tasks, consensus, quarantine::Quarantine);
     start(&mut tasks, consensus, recovery::Recovery::new(memory.clone()));
     start(&mut tasks, consensus, restarts::Restarts);

@@ -20,6 +20,7 @@ mod leaders;
 mod maintenance;
 mod mass_loss;
 mod observe;
+mod operations;
 mod process;
 mod recording;
 mod rest;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use drover_pki::{Identity, IdentityKind, VerifiedPeer};
 use drover_proto::v1::CertificateInfo;
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, OPERATION_KEY};
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
@@ -34,6 +34,9 @@ const ISSUED_KEY: &str = "drover-issued";
 const CERTIFICATE_KEY: &str = "drover-certificate-bin";
 /// Metadata: the revision that the object must still have.
 const IF_MATCH_KEY: &str = "drover-if-match";
+
+/// Bytes of the ID of an operation, which is written to the log.
+const OPERATION_BYTES_MAX: usize = 32;
 
 /// A gRPC service and its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +62,8 @@ pub(crate) struct Caller {
     pub(crate) issued_s: Option<u64>,
     /// The revision that the object must still have, or the change is refused.
     pub(crate) if_match: Option<String>,
+    /// The ID of the operation of which the call is a part.
+    pub(crate) operation: Option<String>,
     /// Whether a controller has already forwarded the call.
     pub(crate) forwarded: bool,
 }
@@ -73,6 +78,7 @@ impl Caller {
             from: None,
             issued_s: None,
             if_match: None,
+            operation: None,
             forwarded: false,
         }
     }
@@ -86,7 +92,7 @@ impl Caller {
         // Only this process can add it: it has checked a token or the certificate.
         if let Some(known) = request.extensions().get::<Self>() {
             known.check_service(service)?;
-            return Ok(known.clone());
+            return Ok(known.clone().with_operation(request.metadata())?);
         }
         let VerifiedPeer {
             identity,
@@ -101,7 +107,24 @@ impl Caller {
         };
         let caller = named(peer, request.metadata())?;
         caller.check_service(service)?;
-        Ok(caller)
+        Ok(caller.with_operation(request.metadata())?)
+    }
+
+    /// Takes the operation that a user's call names, unless the caller has one already.
+    fn with_operation(mut self, metadata: &MetadataMap) -> Result<Self, ApiError> {
+        let named = metadata.get(OPERATION_KEY).filter(|value| !value.is_empty());
+        if let Some(value) =
+            named.filter(|_| self.operation.is_none() && self.identity.kind == IdentityKind::User)
+        {
+            self.operation = Some(value.to_str().unwrap_or_default().to_owned());
+        }
+        match &self.operation {
+            Some(id) if !(1..=OPERATION_BYTES_MAX).contains(&id.len()) => {
+                let message = format!("{OPERATION_KEY} must be the ID of an operation, such as o7");
+                Err(ApiError::new(Code::InvalidArgument, message))
+            }
+            _ => Ok(self),
+        }
     }
 
     /// The metadata with which the call is forwarded.
@@ -118,6 +141,7 @@ impl Caller {
             (FROM_KEY, from),
             (ISSUED_KEY, self.issued_s.map(|issued_s| issued_s.to_string())),
             (IF_MATCH_KEY, self.if_match.clone()),
+            (OPERATION_KEY, self.operation.clone()),
         ];
         for (key, value) in values {
             let Some(value) = value else { continue };
@@ -214,6 +238,8 @@ fn named(peer: Caller, metadata: &MetadataMap) -> Result<Caller, ApiError> {
         from: from.map_err(|_| denied(format!("{FROM_KEY} must be an IP address")))?,
         issued_s: text(ISSUED_KEY)?.map(|issued_s| issued_s.parse().unwrap_or_default()),
         if_match: text(IF_MATCH_KEY)?.map(str::to_owned),
+        // Users name it themselves, so `from_request` reads it for every caller.
+        operation: None,
         forwarded: true,
     })
 }

@@ -4,7 +4,7 @@
 
 use drover_proto::v1::{Event, Migration, Role, Snapshot, Vm, Volume};
 use drover_state::access::Permissions;
-use drover_state::{State, labels_of, labels_of_snapshot, uuid_of};
+use drover_state::{Operation, State, labels_of, labels_of_snapshot, uuid_of};
 
 /// A caller's view of the state.
 pub(crate) struct Visible<'a> {
@@ -59,6 +59,15 @@ impl<'a> Visible<'a> {
         self.everything || self.has_owner(self.state.vm_of_migration(migration))
     }
 
+    /// An operation whose VMs it all sees. One without VMs needs a role for the whole cluster.
+    pub(crate) fn has_operation(&self, operation: Operation<'a>) -> bool {
+        if self.everything {
+            return true;
+        }
+        let vms = operation.labels(self.state);
+        !vms.is_empty() && vms.iter().all(|labels| self.has(labels))
+    }
+
     /// An event of a VM or of what belongs to it. Those of users are for administrators, as the users are.
     pub(crate) fn has_event(&self, event: &Event) -> bool {
         match event.subject.split_once('/') {
@@ -69,6 +78,10 @@ impl<'a> Visible<'a> {
                 let migration = self.state.migration(id);
                 migration.is_some_and(|migration| self.has_migration(migration))
             }
+            Some(("operation", id)) => self
+                .state
+                .operation(id)
+                .is_some_and(|found| self.has_operation(found)),
             Some(("snapshot", id)) => self
                 .state
                 .snapshot(id)

@@ -21,6 +21,7 @@ use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, host_checks, hosts, load, revocations,
 };
 use crate::api::guests::{connect, console, forecast, migrations, screen, snapshots, vms};
+use crate::api::operations;
 use crate::api::storage::{exports, images, volume_export, volumes};
 
 /// A method without a stream, and its handler.
@@ -104,6 +105,13 @@ handlers! {
     GetMigration => read(|api, asked| known_migration(api, &asked.id));
     WatchMigration => call(migrations::watch);
     CancelMigration => call(migrations::cancel);
+
+    // Operations.
+    ListOperations => read_by(operations::list);
+    WatchOperation => call(operations::watch);
+    CancelOperation => change(Kind::CancelOperation);
+    RenewOperation => call(operations::renew);
+    CloneVm => change_if(Some(admission::clone), Kind::CloneVm);
 
     // Users, tokens and the audit log.
     WhoAmI => read_by(users::who_am_i);

@@ -23,7 +23,7 @@ use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::v1::{Command, CommandResponse, Role, command::Kind};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_state::State;
-use drover_state::levels::{ACCESS, REVISION_LISTS, REVOCATIONS};
+use drover_state::levels::{ACCESS, OPERATIONS, REVISION_LISTS, REVOCATIONS};
 use futures_util::future::BoxFuture;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
@@ -116,6 +116,13 @@ impl Call {
         } else if caller.if_match.is_some() {
             let message = "a controller is too old to compare revisions; upgrade it, or leave out If-Match";
             return Err(ApiError::new(Code::ProtocolVersion, message));
+        }
+        if let Some(id) = &caller.operation {
+            // An older controller would stop at an entry with this field.
+            if level < OPERATIONS {
+                return Err(drover_state::operation_not_found(id).field("operation"));
+            }
+            command.operation.clone_from(id);
         }
         let needs_certificates = match command.kind {
             Some(Kind::RevokeCertificates(_)) => true,

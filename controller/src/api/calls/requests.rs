@@ -9,7 +9,8 @@ use std::time::Duration;
 use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CephPool, Cluster, CommandResponse, Host, Migration, Network, Snapshot, Token, User, Vm, Volume,
+    CephPool, Cluster, CommandResponse, Host, Migration, Network, OperationRecord, Snapshot, Token, User, Vm,
+    Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -20,7 +21,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::on_leader::Call;
-use super::shown::cluster;
+use super::shown::{cluster, operation_record};
 use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::cluster::admission::{AdmissionCheck, Turn};
@@ -53,6 +54,19 @@ impl Changed for Migration {
     fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
         let migration = response.migration?;
         Some(call.api.memory.progress.merge(migration))
+    }
+}
+
+impl Changed for OperationRecord {
+    fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
+        let api = &call.api;
+        api.consensus.read(|state| {
+            Some(operation_record(
+                api,
+                state,
+                state.operation(&response.operation)?,
+            ))
+        })
     }
 }
 

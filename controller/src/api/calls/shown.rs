@@ -1,10 +1,12 @@
 //! Responses of the service `Controller`, built from the state and the leader's memory.
 
-use drover_proto::v1::{Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, Recovery};
+use drover_proto::v1::{
+    Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, OperationRecord, Recovery,
+};
 use drover_proto::{ApiError, Code};
 use drover_state::access::Permissions;
 pub(crate) use drover_state::access::not_found;
-use drover_state::{State, Usage};
+use drover_state::{Operation, State, Usage};
 use prost::Message;
 
 use crate::api::Shared;
@@ -28,9 +30,14 @@ pub(crate) fn known_migration(api: &Shared, id: &str) -> Result<Migration, ApiEr
     Ok(api.memory.progress.merge(migration))
 }
 
-/// A hash of the migration as clients see it, equal on all controllers, to detect changes.
-pub(crate) fn migration_digest(migration: &Migration) -> u64 {
-    let hash = blake3::hash(&migration.encode_to_vec());
+/// An operation with its current progress.
+pub(crate) fn operation_record(api: &Shared, state: &State, operation: Operation<'_>) -> OperationRecord {
+    operation.record(state, &|source| api.memory.progress_of(state, source))
+}
+
+/// A hash of an object as clients see it, equal on all controllers, to detect changes. Never 0.
+pub(crate) fn fingerprint(object: &impl Message) -> u64 {
+    let hash = blake3::hash(&object.encode_to_vec());
     let mut first = [0; 8];
     first.copy_from_slice(&hash.as_bytes()[..8]);
     u64::from_le_bytes(first).max(1)

@@ -8,8 +8,8 @@ use std::sync::{Arc, PoisonError};
 
 use drover_proto::ApiError;
 use drover_proto::v1::{
-    ChangeVmRequest, CreateVmRequest, DrainHostRequest, DrainPhase, RestoreVmRequest, StartVmRequest,
-    UpdateVmRequest, VmSpec,
+    ChangeVmRequest, CloneVmRequest, CreateVmRequest, DrainHostRequest, DrainPhase, RestoreVmRequest,
+    StartVmRequest, UpdateVmRequest, VmSpec,
 };
 use drover_state::{State, admission, drain_phase};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -28,6 +28,7 @@ pub(crate) enum Demand {
     Create(VmSpec),
     Start(String),
     Restore(RestoreVmRequest),
+    Clone(CloneVmRequest),
     Resize { vm: String, vcpus: u32, memory_mib: u64 },
     Drain(String),
 }
@@ -97,6 +98,11 @@ impl Demand {
         let spec = match self {
             Self::Create(spec) if state.vm(&spec.name).is_none() => spec.clone(),
             Self::Start(vm) => state.vm(vm)?.spec.clone()?,
+            Self::Clone(request) => VmSpec {
+                name: request.clone.clone(),
+                host: String::new(),
+                ..state.vm(&request.vm)?.spec.clone()?
+            },
             Self::Restore(request) => {
                 let mut spec = state
                     .snapshot_of(&request.vm, &request.snapshot, "snapshot")
@@ -153,6 +159,10 @@ pub(crate) fn start(request: &StartVmRequest) -> Option<Demand> {
 
 pub(crate) fn restore(request: &RestoreVmRequest) -> Option<Demand> {
     Some(Demand::Restore(request.clone()))
+}
+
+pub(crate) fn clone(request: &CloneVmRequest) -> Option<Demand> {
+    Some(Demand::Clone(request.clone()))
 }
 
 pub(crate) fn resize(request: &ChangeVmRequest) -> Option<Demand> {

@@ -12,7 +12,7 @@ use super::forecast;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
-use crate::api::calls::shown::{known_migration, migration_digest};
+use crate::api::calls::shown::{fingerprint, known_migration};
 use crate::api::{Shared, reach, wait_of};
 
 /// Plans a migration; its record gets the forecast of a recent dry run.
@@ -63,7 +63,7 @@ pub(crate) async fn watch(
         changed.borrow_and_update();
         changes.borrow_and_update();
         let migration = known_migration(&call.api, &request.id)?;
-        let seen = migration_digest(&migration);
+        let seen = fingerprint(&migration);
         let finished = drover_state::is_ended(&migration) || Instant::now() >= until;
         if finished || seen != request.seen {
             let migration = Some(migration);

@@ -89,7 +89,10 @@ pub(crate) fn list(
         let wanted = state
             .vms_after(&request.after)
             .filter(|vm| visible.has_vm(vm) && is_asked_for(request, vm, freezes.state_of(term, vm)));
-        let shown = wanted.take(limit).map(drover_state::without_secrets);
+        let shown = wanted.take(limit).map(|vm| Vm {
+            operation: state.operation_of_vm(vm),
+            ..drover_state::without_secrets(vm)
+        });
         shown.map(|vm| freezes.merge(term, vm)).collect()
     });
     Ok(ListVmsResponse { vms })
@@ -136,6 +139,7 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
     let vm = api.consensus.read(|state| {
         let vm = state.vm(&request.name)?;
         Some(Vm {
+            operation: state.operation_of_vm(vm),
             broken_rules: drover_state::broken_rules(state, vm),
             // A stale "off" would let a second machine take over.
             power: if request.allow_stale {

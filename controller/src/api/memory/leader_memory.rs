@@ -1,5 +1,8 @@
 //! What only the leader's memory holds: nothing of it decides who runs, and a new leader begins without it.
 
+use drover_proto::v1::SnapshotProgress;
+use drover_state::{ProgressSource, State};
+
 use super::forecasts::Forecasts;
 use super::freezes::Freezes;
 use super::host_problems::HostProblems;
@@ -7,6 +10,7 @@ use super::leases::Leases;
 use super::loads::Loads;
 use super::lost_leases::LostLeases;
 use super::progress::ProgressTable;
+use super::renewals::Renewals;
 use super::snapshot_progress::SnapshotTable;
 use crate::api::auth::attempts::Attempts;
 use crate::metrics::finished::MigrationCounters;
@@ -26,6 +30,8 @@ pub struct LeaderMemory {
     pub progress: ProgressTable,
     /// Progress of snapshots, restores and image imports.
     pub snapshots: SnapshotTable,
+    /// When the clients of operations were last heard.
+    pub renewals: Renewals,
     /// Measured load of VMs and hosts.
     pub loads: Loads,
     /// Recent forecasts.
@@ -34,4 +40,24 @@ pub struct LeaderMemory {
     pub log_ins: Attempts,
     /// Migrations that ended while this controller was the leader.
     pub finished: MigrationCounters,
+}
+
+impl LeaderMemory {
+    /// The progress of a step of any operation.
+    pub(crate) fn progress_of(&self, state: &State, source: &ProgressSource) -> Option<SnapshotProgress> {
+        match source {
+            ProgressSource::Snapshot(id) => self.snapshots.get(&(id.clone(), 0)),
+            ProgressSource::Content(number) => self.snapshots.get(&(String::new(), *number)),
+            ProgressSource::Migration(id) => {
+                let progress = self.progress.merge(state.migration(id)?.clone()).progress?;
+                let disks = progress.disks.unwrap_or_default();
+                let memory = progress.bytes_total.saturating_sub(progress.bytes_remaining);
+                Some(SnapshotProgress {
+                    // Memory that the guest has written again counts as remaining.
+                    bytes_done: memory.saturating_add(disks.bytes_done),
+                    bytes_total: progress.bytes_total.saturating_add(disks.bytes_total),
+                })
+            }
+        }
+    }
 }

@@ -9,6 +9,7 @@
 //! | `host_problems` | problems of hosts' data folders |
 //! | `progress` | progress of migrations |
 //! | `snapshot_progress` | progress of snapshots and imports |
+//! | `renewals` | when the clients of operations were last heard |
 //! | `forecasts` | recent forecasts |
 //! | `loads`, `load_series` | measured load of VMs and hosts |
 
@@ -21,4 +22,5 @@ pub(crate) mod load_series;
 pub mod loads;
 pub mod lost_leases;
 pub mod progress;
+pub mod renewals;
 pub mod snapshot_progress;

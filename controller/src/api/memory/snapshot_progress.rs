@@ -34,6 +34,11 @@ impl SnapshotTable {
         entries.insert(entry, progress);
     }
 
+    /// What an agent has reported last.
+    pub(crate) fn get(&self, entry: &Entry) -> Option<SnapshotProgress> {
+        self.lock().get(entry).copied()
+    }
+
     /// The snapshot with its progress, while it is being taken.
     pub(crate) fn merge(&self, snapshot: Snapshot) -> Snapshot {
         let entry = (snapshot.id.clone(), 0);

@@ -16,15 +16,16 @@ use std::time::Duration;
 use drover_proto::codes::CODE_KEY;
 use drover_proto::download::KEEP_ALIVE_INTERVAL;
 use drover_proto::rpc::{self, Rpc};
+use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
     DeleteImageRequest, DeleteImageResponse, Host, HostState, Image, ImageOnHost, ImportImageRequest,
-    ImportImageResponse, ListHostsRequest, NoteImportRequest, NoteImportResponse, Reason, RemoveImageRequest,
-    VmSpec, Volume,
+    ImportImageResponse, ListHostsRequest, NoteImportRequest, NoteImportResponse, Reason, RecordImage,
+    RemoveImageRequest, VmSpec, Volume,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::ACCESS;
+use drover_state::levels::{ACCESS, OPERATIONS};
 use drover_state::{
     State, check_image_name, check_image_unused, image_on, image_problem, is_compressed, is_disk_kind,
 };
@@ -106,6 +107,8 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
     // The leader refuses a revoked token, which this controller may not know of yet.
     let asked = Request::from_parts(metadata, extensions, ListHostsRequest::default());
     let hosts = api.list_hosts(asked).await?.into_inner().hosts;
+    announce_import(api, &caller, &first.name).await?;
+    let requests = while_open(api, &caller, requests);
     tracing::info!(
         caller = caller.audit_name(),
         image = first.name,
@@ -125,6 +128,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
                 .as_ref()
                 .map(|done| done.hosts.clone())
                 .unwrap_or_default(),
+            begins: false,
         });
         note.extensions_mut().insert(caller);
         if let Err(status) = record_import(&api, note).await {
@@ -136,6 +140,44 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
         imported
     });
     Ok(Response::new(imported.await?))
+}
+
+/// Records an image in the caller's operation, if it names one, before any host stores a byte of it.
+pub(super) async fn announce_import(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> {
+    let Some(id) = &caller.operation else {
+        return Ok(());
+    };
+    // An older leader would take the note for the end of an import.
+    if api.shared.consensus.read(State::feature_level) < OPERATIONS {
+        return Err(drover_state::operation_not_found(id).field("operation"));
+    }
+    let mut note = Request::new(NoteImportRequest {
+        name: name.to_owned(),
+        begins: true,
+        ..NoteImportRequest::default()
+    });
+    note.extensions_mut().insert(Caller {
+        if_match: None,
+        ..caller.clone()
+    });
+    let recorded = record_import(api, note).await;
+    recorded.map(drop).map_err(|status| ApiError::from(&status))
+}
+
+/// Fails the import as soon as the caller's operation has ended. Its clean-up would miss a file that arrives later.
+fn while_open<P: Pieces>(api: &Api, caller: &Caller, pieces: P) -> impl Pieces + use<P> {
+    let (shared, user, operation) = (api.shared.clone(), caller.audit_name(), caller.operation.clone());
+    pieces.map(move |piece| {
+        let Some(id) = &operation else { return piece };
+        match shared
+            .consensus
+            .read(|state| state.check_operation_open(id, &user))
+        {
+            // Any other refusal means that this controller has not applied the operation's beginning yet.
+            Err(fault) if fault.code == Code::OperationEnded => Err(Status::from(fault)),
+            _ => piece,
+        }
+    })
 }
 
 /// Records an import that another controller has passed on.
@@ -157,6 +199,10 @@ async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer
         return Ok(Response::new(NoteImportResponse {}));
     }
     let record = |call: Call, note: NoteImportRequest| async move {
+        if note.begins {
+            let record = Kind::RecordImage(RecordImage { name: note.name });
+            return call.propose("", record).await.map(|_| NoteImportResponse {});
+        }
         let outcome = match note.error {
             Some(Reason { code, message, .. }) => Err(ApiError::new(
                 Code::parse(&code).unwrap_or(Code::Internal),

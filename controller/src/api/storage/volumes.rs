@@ -73,8 +73,9 @@ fn with_progress(api: &Shared, volume: Volume) -> Volume {
 pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<Volume, ApiError> {
     wait_for_digest(&call, request.volume.as_ref()).await?;
     let volume = probe_nbd_export(&call, request.volume).await?;
-    // Only the cluster sets this field, and an older controller would stop at an entry that has it.
+    // Only the cluster sets these fields, and an older controller would stop at an entry that has them.
     let volume = volume.map(|volume| Volume {
+        operation: String::new(),
         kept_for: Vec::new(),
         ..volume
     });

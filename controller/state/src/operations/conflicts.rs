@@ -4,8 +4,9 @@
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
 
 use drover_proto::v1::{Vm, Volume};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
+use crate::reasons::vm_name;
 use crate::state::spec_of;
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 
@@ -132,9 +133,10 @@ fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), Ap
                 "{name} is being migrated by {migration}; take the snapshot before or after the migration"
             )
         }
-        Intent::ResizeShared(volume) => format!(
-            "VM {name} has volume {volume} and is being migrated by {migration}; resize it after the migration"
-        ),
+        Intent::ResizeShared(volume) => {
+            let rest = format!(" has volume {volume} and is being migrated by {migration}; resize it after the migration");
+            return Err(ApiError::typed(Code::MigrationActive, text!["VM ", vm_name(vm), rest]).field(field));
+        }
         _ => format!("{name} is already being migrated by {migration}"),
     };
     Err(ApiError::new(Code::MigrationActive, message).field(field))
@@ -146,15 +148,14 @@ fn check_filled(field: &str, volume: &Volume) -> Result<(), ApiError> {
     }
     let Volume { name, image, .. } = volume;
     let message = match &volume.reason {
-        None => {
-            format!("image {image} is still being imported into volume {name}; wait until this is complete")
-        }
-        Some(reason) => format!(
-            "importing image {image} into volume {name} failed ({}): delete the volume and create it again",
-            reason.message
-        ),
+        None => text![format!("image {image} is still being imported into volume {name}; wait until this is complete")],
+        Some(reason) => text![
+            format!("importing image {image} into volume {name} failed ("),
+            reason,
+            "): delete the volume and create it again"
+        ],
     };
-    Err(ApiError::new(Code::VolumeNotReady, message).field(field))
+    Err(ApiError::typed(Code::VolumeNotReady, message).field(field))
 }
 
 fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {

@@ -165,6 +165,52 @@ impl Tour {
         }
     }
 
+    /// o1 and o2 are the teams' first snapshots.
+    async fn operations(&mut self) {
+        let begin = |vm: &str| {
+            message!(BeginOperationRequest {
+                kind: "vm-creation",
+                vm
+            })
+        };
+        let foreign = self.teams.admin::<rpc::BeginOperation>(begin("rival-9")).await.id;
+        let own = self
+            .teams
+            .ada::<rpc::BeginOperation>(begin("web-9"))
+            .await
+            .unwrap()
+            .id;
+        self.called.insert("BeginOperation");
+        let validation = message!(BeginOperationRequest { kind: "validation" });
+        assert_eq!(
+            self.teams.refused::<rpc::BeginOperation>(validation).await,
+            Code::Denied
+        );
+        let snapshot = |team: &str| if team == OTHER { "o2" } else { "o1" };
+        let begun = |team: &str| {
+            if team == OTHER {
+                foreign.clone()
+            } else {
+                own.clone()
+            }
+        };
+        both_teams! { self, team:
+            CloneVm CloneVmRequest { vm: team, clone: "web" } => VmExists;
+            WatchOperation WatchOperationRequest { id: snapshot(team) };
+            WatchOperation WatchOperationRequest { id: begun(team) };
+            WatchOperation WatchOperationRequest { id: if team == OTHER { "m1" } else { "m2" } };
+            CancelOperation CancelOperationRequest { id: snapshot(team) } => OperationEnded;
+            RenewOperation RenewOperationRequest { id: begun(team) };
+            EndOperation EndOperationRequest { id: begun(team) };
+            CancelOperation CancelOperationRequest { id: begun(team) } => OperationEnded;
+        }
+        lists! { self:
+            ListOperations ListOperationsRequest { limit: 99u32 } => "take snapshot web-snap of web";
+            ListOperations ListOperationsRequest { subject: "vm/web-3" } => "restore";
+            ListOperations ListOperationsRequest { subject: "vm/rival" } => "operations: []";
+        }
+    }
+
     async fn power_and_devices(&mut self) {
         let net = |team: &str| format!("{team}-net");
         self.teams
@@ -252,6 +298,7 @@ async fn no_operation_names_or_changes_the_objects_of_another_team() {
     tour.migrations().await;
     tour.storage().await;
     tour.power_and_devices().await;
+    tour.operations().await;
     tour.lists().await;
     tour.tokens().await;
     let names = METHODS.iter().map(|method| method.name);

@@ -32,6 +32,7 @@ use url::Url;
 pub use self::allowed::{MediaConfig, UrlPrefix};
 use self::fetch::Fetcher;
 pub(crate) use self::import::UrlImport;
+use super::images::announce_import;
 use crate::api::calls::actions::to_the_end;
 use crate::api::calls::turns::{NamedLocks, Turns};
 use crate::api::{Api, Caller};
@@ -177,6 +178,7 @@ impl Api {
             name: name.to_owned(),
             ..ImportImageRequest::default()
         };
+        announce_import(self, caller, name).await?;
         let messages = downloads.fetcher.open(url, first).await?;
         let imported = self.import_stream(from(self.own_caller(), messages)).await;
         self.await_image(name, imported.map_err(fault)?.into_inner())

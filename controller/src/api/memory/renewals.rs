@@ -1,0 +1,28 @@
+//! When the clients of operations were last heard. A new leader starts each time anew.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The last renewal of each operation, by its ID.
+#[derive(Debug, Default)]
+pub struct Renewals(Mutex<BTreeMap<String, Instant>>);
+
+impl Renewals {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note(&self, id: &str, now: Instant) {
+        self.lock().insert(id.to_owned(), now);
+    }
+
+    /// How long the client has been silent. The first question about an operation starts its time.
+    pub(crate) fn silence(&self, id: &str, now: Instant) -> Duration {
+        now.saturating_duration_since(*self.lock().entry(id.to_owned()).or_insert(now))
+    }
+
+    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.lock().retain(|id, _| keep(id));
+    }
+}

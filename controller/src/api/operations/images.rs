@@ -1,0 +1,79 @@
+//! The leader deletes the images that operations have imported and need no more. A new leader repeats a deletion whose
+//! result is not in the log.
+
+use std::time::Duration;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::controller_server::Controller;
+use drover_proto::v1::{DeleteImageRequest, Reason, ReportImageRemoval};
+use drover_proto::{ApiError, Code};
+use drover_state::{State, Topic};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+use tonic::Request;
+
+use crate::api::Api;
+
+/// The time until a new leader begins, and between two attempts.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// Never returns.
+    pub(crate) async fn remove_images_of_operations(self) {
+        let consensus = &self.shared.consensus;
+        loop {
+            let change = consensus.next_change([Topic::Operations]);
+            let leads = consensus.leadership().borrow().is_some();
+            let due = match leads {
+                true => consensus.read(State::images_to_remove),
+                false => Vec::new(),
+            };
+            let removals = due
+                .into_iter()
+                .map(|(operation, name)| self.remove_image_of(operation, name));
+            let outcomes = join_all(removals).await;
+            if outcomes.iter().any(Result::is_err) {
+                sleep(INTERVAL).await;
+            } else {
+                let _ = timeout(INTERVAL, change.wait()).await;
+            }
+        }
+    }
+
+    /// Fails if it must be repeated.
+    async fn remove_image_of(&self, operation: String, name: String) -> Result<(), ApiError> {
+        // A leader that was replaced must not delete an image that somebody else has taken over since.
+        let consensus = &self.shared.consensus;
+        consensus.linearize().await?;
+        if !consensus
+            .read(State::images_to_remove)
+            .contains(&(operation.clone(), name.clone()))
+        {
+            return Ok(());
+        }
+        let mut request = Request::new(DeleteImageRequest {
+            name: name.clone(),
+            request_id: String::new(),
+        });
+        request.extensions_mut().insert(self.own_caller());
+        let deleted = self.delete_image(request).await;
+        let failure: Option<Reason> = match deleted.map_err(|status| ApiError::from(&status)) {
+            Ok(response) => response.into_inner().hosts.into_iter().find_map(|on| {
+                let why = on.failure?;
+                let code = Code::parse(&why.code).unwrap_or(Code::Internal);
+                Some(ApiError::new(code, format!("{}: {}", on.host, why.message)).into())
+            }),
+            Err(fault) if fault.code == Code::ImageNotFound => None,
+            Err(fault) if matches!(fault.code, Code::NoLeader | Code::Overloaded) => return Err(fault),
+            Err(fault) => Some(fault.into()),
+        };
+        let report = ReportImageRemoval {
+            operation,
+            name,
+            failure,
+        };
+        consensus
+            .propose_as_leader(Kind::ReportImageRemoval(report))
+            .await
+    }
+}
