@@ -33,6 +33,10 @@ impl Tx<'_> {
     pub(super) fn store_operation(&mut self, mut operation: StoredOperation) {
         operation.changed_ms = self.now_ms;
         operation.revision += 1;
+        let problems = operation.steps.iter_mut().map(|step| &mut step.problem);
+        for why in problems.chain([&mut operation.reason]) {
+            *why = why.take().map(|why| self.stored(why));
+        }
         self.state.operations.insert(operation.number, operation);
     }
 
