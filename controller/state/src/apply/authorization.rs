@@ -8,13 +8,22 @@ use drover_proto::v1::{Authorization, Command, Role, Snapshot};
 use drover_proto::{ApiError, rpc};
 
 use super::Tx;
-use crate::access::{Principal, Scope, Scoped, cancel_scope, permissions_of};
+use crate::access::{Permissions, Principal, Scope, Scoped, cancel_scope, permissions_of};
 use crate::state::State;
 use crate::storage::snapshots::labels_of_snapshot;
 
 impl<'a> Tx<'a> {
     /// Refuses the command if its caller has lost the access that it needs. Otherwise sets `principal`.
     pub(super) fn authorize(&mut self, command: &'a Command) -> Result<(), ApiError> {
+        self.authorize_with(command, None)
+    }
+
+    /// Like [`Self::authorize`]. `granted` takes the place of the permissions of the command's credentials.
+    pub(super) fn authorize_with(
+        &mut self,
+        command: &'a Command,
+        granted: Option<Permissions>,
+    ) -> Result<(), ApiError> {
         let (Some(needed), Some(kind)) = (&command.authorization, &command.kind) else {
             return Ok(());
         };
@@ -22,9 +31,13 @@ impl<'a> Tx<'a> {
             Some(self.token).filter(|id| !id.is_empty()),
             needed.certificate.as_ref(),
         );
+        let permissions = match granted {
+            Some(permissions) => permissions,
+            None => permissions_of(self.state, self.caller, token, certificate, self.now_ms)?,
+        };
         let principal = Principal {
             name: self.caller,
-            permissions: permissions_of(self.state, self.caller, token, certificate, self.now_ms)?,
+            permissions,
             sso_labels: &needed.sso_labels,
             now_ms: self.now_ms,
         };

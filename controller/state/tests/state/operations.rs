@@ -2,12 +2,14 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BeginOperationRequest, CancelOperationRequest, CloneVmRequest, Command, CommandResponse, CreateVolume,
-    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord,
-    OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, SnapshotPhase,
-    SnapshotUpdate, VmState, Volume, VolumeUpdate,
+    Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
+    CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest, DrainHostRequest,
+    EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord, OperationState,
+    RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, RevokeTokenRequest, Role,
+    RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User, VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::access::hash_secret;
 use drover_state::limits::{MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX};
 use drover_state::{
     State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
@@ -411,6 +413,118 @@ fn undoing_spares_what_others_have_used_or_created_again() {
     assert_eq!(exists, [true, true, false]);
     let late = part(&mut c, "o1", "", create_volume("late", "", MIB));
     assert_eq!(late.unwrap_err().code, Code::OperationEnded);
+}
+
+fn operator_of(vms: &str) -> Vec<RoleBinding> {
+    vec![RoleBinding {
+        role: Role::Operator.into(),
+        vms: vms.into(),
+    }]
+}
+
+fn create_ada() -> Kind {
+    Kind::CreateUser(CreateUserRequest {
+        user: Some(User {
+            name: "ada".into(),
+            roles: operator_of(""),
+            ..User::default()
+        }),
+        ..CreateUserRequest::default()
+    })
+}
+
+fn set_team(c: &mut Cluster, vm: &str, label: &str) {
+    c.ok(update(vm, |change| change.set_labels = vec![label.into()]));
+}
+
+/// vm1 belongs to a team. Also returns the ID of a token that restricts the user ada to this team.
+fn with_team() -> (Cluster, String) {
+    let mut c = cluster();
+    set_team(&mut c, "vm1", "team=web");
+    c.ok(create_ada());
+    let token = Token {
+        user: "ada".into(),
+        roles: operator_of("team=web"),
+        secret_hash: hash_secret("secret"),
+        ..Token::default()
+    };
+    let created = c.ok(Kind::CreateToken(CreateToken {
+        token: Some(token),
+        ..CreateToken::default()
+    }));
+    (c, created.token.unwrap().id)
+}
+
+fn by_ada(c: &mut Cluster, token: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
+    c.now_ms += 1;
+    let command = Command {
+        now_ms: c.now_ms,
+        caller: "user/ada".into(),
+        token: token.into(),
+        authorization: Some(Authorization {
+            role: Role::Operator.into(),
+            ..Authorization::default()
+        }),
+        kind: Some(kind),
+        ..Command::default()
+    };
+    into_result(apply(&mut c.state, &command).0)
+}
+
+#[test]
+fn a_clone_outlives_its_token_but_not_the_access_of_its_user() {
+    let (mut started, token) = with_team();
+    by_ada(&mut started, &token, clone_vm("vm1", "vm2")).unwrap();
+    started.state = State::decode(&started.state.encode()).unwrap();
+    let log_out = Kind::RevokeToken(RevokeTokenRequest {
+        id: token,
+        ..RevokeTokenRequest::default()
+    });
+    let delete_ada = Kind::DeleteUser(DeleteUserRequest {
+        name: "ada".into(),
+        ..DeleteUserRequest::default()
+    });
+    let change_ada = |set_roles, disabled| {
+        Kind::ChangeUser(ChangeUserRequest {
+            name: "ada".into(),
+            set_roles,
+            disabled,
+            ..ChangeUserRequest::default()
+        })
+    };
+    let give_away = update("vm1", |change| change.set_labels = vec!["team=db".into()]);
+    for (changes, succeeds) in [
+        (vec![log_out.clone()], true),
+        (vec![log_out, give_away], false),
+        (vec![change_ada(true, None)], false),
+        (vec![change_ada(false, Some(true))], false),
+        (vec![delete_ada.clone()], false),
+        (vec![delete_ada, create_ada()], false),
+    ] {
+        let mut c = started.clone();
+        for kind in &changes {
+            c.ok(kind.clone());
+        }
+        settle(&mut c);
+        let expected = if succeeds {
+            OperationState::Succeeded
+        } else {
+            OperationState::Failed
+        };
+        assert_eq!(
+            (
+                record(&c, "o1").state(),
+                c.state.vm("vm2").is_some(),
+                c.state.snapshots().count()
+            ),
+            (expected, succeeds, 0),
+            "{changes:?}"
+        );
+    }
+
+    started.now_ms += drover_state::limits::TOKEN_MS;
+    settle(&mut started);
+    assert_eq!(record(&started, "o1").state(), OperationState::Succeeded);
 }
 
 #[test]

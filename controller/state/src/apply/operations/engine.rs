@@ -8,6 +8,7 @@ use drover_proto::v1::{Command, CommandResponse, OperationState, Reason, StepSta
 use drover_proto::{ApiError, Code};
 
 use super::history::settle;
+use crate::access::Permissions;
 use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
 use crate::levels::OPERATIONS;
@@ -53,6 +54,13 @@ impl Tx<'_> {
             request: (kind.steps.len() > 1).then(|| command.clone()),
             ..StoredOperation::default()
         };
+        if let Some(token) = self
+            .state
+            .token(self.token)
+            .filter(|_| operation.request.is_some())
+        {
+            operation.token_roles.clone_from(&token.roles);
+        }
         operation.steps[0].set_state(StepState::Running);
         kind.steps[0].bind(self.state, response, &mut operation, 0);
         if let Some(name) = clone_request(&operation).map(|request| request.clone.clone()) {
@@ -188,14 +196,17 @@ impl Tx<'_> {
         let Some(kind) = action.start(self.state, operation) else {
             return Ok(());
         };
-        let command = match &operation.request {
-            Some(request) if !action.is_clean_up() => Command {
-                kind: Some(kind),
-                ..request.clone()
-            },
-            _ => unchecked(operation, kind),
+        let response = match &operation.request {
+            Some(request) if !action.is_clean_up() => {
+                let granted = permissions_now(self.state, operation, request)?;
+                let command = Command {
+                    kind: Some(kind),
+                    ..request.clone()
+                };
+                self.nested(&command, granted)?
+            }
+            _ => self.nested(&unchecked(operation, kind), None)?,
         };
-        let response = self.nested(&command)?;
         action.bind(self.state, &response, operation, at);
         Ok(())
     }
@@ -219,7 +230,7 @@ impl Tx<'_> {
                 .undo(self.state, step)
                 .filter(|_| !step.undo_begun && !step.kept);
             let undo = undo.map(|kind| unchecked(operation, kind));
-            let refusal = undo.and_then(|command| self.nested(&command).err());
+            let refusal = undo.and_then(|command| self.nested(&command, None).err());
             let step = &mut operation.steps[at];
             step.undo_begun = true;
             if step.state() != StepState::Failed {
@@ -238,7 +249,7 @@ impl Tx<'_> {
     }
 
     /// Applies the command of a step, with the checks of its caller's access if it asks for them.
-    pub(super) fn nested(&mut self, command: &Command) -> Applied {
+    fn nested(&mut self, command: &Command, granted: Option<Permissions>) -> Applied {
         let mut tx = Tx {
             state: &mut *self.state,
             now_ms: self.now_ms,
@@ -248,7 +259,9 @@ impl Tx<'_> {
             principal: None,
             effects: Vec::new(),
         };
-        let response = tx.authorize(command).and_then(|()| tx.as_part(command));
+        let response = tx
+            .authorize_with(command, granted)
+            .and_then(|()| tx.as_part(command));
         let effects = tx.effects;
         self.effects.extend(effects);
         response
@@ -259,6 +272,35 @@ impl Tx<'_> {
 pub(super) fn stop_steps(operation: &mut StoredOperation, why: Option<Reason>) {
     operation.set_state(OperationState::Undoing);
     operation.reason = why;
+}
+
+/// What the operation's user may do now, within the roles that its token had. The token itself need not be valid any more,
+/// because an operation outlives its client. `None`: the user has shown a certificate.
+fn permissions_now(
+    state: &State,
+    operation: &StoredOperation,
+    request: &Command,
+) -> Result<Option<Permissions>, ApiError> {
+    if request.token.is_empty() || request.authorization.is_none() {
+        return Ok(None);
+    }
+    let name = request.caller.strip_prefix("user/").unwrap_or_default();
+    // A user's tokens are deleted with it. Without the token, only the time tells it from a later user of its name.
+    let has_token = state
+        .token(&request.token)
+        .is_some_and(|token| token.user == name);
+    let user = state
+        .user(name)
+        .filter(|user| has_token || user.created_ms <= operation.created_ms);
+    let what = match user {
+        Some(user) if !user.disabled => {
+            return Ok(Some(Permissions::new(&user.roles, &operation.token_roles)));
+        }
+        Some(_) => "disabled",
+        None => "deleted",
+    };
+    let message = format!("user {name}, who started the operation, was {what}");
+    Err(ApiError::new(Code::Denied, message))
 }
 
 /// A command that removes the operation's own objects, whatever its user may do by now.

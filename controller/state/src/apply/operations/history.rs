@@ -58,6 +58,7 @@ impl Tx<'_> {
         let message = format!("{id} {result}{remark}: {}", operation.title);
         operation.set_state(state);
         (operation.request, operation.end_event) = (None, self.state.next_event);
+        operation.token_roles.clear();
         if operation.steps.len() > OPERATION_STEPS_KEPT_MAX {
             // Those that name a leftover matter most.
             operation.steps.sort_by_key(|step| step.problem.is_none());
