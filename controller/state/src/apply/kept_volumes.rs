@@ -33,7 +33,7 @@ impl Tx<'_> {
         let Some(vm) = self
             .state
             .vm(vm)
-            .filter(|_| self.state.feature_level >= TEAM_VOLUMES)
+            .filter(|_| self.state.feature_level >= TEAM_VOLUMES && !self.is_clean_up)
         else {
             return;
         };

@@ -137,6 +137,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         token: &command.token,
         in_use: &command.in_use,
         principal: None,
+        is_clean_up: false,
         effects: Vec::new(),
     };
     let admitted = match known_answer(tx.state, command) {
@@ -277,6 +278,8 @@ struct Tx<'a> {
     in_use: &'a [CertificateInfo],
     /// The caller, if the command asks for a check of its access.
     principal: Option<Principal<'a>>,
+    /// Whether an operation removes its own objects, without the credentials of its user.
+    is_clean_up: bool,
     effects: Vec<Effect>,
 }
 

@@ -528,6 +528,34 @@ fn a_clone_outlives_its_token_but_not_the_access_of_its_user() {
 }
 
 #[test]
+fn undoing_a_clone_leaves_a_team_the_volume_that_the_clone_only_reads() {
+    let (mut c, token) = with_team();
+    c.ok(create_with_disks("writer", &["spare"]));
+    c.ok(create_with_disks("reader", &[]));
+    for vm in ["writer", "reader"] {
+        set_team(&mut c, vm, "team=web");
+        c.ok(stop(vm));
+    }
+    for kind in [
+        delete("writer"),
+        attach_disk("reader", "spare:ro"),
+        start("reader"),
+    ] {
+        by_ada(&mut c, &token, kind).unwrap();
+    }
+    settle(&mut c);
+    let id = by_ada(&mut c, &token, clone_vm("reader", "vm2"))
+        .unwrap()
+        .operation;
+    let (snapshot_is_done, _) = next_report(&c.state).unwrap();
+    c.ok(snapshot_is_done);
+    assert_eq!(c.vm("vm2").state(), VmState::Pending);
+    by_ada(&mut c, &token, cancel(&id)).unwrap();
+    assert!(c.state.vm("vm2").is_none());
+    assert_eq!(c.state.volume("spare").unwrap().kept_for, ["team=web"]);
+}
+
+#[test]
 fn only_one_validation_runs_at_a_time() {
     let mut c = cluster();
     c.ok(begin_operation("validation"));

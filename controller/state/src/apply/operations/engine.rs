@@ -203,9 +203,9 @@ impl Tx<'_> {
                     kind: Some(kind),
                     ..request.clone()
                 };
-                self.nested(&command, granted)?
+                self.nested(&command, granted, false)?
             }
-            _ => self.nested(&unchecked(operation, kind), None)?,
+            _ => self.nested(&unchecked(operation, kind), None, true)?,
         };
         action.bind(self.state, &response, operation, at);
         Ok(())
@@ -230,7 +230,7 @@ impl Tx<'_> {
                 .undo(self.state, step)
                 .filter(|_| !step.undo_begun && !step.kept);
             let undo = undo.map(|kind| unchecked(operation, kind));
-            let refusal = undo.and_then(|command| self.nested(&command, None).err());
+            let refusal = undo.and_then(|command| self.nested(&command, None, true).err());
             let step = &mut operation.steps[at];
             step.undo_begun = true;
             if step.state() != StepState::Failed {
@@ -249,7 +249,7 @@ impl Tx<'_> {
     }
 
     /// Applies the command of a step, with the checks of its caller's access if it asks for them.
-    fn nested(&mut self, command: &Command, granted: Option<Permissions>) -> Applied {
+    fn nested(&mut self, command: &Command, granted: Option<Permissions>, is_clean_up: bool) -> Applied {
         let mut tx = Tx {
             state: &mut *self.state,
             now_ms: self.now_ms,
@@ -257,6 +257,7 @@ impl Tx<'_> {
             token: &command.token,
             in_use: &[],
             principal: None,
+            is_clean_up,
             effects: Vec::new(),
         };
         let response = tx
