@@ -556,6 +556,24 @@ fn undoing_a_clone_leaves_a_team_the_volume_that_the_clone_only_reads() {
 }
 
 #[test]
+fn a_team_cannot_cancel_the_client_of_another_user_who_works_on_its_vm() {
+    let (mut c, token) = with_team();
+    c.ok(begin_operation("vm-import"));
+    for kind in [create_volume("new", "", MIB), take("vm1", "a")] {
+        part(&mut c, "o1", "", kind).unwrap();
+    }
+    assert_eq!(
+        by_ada(&mut c, &token, cancel("o1")).unwrap_err().code,
+        Code::Denied
+    );
+    assert!(c.state.volume("new").is_some());
+    let own = by_ada(&mut c, &token, begin_operation("vm-import"))
+        .unwrap()
+        .operation;
+    by_ada(&mut c, &token, cancel(&own)).unwrap();
+}
+
+#[test]
 fn only_one_validation_runs_at_a_time() {
     let mut c = cluster();
     c.ok(begin_operation("validation"));

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::engine::stop_steps;
+use crate::access::Scope;
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::levels::OPERATIONS;
 use crate::limits::OPERATIONS_ACTIVE_MAX;
@@ -97,6 +98,12 @@ impl Tx<'_> {
                 false => format!("operation {id} has ended"),
             };
             return Err(ApiError::new(Code::OperationEnded, message).field("id"));
+        }
+        let is_foreign = operation.client().is_some_and(|client| client != self.caller);
+        if let Some(principal) = self.principal.as_ref().filter(|_| is_foreign) {
+            // Its clean-up also deletes volumes, networks and images that none of its VMs has.
+            let what = "cancelling what another user's client does";
+            principal.check(self.state, what, operation.role(), || Scope::Cluster)?;
         }
         let why = Some(reason(Code::Cancelled, format!("cancelled by {}", self.caller)));
         match operation {
