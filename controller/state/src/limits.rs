@@ -16,6 +16,8 @@ pub const MIGRATIONS_ENDED_MAX: usize = 1_000;
 pub const RECENT_MOVES_MAX: usize = 7 * 24 * 60;
 /// Operations that have not ended. Beyond it, clones and clients' operations are refused, and other work gets no record.
 pub const OPERATIONS_ACTIVE_MAX: usize = 4_096;
+/// The same for one user whose roles are for some VMs only, so that a team cannot use up the cluster's limit.
+pub const OPERATIONS_OF_TEAM_USER_MAX: usize = 256;
 /// Ended operations that are kept.
 pub const OPERATIONS_ENDED_MAX: usize = 1_000;
 /// Active operations that one user has begun with `BeginOperation`.

@@ -13,7 +13,7 @@ use crate::state::{spec_of, specs_of};
 
 impl Tx<'_> {
     /// Whether the caller is an operator of some VMs only. A certificate is for the whole cluster.
-    fn is_called_by_team(&self) -> bool {
+    pub(super) fn is_called_by_team(&self) -> bool {
         if let Some(principal) = &self.principal {
             // The step of an operation may have outlived its token.
             return !principal.permissions.may(Role::Operator, None);

@@ -15,6 +15,8 @@ pub(crate) enum OperationBy {
     Subject,
     /// An active operation that a client drives.
     Client,
+    /// The user who has started an active operation.
+    User,
     /// In the order in which they ended.
     Ended,
     /// The UUID of one of its VMs.
@@ -40,6 +42,7 @@ impl Row for StoredOperation {
         }
         if is_active(self) {
             tags.push((OperationBy::Active, "", 0));
+            tags.push((OperationBy::User, self.requested_by.as_str(), 0));
             tags.extend(is_client_driven(self).then_some((OperationBy::Client, "", 0)));
         } else {
             tags.push((OperationBy::Ended, "", self.end_event));

@@ -10,7 +10,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
-use drover_state::limits::{MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX};
+use drover_state::limits::{MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_OF_TEAM_USER_MAX};
 use drover_state::{
     State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
 };
@@ -571,6 +571,20 @@ fn a_team_cannot_cancel_the_client_of_another_user_who_works_on_its_vm() {
         .unwrap()
         .operation;
     by_ada(&mut c, &token, cancel(&own)).unwrap();
+}
+
+#[test]
+fn a_team_cannot_use_up_the_operations_of_the_cluster() {
+    let (mut c, token) = with_team();
+    c.ok(take("vm1", "a"));
+    settle(&mut c);
+    for number in 0..=OPERATIONS_OF_TEAM_USER_MAX {
+        by_ada(&mut c, &token, restore("vm1", "a", &format!("copy{number}"))).unwrap();
+    }
+    assert_eq!(c.state.operations(true).len(), OPERATIONS_OF_TEAM_USER_MAX);
+    let refusal = by_ada(&mut c, &token, clone_vm("vm1", "vm2")).unwrap_err();
+    assert!(refusal.message.starts_with("user/ada has 256"), "{refusal:?}");
+    c.ok(clone_vm("vm1", "vm2"));
 }
 
 #[test]

@@ -11,9 +11,9 @@ use super::engine::stop_steps;
 use crate::access::Scope;
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::levels::OPERATIONS;
-use crate::limits::OPERATIONS_ACTIVE_MAX;
+use crate::limits::{OPERATIONS_ACTIVE_MAX, OPERATIONS_OF_TEAM_USER_MAX};
 use crate::operations::steps::restore::{as_clone, clone_request};
-use crate::operations::table::is_client_driven;
+use crate::operations::table::{OperationBy, is_client_driven};
 use crate::operations::{Operation, operation_not_found};
 
 impl Tx<'_> {
@@ -31,12 +31,15 @@ impl Tx<'_> {
 
     pub(super) fn check_operation_fits(&self) -> Result<(), ApiError> {
         self.check_operations_enabled()?;
-        if self.state.active_operations() < OPERATIONS_ACTIVE_MAX {
+        let own = self.state.operations.tagged(OperationBy::User, self.caller).len();
+        let (whose, max) = if self.state.active_operations() >= OPERATIONS_ACTIVE_MAX {
+            ("the cluster", OPERATIONS_ACTIVE_MAX)
+        } else if own >= OPERATIONS_OF_TEAM_USER_MAX && self.is_called_by_team() {
+            (self.caller, OPERATIONS_OF_TEAM_USER_MAX)
+        } else {
             return Ok(());
-        }
-        let message = format!(
-            "the cluster has {OPERATIONS_ACTIVE_MAX} active operations, the maximum: wait, or cancel some"
-        );
+        };
+        let message = format!("{whose} has {max} active operations, the maximum: wait, or cancel some");
         Err(ApiError::new(Code::InvalidArgument, message))
     }
 

@@ -12,7 +12,7 @@ use crate::access::Permissions;
 use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
 use crate::levels::OPERATIONS;
-use crate::limits::{OPERATION_WAIT_MS, OPERATIONS_ACTIVE_MAX};
+use crate::limits::OPERATION_WAIT_MS;
 use crate::operations::kinds::{SNAPSHOT_DELETION, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
 use crate::operations::steps::{Claim, Status, action_of, add_subject, new_step};
@@ -74,7 +74,7 @@ impl Tx<'_> {
         let id = match same.map(id_of) {
             Some(id) => id,
             // The work goes on without a record, as it does below this feature level.
-            None if self.state.active_operations() >= OPERATIONS_ACTIVE_MAX => return,
+            None if self.check_operation_fits().is_err() => return,
             None => self.insert_operation(operation),
         };
         let fields = [
