@@ -17,6 +17,8 @@ pub(crate) enum OperationBy {
     Client,
     /// The user who has started an active operation.
     User,
+    /// An operation during its clean-up.
+    Undoing,
     /// In the order in which they ended.
     Ended,
     /// The UUID of one of its VMs.
@@ -43,6 +45,7 @@ impl Row for StoredOperation {
         if is_active(self) {
             tags.push((OperationBy::Active, "", 0));
             tags.push((OperationBy::User, self.requested_by.as_str(), 0));
+            tags.extend((self.state() == OperationState::Undoing).then_some((OperationBy::Undoing, "", 0)));
             tags.extend(is_client_driven(self).then_some((OperationBy::Client, "", 0)));
         } else {
             tags.push((OperationBy::Ended, "", self.end_event));

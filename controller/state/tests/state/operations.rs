@@ -588,6 +588,25 @@ fn a_team_cannot_use_up_the_operations_of_the_cluster() {
 }
 
 #[test]
+fn a_change_of_a_host_visits_no_running_operation() {
+    let visited_with = |operations: usize| {
+        let mut c = cluster();
+        for _ in 0..operations {
+            c.ok(begin_operation("vm-import"));
+        }
+        let command = Command {
+            now_ms: c.now_ms,
+            kind: Some(host_down("host3")),
+            ..Command::default()
+        };
+        let before = rows_visited();
+        into_result(apply(&mut c.state, &command).0).unwrap();
+        rows_visited() - before
+    };
+    assert_eq!(visited_with(20), visited_with(1));
+}
+
+#[test]
 fn only_one_validation_runs_at_a_time() {
     let mut c = cluster();
     c.ok(begin_operation("validation"));

@@ -340,10 +340,11 @@ fn update_claim(state: &State, operation: &mut StoredOperation, at: usize) {
 
 /// The operations that the changes of this log entry may concern. Advancing any other one would change nothing.
 fn touched_operations(state: &State) -> BTreeSet<u64> {
+    let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
     if state.hosts.changed_keys().next().is_some() {
-        // A clean-up waits only for hosts that are up.
-        let active = state.operations.tagged(OperationBy::Active, "");
-        return active.keys().map(|(_, number)| *number).collect();
+        // A clean-up waits only for hosts that are up. No other step depends on a host.
+        let undoing = state.operations.tagged(OperationBy::Undoing, "");
+        numbers.extend(undoing.keys().map(|(_, number)| *number));
     }
     let mut subjects = BTreeSet::new();
     for name in state.vms.changed_keys() {
@@ -380,9 +381,6 @@ fn touched_operations(state: &State) -> BTreeSet<u64> {
             .map(|number| format!("snapshot/s{number}")),
     );
     let concerned = subjects.iter().flat_map(|subject| state.operations_on(subject));
-    let changed = state.operations.changed_keys().copied();
-    concerned
-        .map(|operation| operation.number)
-        .chain(changed)
-        .collect()
+    numbers.extend(concerned.map(|operation| operation.number));
+    numbers
 }
