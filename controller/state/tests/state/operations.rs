@@ -753,3 +753,13 @@ fn apply_visits_no_more_rows_with_a_full_history() {
     assert!(c.state.operation("o1").is_none() && c.state.operation("m1").is_none());
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
 }
+
+#[test]
+fn an_import_without_its_vm_does_not_succeed_and_owns_no_clone() {
+    let mut c = cluster();
+    c.ok(begin_operation("vm-import"));
+    let refusal = part(&mut c, "o1", "", clone_vm("vm1", "copy")).unwrap_err();
+    assert!(refusal.message.contains("cannot be a part of operation o1"), "{refusal:?}");
+    c.ok(end_operation("o1", None));
+    assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
+}

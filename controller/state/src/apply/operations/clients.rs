@@ -12,7 +12,7 @@ use super::commands::operation_response;
 use super::engine::stop_steps;
 use super::history::settle;
 use crate::access::Scope;
-use crate::apply::{Applied, Tx, applied, bounded};
+use crate::apply::{Applied, Tx, applied, bounded, reason};
 use crate::fields::{self, invalid, quoted};
 use crate::limits::{
     CLIENT_OPERATIONS_OF_USER_MAX, DISKS_MAX, IDLE_TIMEOUT_MS, IDLE_TIMEOUTS_MS, NAME_BYTES_MAX,
@@ -84,7 +84,11 @@ impl Tx<'_> {
         self.check_operations_enabled()?;
         let mut operation = self.state.operation_of_client(&request.id, self.caller)?.clone();
         if operation.state() == OperationState::Running {
-            stop_steps(&mut operation, request.failure.as_ref().map(bounded_failure));
+            // The other kinds have succeeded with their `CreateVm`, if at all.
+            let unfinished = (operation.kind != VALIDATION.name)
+                .then(|| reason(Code::Cancelled, "its client ended it without creating the VM"));
+            let failure = request.failure.as_ref().map(bounded_failure);
+            stop_steps(&mut operation, failure.or(unfinished));
             self.store_operation(operation);
         }
         Ok(operation_response(&request.id))
@@ -105,7 +109,7 @@ impl Tx<'_> {
                 )
             );
         if is_part {
-            self.check_step_fits(id)
+            self.check_step_fits(id, kind)
                 .map_err(|fault| fault.field("operation"))?;
         }
         let response = self.kind(kind)?;
@@ -123,12 +127,17 @@ impl Tx<'_> {
         Ok(response)
     }
 
-    fn check_step_fits(&self, id: &str) -> Result<(), ApiError> {
+    fn check_step_fits(&self, id: &str, kind: Option<&Kind>) -> Result<(), ApiError> {
         self.state.check_operation_open(id, self.caller)?;
-        let steps = self
-            .state
-            .stored_operation(id)
-            .map_or(0, |found| found.steps.len());
+        let operation = self.state.stored_operation(id);
+        // The clean-up would delete a guest that has run.
+        if matches!(kind, Some(Kind::CloneVm(_) | Kind::RestoreVm(_)))
+            && operation.is_some_and(|found| found.kind != VALIDATION.name)
+        {
+            let message = format!("a clone or a restore cannot be a part of operation {id}; request it without the operation");
+            return Err(ApiError::new(Code::InvalidArgument, message));
+        }
+        let steps = operation.map_or(0, |found| found.steps.len());
         // A restore as a new VM creates the most objects.
         if steps + DISKS_MAX + 2 <= OPERATION_STEPS_MAX {
             return Ok(());
