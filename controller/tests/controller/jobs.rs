@@ -77,6 +77,7 @@ fn hostile_reason() -> Option<v1::Reason> {
     Some(v1::Reason {
         code: Code::ImageUnusable.as_str().into(),
         message: "bad\u{1b}[2J".into(),
+        ..Default::default()
     })
 }
 

@@ -115,6 +115,7 @@ mod tests {
         let reason = Reason {
             code: "no_host".into(),
             message: "no host fits".into(),
+            ..Reason::default()
         };
         let operation = OperationRecord {
             state: state.into(),

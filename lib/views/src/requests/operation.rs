@@ -84,7 +84,11 @@ impl OperationOutcome {
         v1::EndOperationRequest {
             request_id: String::new(),
             id,
-            failure: failure.map(|OperationFailure { code, message }| v1::Reason { code, message }),
+            failure: failure.map(|OperationFailure { code, message }| v1::Reason {
+                code,
+                message,
+                ..Default::default()
+            }),
         }
     }
 }
