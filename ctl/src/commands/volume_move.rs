@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use drover_proto::{Code, rpc, v1};
+use drover_proto::{rpc, v1};
 use drover_views::VolumeView;
 
 use super::operation::follow::Started;
 use super::operation::legacy::Job;
 use super::{Session, pool};
-use crate::failure::{CliError, Exit, Result};
+use crate::failure::{CliError, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait};
 
 /// `ctl volume move …`
@@ -72,15 +72,8 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     let wait = Wait::new(session.out, format!("the move of {name}"), deadline);
     let cancelled = CliError::interrupted(format!("move cancelled, {name} stays in pool {pool}"));
     let started = Started::new(begun.operation.as_deref(), Job::VolumeMove(begun));
-    match started.wait_or_cancel(&session.client, wait, cancelled).await {
-        // A move that someone else has cancelled counts as failed.
-        Err(failure) if failure.code == Code::Cancelled.as_str() => Err(CliError {
-            exit: Exit::Failed,
-            ..failure
-        }),
-        Err(failure) => Err(failure),
-        Ok(()) => session.client.volume_again(begun).await,
-    }
+    started.wait_or_cancel(&session.client, wait, cancelled).await?;
+    session.client.volume_again(begun).await
 }
 
 /// Warns if the VM is highly available, but has volumes that only one host reaches.

@@ -145,6 +145,51 @@ fn commands_show_their_operations_progress_and_print_their_object() {
 }
 
 #[test]
+fn commands_keep_their_own_codes_if_their_operation_does_not_succeed() {
+    let cancelled = || because(Cancelled, Code::Cancelled);
+    for (line, state, exit, code) in [
+        ("vm snapshot create vm1", cancelled(), 4, "[snapshot_not_ready]"),
+        ("vm snapshot restore vm1 s7", cancelled(), 4, "[vm_stopped]"),
+        (
+            "volume create root --image debian",
+            cancelled(),
+            4,
+            "[volume_not_found]",
+        ),
+        (
+            "vm snapshot delete vm1 s7",
+            because(Failed, Code::HostDown),
+            1,
+            "[host_down]",
+        ),
+    ] {
+        let ended = cluster(vec![state]).run(line);
+        assert!(
+            ended.code == Some(exit) && ended.stderr.contains(code),
+            "{line}: {ended:?}"
+        );
+    }
+}
+
+#[test]
+fn an_incomplete_cleanup_is_reported() {
+    let mut state = operation(Succeeded);
+    state.steps.push(v1::OperationStep {
+        title: "delete the temporary snapshot".to_owned(),
+        state: v1::StepState::Failed.into(),
+        waits_for: Some(ApiError::new(Code::SnapshotInUse, "a restore needs it").into()),
+        ..Default::default()
+    });
+    for (line, exit) in [("vm clone vm1 vm2", 4), ("operation wait o7", 0)] {
+        let ended = cluster(vec![state.clone()]).run(line);
+        assert!(
+            ended.code == Some(exit) && ended.stderr.contains("is incomplete: a restore needs it"),
+            "{line}: {ended:?}"
+        );
+    }
+}
+
+#[test]
 fn ctrl_c_cancels_only_snapshots_volumes_and_clones_in_their_first_step() {
     let mut later = operation(Running);
     later.steps[0].set_state(v1::StepState::Done);

@@ -81,7 +81,7 @@ impl<'a> Driven<'a> {
         (operation.state != OperationState::Running).then(|| follow::failure(&operation))
     }
 
-    /// Ends the operation, unless it has ended already, and waits until its cleanup is complete.
+    /// Ends the operation, unless it has ended already, and waits for its cleanup, which may leave [`follow::leftovers`].
     pub async fn end(&self, failure: Option<&CliError>, wait: Wait) -> Result<OperationView> {
         if failure.is_some_and(|failure| failure.exit == Exit::Interrupted) {
             follow::try_cancel(self.client, &self.id).await?;
@@ -92,6 +92,7 @@ impl<'a> Driven<'a> {
                 failure: failure.map(|failure| v1::Reason {
                     code: failure.code.clone(),
                     message: failure.message.clone(),
+                    ..Default::default()
                 }),
             };
             self.client.ask::<rpc::EndOperation>(request).await?;

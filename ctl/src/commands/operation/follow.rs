@@ -8,8 +8,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use drover_proto::{Code, rpc, v1};
-use drover_views::{OperationState, OperationView};
+use drover_proto::{ApiError, Code, rpc, v1};
+use drover_views::{OperationState, OperationView, StepState};
 
 use super::legacy::Job;
 use crate::client::Client;
@@ -23,25 +23,42 @@ pub const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The work that a request has started.
 #[derive(Clone, Copy)]
-pub enum Started<'a> {
-    /// The ID of its operation.
-    Operation(&'a str),
-    /// The cluster is below feature level 3.
-    Legacy(Job<'a>),
+pub struct Started<'a> {
+    /// The ID of its operation; `None` below feature level 3.
+    operation: Option<&'a str>,
+    job: Job<'a>,
 }
 
 impl<'a> Started<'a> {
     /// The operation that the response names, or else `job`.
     pub fn new(operation: Option<&'a str>, job: Job<'a>) -> Self {
-        operation.map_or(Self::Legacy(job), Self::Operation)
+        Self { operation, job }
     }
 
     /// Waits for its success. Ctrl-C only stops waiting.
     pub async fn wait(self, client: &Client, wait: Wait) -> Result<()> {
-        match self {
-            Self::Operation(id) => until_succeeded(client, id, wait).await.map(drop),
-            Self::Legacy(job) => job.wait(client, wait).await,
-        }
+        let Some(id) = self.operation else {
+            return self.job.wait(client, wait).await;
+        };
+        let ended = until_succeeded(client, id, wait).await;
+        ended.map(drop).map_err(|failure| self.of_job(failure))
+    }
+
+    /// Gives a failure the code and the exit code that the command has at every feature level.
+    fn of_job(self, mut failure: CliError) -> CliError {
+        let is_cancelled = failure.code == Code::Cancelled.as_str();
+        let code = match self.job {
+            Job::VolumeMove(_) if failure.exit == Exit::Refused => {
+                failure.exit = Exit::Failed;
+                return failure;
+            }
+            Job::Snapshot(_) if is_cancelled => Code::SnapshotNotReady,
+            Job::Restore { .. } if is_cancelled => Code::VmStopped,
+            Job::VolumeCreation(_) if is_cancelled => Code::VolumeNotFound,
+            _ => return failure,
+        };
+        code.as_str().clone_into(&mut failure.code);
+        failure
     }
 
     /// Waits for its success. Ctrl-C cancels it, and the result is then `cancelled`, unless it was too late.
@@ -52,9 +69,8 @@ impl<'a> Started<'a> {
         }
         let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
         wait.out.note(&note);
-        let id = match self {
-            Self::Operation(id) => id,
-            Self::Legacy(job) => return job.cancel(client, wait).await.and(Err(cancelled)),
+        let Some(id) = self.operation else {
+            return self.job.cancel(client, wait).await.and(Err(cancelled));
         };
         if !try_cancel(client, id).await? {
             return self.wait(client, wait).await;
@@ -67,7 +83,9 @@ impl<'a> Started<'a> {
         };
         match until_ended(client, id, wait).await {
             Ok(ended) if ended.state == OperationState::Succeeded => Ok(()),
-            Ok(_) => Err(cancelled),
+            // It had failed before, and keeps its object.
+            Ok(ended) if ended.state == OperationState::Failed => Err(self.of_job(failure(&ended))),
+            Ok(ended) => Err(leftovers(&ended).map_or(cancelled, |left| CliError::interrupted(left.message))),
             Err(failure) => Err(CliError::interrupted(failure.message)),
         }
     }
@@ -185,5 +203,21 @@ pub fn failure(operation: &OperationView) -> CliError {
         (_, Some(Code::NoHostFits | Code::VmExists | Code::VolumeExists)) => (Exit::Refused, "failed"),
         _ => (Exit::Failed, "failed"),
     };
+    let left = leftovers(operation).map(|left| left.message);
     CliError::new(exit, code, format!("operation {id} ({title}) {result}{why}"))
+        .followed_by(&left.unwrap_or_default())
+}
+
+/// What the cleanup could not remove. An operation ends all the same, and may have succeeded.
+pub fn leftovers(operation: &OperationView) -> Option<CliError> {
+    let mut failed = operation
+        .steps
+        .iter()
+        .filter(|step| step.state == StepState::Failed);
+    let (step, why) = failed.find_map(|step| Some((step, step.waits_for.as_ref()?)))?;
+    let message = format!(
+        "the cleanup of step \"{}\" is incomplete: {}; see `ctl operation show {}`",
+        step.title, why.message, operation.id
+    );
+    Some(ApiError::new(Code::parse(&why.code).unwrap_or(Code::Internal), message).into())
 }

@@ -82,6 +82,9 @@ pub async fn run(session: &Session, command: OperationCommand) -> Result<()> {
             ended
         }
     };
+    if let Some(left) = follow::leftovers(&operation) {
+        session.out.note(&format!("warning: {}", left.message));
+    }
     session.out.done(&operation, &operation.sentence())
 }
 

@@ -70,14 +70,22 @@ async fn cloned(session: &Session, id: &str, args: &CloneArgs) -> Result<()> {
         )
     };
     match follow::until_succeeded(client, id, wait).await {
-        Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => {
+        Err(mut failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => {
             let sequel = match cancel_during_snapshot(client, id).await {
-                Ok(true) => format!("{name} was not created"),
+                Ok(true) => {
+                    if failure.exit == Exit::Interrupted {
+                        Code::Cancelled.as_str().clone_into(&mut failure.code);
+                    }
+                    format!("{name} was not created")
+                }
                 _ => format!("the operation continues, `ctl operation cancel {id}` cancels it"),
             };
             Err(failure.followed_by(&sequel))
         }
-        ended => ended.map(drop),
+        ended => match follow::leftovers(&ended?) {
+            Some(left) => Err(left.followed_by(&format!("{name} runs"))),
+            None => Ok(()),
+        },
     }
 }
 

@@ -8,7 +8,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::{SnapshotView, VmView};
 
 use crate::commands::Session;
-use crate::commands::operation::follow::{self, Started};
+use crate::commands::operation::follow::Started;
 use crate::commands::operation::legacy::Job;
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
@@ -198,11 +198,8 @@ pub async fn taken(
 pub async fn gone(session: &Session, deleted: &SnapshotView, deadline: Deadline) -> Result<()> {
     let what = format!("{} of {} to be deleted", deleted.name, deleted.vm);
     let wait = Wait::new(session.out, what, deadline);
-    match &deleted.operation {
-        // The operation of a snapshot that was still being taken ends as cancelled.
-        Some(id) => follow::until_ended(&session.client, id, wait).await.map(drop),
-        None => Job::SnapshotDeletion(deleted).wait(&session.client, wait).await,
-    }
+    let started = Started::new(deleted.operation.as_deref(), Job::SnapshotDeletion(deleted));
+    started.wait(&session.client, wait).await
 }
 
 /// Waits until a restored VM runs.

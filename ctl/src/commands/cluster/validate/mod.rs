@@ -35,6 +35,7 @@ use self::objects::{Disk, IDLE_VM};
 use self::report::{Check, Finding, Report, Subject};
 use crate::client::RetryPolicy;
 use crate::commands::operation::driven::Driven;
+use crate::commands::operation::follow;
 use crate::commands::{Session, image};
 use crate::dev::probe_file;
 use crate::failure::{CliError, Exit, Result};
@@ -150,7 +151,10 @@ async fn end(
         ..Wait::new(run.session.out, "the cleanup", run.deadline())
     };
     match interrupts.during(Box::pin(operation.end(failure, wait))).await {
-        Ok(_) => Ok(Finding::passed("the temporary objects are deleted")),
+        Ok(ended) => match follow::leftovers(&ended) {
+            Some(left) => Ok(Finding::failed(left.message)),
+            None => Ok(Finding::passed("the temporary objects are deleted")),
+        },
         Err(failure) => Err(failure.followed_by(&operation.sequel())),
     }
 }

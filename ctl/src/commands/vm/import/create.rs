@@ -10,7 +10,7 @@ use drover_views::{OperationState, VmView, VolumeState, VolumeView};
 use super::plan::{Plan, PlannedDisk, Source, whole_mib};
 use crate::client::{RetryPolicy, request_id};
 use crate::commands::operation::driven::Driven;
-use crate::commands::operation::follow::UNDO_TIMEOUT;
+use crate::commands::operation::follow::{self, UNDO_TIMEOUT};
 use crate::commands::operation::legacy;
 use crate::commands::{Session, image, volume};
 use crate::failure::{CliError, Exit, Result};
@@ -56,19 +56,22 @@ pub async fn create(session: &Session, plan: &mut Plan, interrupts: &mut Interru
     let ended = interrupts
         .during(Box::pin(operation.end(created.as_ref().err(), wait)))
         .await;
-    match (created, ended) {
-        (Ok(vm), Ok(_)) => Ok(vm),
-        (Ok(vm), Err(_)) => {
-            warn(session, plan, operation.sequel());
-            Ok(vm)
-        }
+    let left = match &ended {
+        Ok(ended) => follow::leftovers(ended).map(|left| left.message),
+        Err(_) => Some(operation.sequel()),
+    };
+    let vm = match (created, ended) {
+        (Ok(vm), _) => vm,
         // Only the answer to `CreateVm` was lost.
         (Err(_), Ok(ended)) if ended.state == OperationState::Succeeded => {
-            Ok(session.client.vm(&plan.name).await?.into())
+            session.client.vm(&plan.name).await?.into()
         }
-        (Err(failure), Ok(_)) => Err(failure),
-        (Err(failure), Err(_)) => Err(failure.followed_by(&operation.sequel())),
+        (Err(failure), _) => return Err(failure.followed_by(&left.unwrap_or_default())),
+    };
+    if let Some(left) = left {
+        warn(session, plan, left);
     }
+    Ok(vm)
 }
 
 /// Below feature level 3 the user has to remove what is left.
