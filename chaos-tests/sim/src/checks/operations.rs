@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Host, OperationRecord, OperationState, Snapshot, VmSpec, VmState};
-use drover_state::State;
+use drover_proto::Code;
+use drover_proto::v1::{Host, OperationRecord, OperationState, Snapshot, StepState, VmSpec, VmState};
+use drover_state::{Operation, State};
 
 use super::room::spec_of;
 use crate::cluster::cluster;
@@ -33,35 +34,64 @@ pub enum Object {
     Image,
 }
 
-/// The objects that clients have asked for within operations, and that nothing else has used so far.
+/// What operations must remove.
 #[derive(Default)]
-pub struct Temporaries(BTreeSet<(Object, String)>);
+pub struct Temporaries {
+    /// The objects that clients have asked for within operations, and that nothing else has used so far.
+    objects: BTreeSet<(Object, String)>,
+    /// The IDs of the snapshots that a clone may leave: a user has restored them, or they come from a backup.
+    kept_snapshots: BTreeSet<String>,
+    /// The number of hosts in the last state.
+    hosts: usize,
+}
 
 impl Temporaries {
     pub fn insert(&mut self, object: Object, name: String) {
-        self.0.insert((object, name));
+        self.objects.insert((object, name));
     }
 
     /// Forgets the objects that are used. They may stay, also after that use has ended.
     pub fn follow(&mut self, state: &State) {
-        let vms = self.0.iter().filter(|(object, _)| *object == Object::Vm);
+        self.follow_snapshots(state);
+        // A host that is removed takes its images along, and may join again.
+        let hosts = state.hosts().count();
+        let has_lost_host = hosts < std::mem::replace(&mut self.hosts, hosts);
+        let vms = self.objects.iter().filter(|(object, _)| *object == Object::Vm);
         let own_vms: Vec<String> = vms.map(|(_, name)| name.clone()).collect();
-        self.0.retain(|(object, name)| {
+        self.objects.retain(|(object, name)| {
             // A validation's VM has the name of its volume and its network, and goes with them.
             let is_own = |spec: &VmSpec| spec.name == *name && own_vms.contains(name);
             let of_vms = state.vms().map(spec_of).filter(|spec| !is_own(spec));
             let mut specs = of_vms.chain(state.snapshots().filter_map(|snapshot| snapshot.spec.as_ref()));
             let is_used = match object {
-                Object::Volume => specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name)),
+                Object::Volume => {
+                    state.volume(name).is_some_and(|volume| volume.moving.is_some())
+                        || specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name))
+                }
                 Object::Network => specs.any(|spec| spec.nics.iter().any(|nic| nic.network == *name)),
                 Object::Snapshot => state
                     .vms()
                     .filter_map(|vm| state.snapshot(&vm.restore.as_ref()?.snapshot))
                     .any(|snapshot| snapshot.name == *name),
-                Object::Vm | Object::Image => false,
+                Object::Image => has_lost_host,
+                Object::Vm => false,
             };
             !is_used
         });
+    }
+
+    fn follow_snapshots(&mut self, state: &State) {
+        if state.recovery().is_some() {
+            self.kept_snapshots
+                .extend(state.snapshots().map(|snapshot| snapshot.id.clone()));
+        }
+        for vm in state.vms() {
+            let Some(restore) = &vm.restore else { continue };
+            let by = state.operation(&state.operation_of_vm(vm));
+            if matches!(by, Some(Operation::Stored(operation)) if operation.kind == "restore") {
+                self.kept_snapshots.insert(restore.snapshot.clone());
+            }
+        }
     }
 
     /// The first broken rule. `operations` are all that the cluster lists.
@@ -71,12 +101,12 @@ impl Temporaries {
             .filter_map(|one| unsettled_operation(state, one));
         of_operations
             .next()
-            .or_else(|| temporary_snapshot(state, operations))
+            .or_else(|| temporary_snapshot(state, operations, &self.kept_snapshots))
             .or_else(|| {
-                let (object, name) = self
-                    .0
-                    .iter()
-                    .find(|(object, name)| exists(state, *object, name))?;
+                let (object, name) = self.objects.iter().find(|(object, name)| {
+                    exists(state, *object, name)
+                        && !(*object == Object::Image && names_left_image(operations, name))
+                })?;
                 let what =
                     format!("{name} ({object:?}) has outlived its operation, although nothing has used it");
                 Some((LEAVES_NOTHING, what))
@@ -103,6 +133,16 @@ fn exists(state: &State, object: Object, name: &str) -> bool {
     }
 }
 
+/// Whether an operation says that a host has not deleted the image. That it was still in use is no excuse.
+fn names_left_image(operations: &[OperationRecord], name: &str) -> bool {
+    let title = format!("import image {name}");
+    let steps = operations.iter().flat_map(|operation| &operation.steps);
+    steps
+        .filter(|step| step.title == title && step.state() == StepState::Failed)
+        .filter_map(|step| step.waits_for.as_ref())
+        .any(|why| !matches!(Code::parse(&why.code), Some(Code::VmState | Code::VolumeNotReady)))
+}
+
 fn is_active(operation: &OperationRecord) -> bool {
     matches!(
         operation.state(),
@@ -114,14 +154,10 @@ fn concerns(operation: &OperationRecord, vm: &str) -> bool {
     operation.subjects.contains(&format!("vm/{vm}"))
 }
 
-/// Whether it says that it waits, and a restore that no host fits explains that: its own, or one that needs its snapshot.
+/// Whether it says that it waits, and a restore that no host fits explains that.
 fn waits_for_host(state: &State, operation: &OperationRecord) -> bool {
-    let is_blocked = state.vms().filter(|vm| vm.state() == VmState::Pending).any(|vm| {
-        vm.restore.as_ref().is_some_and(|restore| {
-            let source = state.snapshot(&restore.snapshot);
-            concerns(operation, &spec_of(vm).name)
-                || source.is_some_and(|snapshot| concerns(operation, &snapshot.vm))
-        })
+    let is_blocked = state.vms().any(|vm| {
+        vm.state() == VmState::Pending && vm.restore.is_some() && concerns(operation, &spec_of(vm).name)
     });
     is_blocked
         && ["clone", "restore"].contains(&operation.kind.as_str())
@@ -141,7 +177,11 @@ fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Uns
     Some((rule, format!("{}: {operation:?}", operation.title)))
 }
 
-fn temporary_snapshot(state: &State, operations: &[OperationRecord]) -> Option<Unsettled> {
+fn temporary_snapshot(
+    state: &State,
+    operations: &[OperationRecord],
+    kept: &BTreeSet<String>,
+) -> Option<Unsettled> {
     let is_needed = |snapshot: &Snapshot| {
         let mut clones = operations
             .iter()
@@ -150,6 +190,7 @@ fn temporary_snapshot(state: &State, operations: &[OperationRecord]) -> Option<U
     };
     let left = state
         .snapshots()
+        .filter(|snapshot| !kept.contains(&snapshot.id))
         .find(|snapshot| !snapshot.name.starts_with(USER_SNAPSHOT) && !is_needed(snapshot))?;
     let what = format!("{} still has the temporary snapshot {}", left.vm, left.id);
     Some((LEAVES_NOTHING, what))
@@ -157,8 +198,8 @@ fn temporary_snapshot(state: &State, operations: &[OperationRecord]) -> Option<U
 
 #[cfg(test)]
 mod tests {
+    use drover_proto::ApiError;
     use drover_proto::v1::{OperationStep, Reason};
-    use drover_proto::{ApiError, Code};
 
     use super::*;
 
@@ -175,6 +216,24 @@ mod tests {
         };
         let found = Temporaries::default().unsettled(&State::default(), &[operation]);
         found.map(|(rule, _)| rule)
+    }
+
+    #[test]
+    fn only_a_failed_deletion_of_the_same_image_excuses_it() {
+        let failed = |code| {
+            [OperationRecord {
+                steps: vec![OperationStep {
+                    title: "import image t1".to_owned(),
+                    state: StepState::Failed.into(),
+                    waits_for: Some(ApiError::new(code, "not deleted").into()),
+                    ..OperationStep::default()
+                }],
+                ..OperationRecord::default()
+            }]
+        };
+        assert!(names_left_image(&failed(Code::HostDown), "t1"));
+        assert!(!names_left_image(&failed(Code::HostDown), "t2"));
+        assert!(!names_left_image(&failed(Code::VmState), "t1"));
     }
 
     #[test]
