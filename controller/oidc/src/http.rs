@@ -1,6 +1,8 @@
 //! Requests to the identity provider: encrypted, bounded in time and size, without redirects.
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
 use drover_http::{Client, HttpError, Proxies};
@@ -31,6 +33,16 @@ impl Http {
             proxies: Proxies::from_env(),
         })
     }
+
+    fn send(&self, url: &Url, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| HttpError::Request(error.to_string()))?;
+        let request = request.map(Into::into);
+        let response = runtime.block_on(self.0.fetch(url, request, ANSWER_BYTES_MAX, TIMEOUT));
+        // Dropping it would wait for a name lookup that has timed out.
+        runtime.shutdown_background();
+        Ok(response?.map(Vec::from))
+    }
 }
 
 impl SyncHttpClient for Http {
@@ -39,15 +51,42 @@ impl SyncHttpClient for Http {
     fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let url = Url::parse(&request.uri().to_string()).ok().filter(is_private);
         let url = url.ok_or_else(|| HttpError::Request(format!("{} is not an https URL", request.uri())))?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| HttpError::Request(error.to_string()))?;
-        let response =
-            runtime.block_on(
-                self.0
-                    .fetch(&url, request.map(Into::into), ANSWER_BYTES_MAX, TIMEOUT),
-            );
-        // Dropping it would wait for a name lookup that has timed out.
-        runtime.shutdown_background();
-        Ok(response?.map(Vec::from))
+        // The caller's thread may be running async code, where tokio refuses to block on another runtime.
+        thread::scope(|threads| {
+            let sending = thread::Builder::new().spawn_scoped(threads, || self.send(&url, request));
+            let sending = sending.map_err(|error| HttpError::Request(error.to_string()))?;
+            sending.join().unwrap_or_else(|panic| resume_unwind(panic))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_from_async_code_gets_its_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut request = HttpRequest::default();
+        *request.uri_mut() = format!("http://{}/", listener.local_addr().unwrap())
+            .parse()
+            .unwrap();
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream)
+                .lines()
+                .find(|line| line.as_ref().unwrap().is_empty());
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+                .unwrap();
+        });
+        let http = Http(Client {
+            tls: None,
+            proxies: Proxies::default(),
+        });
+        assert_eq!(http.call(request).unwrap().into_body(), b"{}");
     }
 }
