@@ -34,11 +34,11 @@ pub(crate) fn trust_of_system() -> Arc<ClientConfig> {
 }
 
 /// TLS settings that trust the certificates in `CURL_CA_BUNDLE`, else those in `SSL_CERT_FILE` and `SSL_CERT_DIR`, else the
-/// system's. As with curl, a server's self-signed certificate may be among them.
+/// system's. As with curl, a server's self-signed certificate may be among them, and its name and dates are checked too.
 pub fn trust_of_user() -> Arc<ClientConfig> {
     let found = match std::env::var_os("CURL_CA_BUNDLE").filter(|file| !file.is_empty()) {
         Some(file) => load_certs_from_paths(Some(Path::new(&file)), None),
         None => load_native_certs(),
     };
-    Arc::new(KnownServers::from_certificates(found.certs).client())
+    Arc::new(KnownServers::from_trust_store(found.certs).client())
 }

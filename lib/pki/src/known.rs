@@ -1,6 +1,6 @@
 //! TLS to servers whose certificate is known in advance: BMCs, and controllers at their port for tokens. Many have a self-signed
-//! certificate with a wrong name or date, so a known certificate itself is always accepted. Any other must be signed by a known
-//! CA and match the address.
+//! certificate with a wrong name or date, so a known certificate itself is always accepted, unless it comes from a trust
+//! store. Any other must be signed by a known CA and match the address.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::PkiError;
 use crate::loaded::HTTP2;
+use crate::name_and_date::check_name_and_date;
 use crate::secured::connect;
 use crate::server_key::{SHORT_RSA_SCHEMES, ServerKey};
 
@@ -90,6 +91,8 @@ struct Verifier {
     sent_authority: Option<Fingerprint>,
     /// Whether the only known certificate has an RSA key of less than 2048 bits.
     has_short_key: bool,
+    /// Whether a known certificate is accepted under any name and at any time.
+    is_pinned: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -106,11 +109,15 @@ impl KnownServers {
             let problem = "expected PEM format, beginning with -----BEGIN CERTIFICATE-----";
             return Err(PkiError::Certificate(problem.to_owned()));
         }
-        Ok(Self::from_certificates(certificates))
+        Ok(Self::from_certificates(certificates, true))
     }
 
-    /// Like [`KnownServers::from_pem`], for certificates that are already decoded.
-    pub fn from_certificates(certificates: Vec<CertificateDer<'static>>) -> Self {
+    /// Like [`KnownServers::from_pem`], but a certificate in the store must also match the address and be valid now.
+    pub fn from_trust_store(certificates: Vec<CertificateDer<'static>>) -> Self {
+        Self::from_certificates(certificates, false)
+    }
+
+    fn from_certificates(certificates: Vec<CertificateDer<'static>>, is_pinned: bool) -> Self {
         let known = certificates.iter().map(Fingerprint::of).collect();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let has_short_key =
@@ -118,6 +125,7 @@ impl KnownServers {
         Self(Arc::new(Verifier {
             known,
             has_short_key,
+            is_pinned,
             authorities: trusting(certificates, &provider),
             sent_authority: None,
             provider,
@@ -141,6 +149,7 @@ impl KnownServers {
             known: fingerprints.iter().map(parse).collect::<Result<_, _>>()?,
             authorities: None,
             has_short_key: false,
+            is_pinned: true,
             sent_authority: None,
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         })))
@@ -152,6 +161,7 @@ impl KnownServers {
             known: Vec::new(),
             authorities: None,
             has_short_key: false,
+            is_pinned: true,
             sent_authority: Some(authority),
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         }))
@@ -215,6 +225,9 @@ impl ServerCertVerifier for Verifier {
         }
         let fingerprint = Fingerprint::of(shown);
         if self.known.contains(&fingerprint) {
+            if !self.is_pinned {
+                check_name_and_date(shown, name, now)?;
+            }
             return Ok(ServerCertVerified::assertion());
         }
         let unknown = || CertificateError::Other(OtherError(Arc::new(UnknownServer(fingerprint)))).into();
@@ -299,6 +312,61 @@ mod tests {
         let by_ca = KnownServers::from_pem(ca.cert_pem().as_bytes()).unwrap();
         assert_eq!(accepts(&by_ca, &c2, "c2.controller.drover"), Ok(()));
         assert!(accepts(&by_ca, &c2, "10.0.0.1").is_err());
+    }
+
+    /// A CA, as `openssl req -x509` makes it.
+    fn self_signed(common_name: &str, names: &[&str], years: [i32; 2]) -> String {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let mut params = rcgen::CertificateParams::new(names).unwrap();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, common_name);
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        [params.not_before, params.not_after] = years.map(|year| rcgen::date_time_ymd(year, 1, 1));
+        params
+            .self_signed(&rcgen::KeyPair::generate().unwrap())
+            .unwrap()
+            .pem()
+    }
+
+    #[test]
+    fn a_certificate_in_a_trust_store_is_accepted_only_under_its_names() {
+        let names = [
+            "a.example",
+            "*.b.example",
+            "*.example",
+            "192.0.2.1",
+            "2001:db8::1",
+        ];
+        let alternative = self_signed("common.example", &names, [2000, 3000]);
+        let common = self_signed("common.example", &[], [2000, 3000]);
+        let store = KnownServers::from_trust_store(vec![shown(&alternative), shown(&common)]);
+        for (pem, name, is_accepted) in [
+            (&alternative, "A.example", true),
+            (&alternative, "x.b.example", true),
+            (&alternative, "192.0.2.1", true),
+            (&alternative, "2001:db8:0::1", true),
+            (&alternative, "b.example", false),
+            (&alternative, "y.x.b.example", false),
+            (&alternative, "192.0.2.2", false),
+            (&alternative, "common.example", false),
+            (&common, "common.example", true),
+            (&common, "a.example", false),
+        ] {
+            assert_eq!(accepts(&store, pem, name).is_ok(), is_accepted, "{name}");
+        }
+    }
+
+    #[test]
+    fn dates_matter_in_a_trust_store_but_not_for_a_pinned_certificate() {
+        for (years, problem) in [([2000, 2001], "expired"), ([2999, 3000], "not valid yet")] {
+            let pem = self_signed("a.example", &[], years);
+            let store = KnownServers::from_trust_store(vec![shown(&pem)]);
+            let refusal = accepts(&store, &pem, "a.example").unwrap_err();
+            assert!(refusal.contains(problem), "{refusal}");
+            let pinned = KnownServers::from_pem(pem.as_bytes()).unwrap();
+            assert_eq!(accepts(&pinned, &pem, "b.example"), Ok(()));
+        }
     }
 
     #[test]

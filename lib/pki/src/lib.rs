@@ -25,6 +25,7 @@ mod known;
 mod link;
 mod liveness;
 mod loaded;
+mod name_and_date;
 mod peer;
 mod reconnecting;
 mod renewal;
