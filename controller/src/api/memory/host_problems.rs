@@ -27,6 +27,8 @@ impl HostProblems {
         match problem.filter(is_known) {
             Some(mut why) if !drover_failpoints::seeded_bug("broken-host-attracts-vms") => {
                 why.message = why.message.chars().take(MESSAGE_CHARS_MAX).collect();
+                // The state would not store them as they are, so the task would propose the problem forever.
+                why.details = Vec::new();
                 self.lock().insert(host.to_owned(), why)
             }
             _ => self.lock().remove(host),
@@ -42,5 +44,32 @@ impl HostProblems {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Reason>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::NoteHostProblem;
+    use drover_proto::v1::command::Kind;
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster};
+
+    #[test]
+    fn a_problem_with_details_equals_what_the_state_stores_of_it() {
+        let (mut state, problems) = (cluster(), HostProblems::default());
+        let reported = Reason {
+            code: Code::DataFolderSlow.as_str().into(),
+            message: "a write took 9 s".into(),
+            details: vec![0xff],
+        };
+        problems.note("host1", Some(reported));
+        let problem = Some(problems.all(&state)["host1"].clone());
+        let note = NoteHostProblem {
+            host: "host1".into(),
+            problem: problem.clone(),
+        };
+        apply(&mut state, Kind::NoteHostProblem(note));
+        assert_eq!(state.host("host1").unwrap().problem, problem);
     }
 }
