@@ -23,6 +23,9 @@ use crate::{ApiError, Code};
 /// Arguments of a stored message: enough for a placement that lists 64 hosts. The last one covers any further ones.
 const ARGUMENTS_MAX: usize = 96;
 
+/// Bytes of the name or UUID in an argument. Clients and agents can send details, which the state then stores.
+const NAME_BYTES_MAX: usize = 63;
+
 /// Follows the free space of a pool in the refusal of [`crate::check_free_space`]. Agents and VMMs send that as plain text.
 pub(crate) const FREE_SPACE_UNIT: &str = " MiB free";
 
@@ -205,7 +208,11 @@ impl Text {
 
     /// If the message was changed without its details, nothing tells where the arguments are, so all of it is hidden.
     fn checked(message: &str, details: MessageDetails) -> Self {
-        let fits = |it: &MessageArgument| it.start < it.end && message.get(it.bytes()).is_some();
+        let fits = |it: &MessageArgument| {
+            it.start < it.end
+                && message.get(it.bytes()).is_some()
+                && it.vm.len().max(it.vm_uuid.len()) <= NAME_BYTES_MAX
+        };
         let is_valid = details.message_bytes == offset(message.len())
             && details.arguments.iter().all(fits)
             && details.arguments.is_sorted_by_key(|it| it.start);
@@ -358,6 +365,23 @@ mod tests {
             covered(&Text::from(&reason)),
             [(ArgumentKind::Unspecified, "VM db")]
         );
+    }
+
+    #[test]
+    fn invalid_arguments_make_the_message_one_unknown_argument() {
+        for (start, end, name_bytes) in [(0, 1, 2), (2, 9, 2), (3, 2, 2), (0, 2, NAME_BYTES_MAX + 1)] {
+            let details = MessageDetails {
+                message_bytes: 4,
+                arguments: vec![MessageArgument {
+                    start,
+                    end,
+                    vm: "x".repeat(name_bytes),
+                    ..argument(ArgumentKind::Vm)
+                }],
+            };
+            let text = Text::decode("öde", &details.encode_to_vec());
+            assert_eq!(covered(&text), [(ArgumentKind::Unspecified, "öde")]);
+        }
     }
 
     #[test]
