@@ -18,6 +18,8 @@ use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
 const SECRET: &str = "secret";
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+const POOLS: [&str; 2] = ["default", "fast"];
+const MACS: [&str; 2] = ["52:54:00:00:00:01", "52:54:00:00:00:02"];
 const VOLUMES: [&str; 2] = ["shared1", "shared2"];
 
 /// A generator that a seed replays.
@@ -42,17 +44,27 @@ fn team() -> Permissions {
     Permissions::new(&[role], &[])
 }
 
-/// Three hosts with a pool, and the volumes.
+/// Three hosts with two pools and a network, and the volumes.
 fn cluster_at(level: u32) -> State {
     let mut state = cluster();
     for host in HOSTS {
         let spec = v1::HostSpec {
-            pools: vec!["default".into()],
+            pools: POOLS.map(String::from).into(),
+            networks: vec!["lan".into()],
+            networking: "ok".into(),
             snapshots: true,
+            supports_content_ids: true,
+            supports_unplugged_nics: true,
+            supports_volume_moves: true,
             ..state.host(host).unwrap().spec.clone().unwrap()
         };
         apply(&mut state, Kind::RegisterHost(spec));
     }
+    let network = Some(v1::Network {
+        name: "lan".into(),
+        ..v1::Network::default()
+    });
+    apply(&mut state, Kind::CreateNetwork(v1::CreateNetwork { network }));
     for name in VOLUMES {
         let volume = Some(Volume {
             name: name.into(),
@@ -131,6 +143,16 @@ fn report(state: &State, vm: &Vm, reported: VmState) -> Kind {
     })
 }
 
+fn snapshot_done(snapshot: &Snapshot) -> Kind {
+    Kind::ReportSnapshot(v1::ReportSnapshotRequest {
+        host: snapshot.host.clone(),
+        snapshot: snapshot.id.clone(),
+        epoch: snapshot.epoch,
+        news: v1::SnapshotUpdate::Done.into(),
+        ..v1::ReportSnapshotRequest::default()
+    })
+}
+
 fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
     let name = format!("{team}{}", dice.below(3));
     let (host, volume) = (dice.pick(&HOSTS), dice.pick(&VOLUMES));
@@ -149,7 +171,11 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
             }];
         });
     };
-    match dice.below(14) {
+    if let Some(snapshot) = state.snapshot(&vm.snapshot).filter(|_| dice.below(2) == 0) {
+        return snapshot_done(snapshot);
+    }
+    let clone = format!("{team}{}", dice.below(4));
+    match dice.below(20) {
         0 => Kind::StartVm(v1::StartVm { name }),
         1 => Kind::StopVm(v1::StopVm { name }),
         2 => Kind::DeleteVm(v1::DeleteVm { name }),
@@ -176,6 +202,30 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
             ..v1::UncordonHostRequest::default()
         }),
         10 => report(state, vm, dice.pick(&[VmState::Failed, VmState::Stopped])),
+        11 => Kind::AttachNic(v1::AttachNic {
+            vm: name,
+            nic: Some(v1::VmNic {
+                network: "lan".into(),
+                mac: dice.pick(&MACS).into(),
+                ..v1::VmNic::default()
+            }),
+        }),
+        12 => Kind::RestoreVm(v1::RestoreVm {
+            vm: name,
+            snapshot: format!("{team}-snapshot"),
+            clone: dice.pick(&["", clone.as_str()]).into(),
+            new_addresses: false,
+        }),
+        13 => Kind::MoveVolume(v1::MoveVolumeRequest {
+            name: volume.into(),
+            pool: dice.pick(&POOLS).into(),
+            ..v1::MoveVolumeRequest::default()
+        }),
+        14 if state.feature_level() >= TYPED_REASONS => Kind::CloneVm(v1::CloneVmRequest {
+            vm: name,
+            clone,
+            ..v1::CloneVmRequest::default()
+        }),
         _ => report(state, vm, VmState::Running),
     }
 }
@@ -266,6 +316,16 @@ fn check_reads(seed: u64, state: &State, visible: &Visible<'_>) -> usize {
     for snapshot in state.snapshots().filter(|it| visible.has_snapshot(it)) {
         had_secrets.push(check(seed, visible, Ok(snapshot.clone())));
     }
+    for operation in state.operations(false) {
+        if visible.has_operation(operation) {
+            let operations = vec![operation.record(state, &|_| None)];
+            had_secrets.push(check(
+                seed,
+                visible,
+                Ok(v1::ListOperationsResponse { operations }),
+            ));
+        }
+    }
     had_secrets.into_iter().filter(|had| *had).count()
 }
 
@@ -275,7 +335,7 @@ fn a_team_reads_no_name_of_another_team() {
     let (mut in_refusals, mut in_reads, mut in_events) = (0, 0, 0);
     for seed in 0..24 {
         let (mut dice, mut state) = (Dice(seed), cluster_at(FEATURE_LEVEL));
-        for _ in 0..60 {
+        for _ in 0..90 {
             let (team, last_event) = (dice.pick(&["own", SECRET]), state.last_event());
             let kind = random_command(&mut dice, &state, team);
             let refusal = propose(&mut state, kind).err().filter(|_| team != SECRET);
