@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{DeleteImageRequest, Reason, ReportImageRemoval};
+use drover_proto::v1::{DeleteImageRequest, HostState, Reason, ReportImageRemoval};
 use drover_proto::{ApiError, Code};
 use drover_state::{State, Topic};
 use futures_util::future::join_all;
@@ -67,6 +67,7 @@ impl Api {
             Err(fault) if matches!(fault.code, Code::NoLeader | Code::Overloaded) => return Err(fault),
             Err(fault) => Some(fault.into()),
         };
+        let failure = failure.or_else(|| consensus.read(|state| unreported_copy(state, &operation)));
         let report = ReportImageRemoval {
             operation,
             name,
@@ -76,4 +77,13 @@ impl Api {
             .propose_as_leader(Kind::ReportImageRemoval(report))
             .await
     }
+}
+
+/// Names a host that has gone down during the operation. It may have stored the image without reporting that.
+fn unreported_copy(state: &State, operation: &str) -> Option<Reason> {
+    let began_ms = state.operation(operation)?.record(state, &|_| None).created_ms;
+    let mut down = state.hosts().filter(|host| host.state() != HostState::Up);
+    let host = &down.find(|host| host.changed_ms >= began_ms)?.spec.as_ref()?.name;
+    let message = format!("{host} is down and may have a copy; delete the image again when it is up");
+    Some(ApiError::new(Code::HostDown, message).into())
 }

@@ -1,7 +1,7 @@
 //! The stored operations and their index. `apply` finds them only through the index, so the history costs it nothing.
 
 use drover_proto::v1::{OperationState, StoredOperation, StoredStep};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use crate::fields::quoted;
 use crate::state::State;
@@ -118,9 +118,10 @@ impl State {
         if operation.state() == OperationState::Running {
             return Ok(());
         }
-        let why = operation.reason.as_ref();
-        let why = why.map_or("it has succeeded", |why| why.message.as_str());
-        let message = format!("operation {id} has ended: {why}");
-        Err(ApiError::new(Code::OperationEnded, message).field("id"))
+        let message = match &operation.reason {
+            Some(why) => text![format!("operation {id} has ended: "), why],
+            None => text![format!("operation {id} has ended: it has succeeded")],
+        };
+        Err(ApiError::typed(Code::OperationEnded, message).field("id"))
     }
 }

@@ -117,7 +117,8 @@ impl Tx<'_> {
             Some(Kind::NoteAction(note)) if self.caller.starts_with("user/") && note.error.is_none() => {
                 match &note.action {
                     Some(Noted::ImportImage(name)) => self.release_image(name, id),
-                    Some(Noted::DeleteImage(name)) => self.release_image(name, ""),
+                    // After a failure on one host, the clean-up tries again.
+                    Some(Noted::DeleteImage(name)) if note.hosts.iter().all(|on| on.failure.is_none()) => self.release_image(name, ""),
                     _ => {}
                 }
             }

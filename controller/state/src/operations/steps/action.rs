@@ -116,7 +116,7 @@ impl Work {
     /// No host that is up can do the work.
     pub(crate) fn without_host(message: String, pools: &[&str]) -> Self {
         Self {
-            waits_for: Some(ApiError::new(Code::HostDown, message).into()),
+            waits_for: Some(ApiError::new(Code::HostDown, message).to_reason()),
             is_limited: true,
             pools: pools.iter().map(|pool| (*pool).to_owned()).collect(),
             ..Self::default()
@@ -125,7 +125,7 @@ impl Work {
 }
 
 pub(crate) fn cancelled(message: String) -> Status {
-    Status::Failed(ApiError::new(Code::Cancelled, message).into())
+    Status::Failed(ApiError::new(Code::Cancelled, message).to_reason())
 }
 
 /// The failure with the reason that an object has recorded.
