@@ -14,8 +14,8 @@ use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
-use crate::reasons::stored;
 use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};
 

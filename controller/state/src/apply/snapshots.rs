@@ -18,8 +18,8 @@ use crate::limits::{
     VOLUMES_MAX,
 };
 use crate::networks::addresses;
-use crate::reasons::{vm_name, with_code};
 use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::{vm_name, with_code};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;

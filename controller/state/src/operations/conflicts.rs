@@ -134,7 +134,9 @@ fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), Ap
             )
         }
         Intent::ResizeShared(volume) => {
-            let rest = format!(" has volume {volume} and is being migrated by {migration}; resize it after the migration");
+            let rest = format!(
+                " has volume {volume} and is being migrated by {migration}; resize it after the migration"
+            );
             return Err(ApiError::typed(Code::MigrationActive, text!["VM ", vm_name(vm), rest]).field(field));
         }
         _ => format!("{name} is already being migrated by {migration}"),
@@ -148,7 +150,9 @@ fn check_filled(field: &str, volume: &Volume) -> Result<(), ApiError> {
     }
     let Volume { name, image, .. } = volume;
     let message = match &volume.reason {
-        None => text![format!("image {image} is still being imported into volume {name}; wait until this is complete")],
+        None => text![format!(
+            "image {image} is still being imported into volume {name}; wait until this is complete"
+        )],
         Some(reason) => text![
             format!("importing image {image} into volume {name} failed ("),
             reason,

@@ -13,9 +13,7 @@
 //! are never used again. So an interrupted restore changes nothing, a late agent finds the file in place, and any host
 //! with the pool can remove leftovers.
 
-use drover_proto::v1::{
-    Host, HostState, Restore, Snapshot, SnapshotPhase, StepState, Vm, VmSpec, Volume,
-};
+use drover_proto::v1::{Host, HostState, Restore, Snapshot, SnapshotPhase, StepState, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{listed, quoted};

@@ -10,8 +10,8 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, listed, quoted};
 use crate::hosts::has_pool;
-use crate::reasons::vm_name;
 use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::vm_name;
 use crate::requests::validate;
 use crate::state::{State, occupies};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};

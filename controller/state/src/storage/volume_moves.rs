@@ -7,8 +7,8 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
-use crate::reasons::{snapshot_name, vm_name};
 use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::snapshots::is_usable;
 use crate::storage::volumes::check_pool_of;

@@ -13,9 +13,9 @@ use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
-use crate::state::{State, spec_of, specs_of};
-use crate::reasons::{unsuitable, vm_name};
 use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::{unsuitable, vm_name};
+use crate::state::{State, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
 
 impl State {

@@ -759,7 +759,10 @@ fn an_import_without_its_vm_does_not_succeed_and_owns_no_clone() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     let refusal = part(&mut c, "o1", "", clone_vm("vm1", "copy")).unwrap_err();
-    assert!(refusal.message.contains("cannot be a part of operation o1"), "{refusal:?}");
+    assert!(
+        refusal.message.contains("cannot be a part of operation o1"),
+        "{refusal:?}"
+    );
     c.ok(end_operation("o1", None));
     assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
 }

@@ -118,7 +118,9 @@ impl Tx<'_> {
                 match &note.action {
                     Some(Noted::ImportImage(name)) => self.release_image(name, id),
                     // After a failure on one host, the clean-up tries again.
-                    Some(Noted::DeleteImage(name)) if note.hosts.iter().all(|on| on.failure.is_none()) => self.release_image(name, ""),
+                    Some(Noted::DeleteImage(name)) if note.hosts.iter().all(|on| on.failure.is_none()) => {
+                        self.release_image(name, "")
+                    }
                     _ => {}
                 }
             }
@@ -135,7 +137,9 @@ impl Tx<'_> {
         if matches!(kind, Some(Kind::CloneVm(_) | Kind::RestoreVm(_)))
             && operation.is_some_and(|found| found.kind != VALIDATION.name)
         {
-            let message = format!("a clone or a restore cannot be a part of operation {id}; request it without the operation");
+            let message = format!(
+                "a clone or a restore cannot be a part of operation {id}; request it without the operation"
+            );
             return Err(ApiError::new(Code::InvalidArgument, message));
         }
         let steps = operation.map_or(0, |found| found.steps.len());
