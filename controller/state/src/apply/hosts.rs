@@ -313,7 +313,7 @@ impl Tx<'_> {
                 VmState::Starting | VmState::Running | VmState::Paused | VmState::Unknown => {
                     self.on_run_gone(&name, reason(Code::VmmDied, format!("{host} {became}")));
                 }
-                VmState::Stopping => self.finish_run(&name, &format!("its host {became}")),
+                VmState::Stopping => self.finish_run(&name, format!("its host {became}")),
                 _ => {}
             }
         }

@@ -12,7 +12,7 @@ use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
-use crate::reasons::{stored, vm_name, with_code};
+use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::dependents::{check_volume_resizable, check_volume_unused};
 use crate::state::{content_to_fill, spec_of, specs_of};

@@ -57,6 +57,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             move_in_backup: 0,
             provisional_copy: false,
             kept_for: Vec::new(),
+            operation: String::new(),
         };
         Self {
             request_id: String::new(),
