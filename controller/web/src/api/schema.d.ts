@@ -892,6 +892,121 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/operations": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the operations, including migrations and drains
+         * @description Operations that have not ended come first, and each group has the newest first. An operation that ends between two
+         *     requests may be on two pages.
+         */
+        get: operations["list_operations"];
+        put?: never;
+        /**
+         * Begin an operation whose steps are further requests
+         * @description Requests with its ID in the header `Drover-Operation` belong to it. The objects that they create are removed if the
+         *     operation fails, is cancelled, or is not renewed in time.
+         */
+        post: operations["begin_operation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/operations/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        /** Show an operation with its steps and their progress */
+        get: operations["get_operation"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/operations/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel an operation
+         * @description The request returns immediately; the state is `undoing` until the operation has removed what it has created.
+         */
+        post: operations["cancel_operation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/operations/{id}/end": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * End an operation that a client has begun
+         * @description Only the user who began the operation may end it. The request changes nothing if it is no longer running.
+         */
+        post: operations["end_operation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/operations/{id}/renew": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Restart the idle timeout of an operation
+         * @description Only the user who began the operation may renew it. `Idempotency-Key` is ignored.
+         */
+        post: operations["renew_operation"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/pools": {
         parameters: {
             query?: never;
@@ -1163,6 +1278,29 @@ export interface paths {
          *     the first.
          */
         patch: operations["change_vm"];
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/clone": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Clone a running VM
+         * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         */
+        post: operations["clone_vm"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/vms/{vm}/console": {
@@ -3068,6 +3206,18 @@ export interface components {
             /** @description Name of a user of the BMC. */
             user: string;
         };
+        /**
+         * @description A clone of a running VM.
+         * @example {
+         *       "name": "web2"
+         *     }
+         */
+        NewClone: {
+            /** @description Name of the new VM. */
+            name: string;
+            /** @description Wait for a host if none fits the clone. Default: the operation fails. */
+            waits_for_host?: boolean;
+        };
         /** @description The cloud-init configuration of a new VM. */
         NewCloudInit: {
             /**
@@ -3328,6 +3478,27 @@ export interface components {
             network: string;
         };
         /**
+         * @description A new operation whose steps are the client's further requests.
+         * @example {
+         *       "kind": "vm-creation",
+         *       "vm": "web"
+         *     }
+         */
+        NewOperation: {
+            /**
+             * Format: int32
+             * @description Time without a renewal after which the operation fails, in milliseconds; 5000 to 3600000. Default: 150000.
+             */
+            idle_timeout_ms?: number | null;
+            /**
+             * @description Kind of the operation. `vm-creation` and `vm-import` succeed when their VM is created, and keep the volumes,
+             *     networks and images that it uses. `validation` keeps nothing, and only one runs at a time.
+             */
+            kind: string;
+            /** @description Name of the VM that the operation will create. */
+            vm: string;
+        };
+        /**
          * @description A placement rule for a VM.
          * @example {
          *       "kind": "apart",
@@ -3585,6 +3756,72 @@ export interface components {
          * @enum {string}
          */
         OnStuck: "fail" | "wait" | "stop";
+        /** @description The reason why a client gives up its operation. */
+        OperationFailure: {
+            /** @description Error code, such as that of the request that was refused. */
+            code: string;
+            /** @description Human-readable explanation. */
+            message: string;
+        };
+        /** @description The outcome of an operation that a client has begun. */
+        OperationOutcome: {
+            failure?: components["schemas"]["OperationFailure"] | null;
+        };
+        /**
+         * @description State of an operation.
+         *
+         *     - `running`: The operation is in progress.
+         *     - `undoing`: The operation has failed or was cancelled, and removes what it has created.
+         *     - `succeeded`: The operation is complete.
+         *     - `failed`: The operation has failed, and its steps are undone.
+         *     - `cancelled`: The operation was cancelled, and its steps are undone.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        OperationState: "running" | "undoing" | "succeeded" | "failed" | "cancelled" | "unspecified";
+        /** @description One step of an operation. */
+        OperationStepView: {
+            /** @description Name of the host that does the work; null if there is none. */
+            host: string | null;
+            progress: components["schemas"]["BytesView"] | null;
+            /** @description Current state of the step. */
+            state: components["schemas"]["StepState"];
+            /** @description What the step does. */
+            title: string;
+            waits_for: components["schemas"]["ReasonView"] | null;
+        };
+        /** @description A piece of work that takes several steps, such as a clone or a migration. */
+        OperationView: {
+            /** @description Whether the operation can still be cancelled. */
+            can_cancel: boolean;
+            /**
+             * Format: int64
+             * @description Time of the last change of a state, in Unix milliseconds.
+             */
+            changed_ms: number;
+            /**
+             * Format: int64
+             * @description Time at which the operation was requested, in Unix milliseconds.
+             */
+            created_ms: number;
+            /** @description ID of the operation, such as `o7`, `m7` for a migration, or `drain-host1` for a drain. */
+            id: string;
+            /** @description Kind of the operation, such as `clone`. Later versions add kinds. */
+            kind: string;
+            /** @description ID of the operation that this one is a part of; null if there is none. */
+            parent: string | null;
+            reason: components["schemas"]["ReasonView"] | null;
+            /** @description Identity that requested the operation, such as `user/admin`. */
+            requested_by: string;
+            /** @description Current state of the operation. */
+            state: components["schemas"]["OperationState"];
+            /** @description Steps of the operation, in order. */
+            steps: components["schemas"]["OperationStepView"][];
+            /** @description Objects that the operation works on, such as `vm/web`. */
+            subjects: string[];
+            /** @description What the operation does, such as `clone web as web2`. */
+            title: string;
+        };
         /** @description The options of a migration. */
         OptionsView: {
             /** @description Whether the VM may run on the target before all of its pages have arrived. */
@@ -3687,6 +3924,13 @@ export interface components {
         Page_NetworkView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["NetworkView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_OperationView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["OperationView"][];
             /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
@@ -3959,6 +4203,11 @@ export interface components {
             /** @description Reason why post-copy was allowed but not available; null if it was available or not allowed. */
             post_copy_unavailable: string | null;
             /**
+             * Format: int64
+             * @description Round-trip time between the two hosts, in microseconds; null if it was not recorded.
+             */
+            round_trip_us: number | null;
+            /**
              * Format: int32
              * @description Number of rounds over the dirty pages.
              */
@@ -4222,6 +4471,8 @@ export interface components {
             memory_mib: number;
             /** @description Name of the snapshot. It equals the ID if no name was given. */
             name: string;
+            /** @description ID of the operation that takes or deletes the snapshot; null if there is none. */
+            operation: string | null;
             /**
              * Format: int64
              * @description Time for which the guest was paused, in microseconds; 0 until the snapshot is ready.
@@ -4327,6 +4578,19 @@ export interface components {
             /** @description Whether the VM has a vsock device, through which users can connect to ports of the guest. */
             vsock: boolean;
         };
+        /**
+         * @description State of a step of an operation.
+         *
+         *     - `pending`: The step has not begun.
+         *     - `running`: The step is in progress.
+         *     - `done`: The step is complete.
+         *     - `failed`: The step has failed.
+         *     - `undoing`: The step is being undone.
+         *     - `undone`: The step was undone.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        StepState: "pending" | "running" | "done" | "failed" | "undoing" | "undone" | "unspecified";
         /** @description The progress of one TCP stream of a migration. */
         StreamView: {
             /**
@@ -4546,6 +4810,8 @@ export interface components {
              * @description Time of the next automatic restart of a failed VM, in Unix milliseconds; null if none is scheduled.
              */
             next_start_ms: number | null;
+            /** @description ID of the operation that the request has started, or else of the restore in progress; null if there is none. */
+            operation: string | null;
             /** @description CPU features that the guest sees in addition to its CPU profile, because all hosts had them when it booted. */
             optional_cpu_features: string[];
             /** @description Host and run epoch of the current or last run. */
@@ -4646,6 +4912,8 @@ export interface components {
             moving: components["schemas"]["VolumeMoveView"] | null;
             /** @description Name of the volume. */
             name: string;
+            /** @description ID of the operation that fills or moves the volume; null if there is none. */
+            operation: string | null;
             /** @description Reason why no host works on the import or the move at the moment; null if neither is waiting. */
             pending_reason: string | null;
             /** @description Name of the pool that stores the volume; empty for a volume on an NBD export. */
@@ -4721,6 +4989,8 @@ export interface components {
         };
     };
     parameters: {
+        /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+        DroverOperation: string;
         /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
         IdempotencyKey: string;
         /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
@@ -5794,6 +6064,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path: {
                 /** @description Name of the image */
@@ -5856,6 +6128,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path: {
                 /** @description Name of the image */
@@ -6176,6 +6450,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path?: never;
             cookie?: never;
@@ -6304,6 +6580,183 @@ export interface operations {
                 };
                 content: {
                     "application/json": unknown;
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_operations: {
+        parameters: {
+            query?: {
+                /** @description List only the operations on this object, such as `vm/web`. */
+                subject?: string;
+                /** @description List only the operations that have not ended. */
+                active?: boolean;
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    begin_operation: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewOperation"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_operation: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    cancel_operation: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    end_operation: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["OperationOutcome"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    renew_operation: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -6901,6 +7354,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path?: never;
             cookie?: never;
@@ -7008,6 +7463,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["VmView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    clone_vm: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewClone"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -7429,6 +7917,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path: {
                 /** @description Name of the VM */
@@ -7578,6 +8068,8 @@ export interface operations {
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
                 "If-Match"?: components["parameters"]["IfMatch"];
+                /** @description ID of a running operation from `POST /operations`. The new object is removed if that operation fails, is cancelled or is abandoned. */
+                "Drover-Operation"?: components["parameters"]["DroverOperation"];
             };
             path?: never;
             cookie?: never;
