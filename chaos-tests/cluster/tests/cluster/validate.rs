@@ -223,6 +223,28 @@ fn a_healthy_cluster_passes_and_its_vm_is_not_touched() {
 }
 
 #[test]
+fn a_pool_that_a_host_loses_during_the_run_fails_on_that_host() {
+    let Some(mut cluster) = patient_cluster() else {
+        return;
+    };
+    let (default, archive) = (
+        cluster.volume_folder(""),
+        pool_folder(&cluster, "archive", "archive"),
+    );
+    for host in 0..HOSTS {
+        cluster.configure_agent(host, "pools", json!({ "default": default, "archive": archive }));
+    }
+    await_pools(&mut cluster, 6);
+    let run = start_until_snapshot(&cluster);
+    cluster.configure_agent(1, "pools", json!({ "default": default }));
+    await_pools(&mut cluster, 5);
+    cluster.release(BEFORE_SNAPSHOT);
+
+    assert_eq!(Ended::of(run).checks(&["failed"]), ["write archive host2"]);
+    assert_nothing_left(&cluster, &[archive]);
+}
+
+#[test]
 fn a_pool_that_the_hosts_do_not_share_fails_and_is_named() {
     let Some(mut cluster) = patient_cluster() else {
         return;

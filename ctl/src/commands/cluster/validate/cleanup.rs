@@ -69,7 +69,7 @@ pub async fn remove_snapshots(run: &Run) -> Result<()> {
     Ok(())
 }
 
-async fn find_volume(run: &Run) -> Result<Option<v1::Volume>> {
+pub async fn find_volume(run: &Run) -> Result<Option<v1::Volume>> {
     let request = v1::ListVolumesRequest {
         name: Some(VOLUME.to_owned()),
         ..v1::ListVolumesRequest::default()

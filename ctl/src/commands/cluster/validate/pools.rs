@@ -119,11 +119,9 @@ impl<'a> PoolTest<'a> {
         };
         if let Some(probe) = self.probe.as_mut().filter(can_migrate) {
             let moved = probe.migrate(name, None).await?;
-            return Ok(with_writes(
-                moved,
-                &probe.await_writes().await?,
-                " after a migration",
-            ));
+            let seen = probe.await_writes().await?;
+            self.check_volume_stayed().await?;
+            return Ok(with_writes(moved, &seen, " after a migration"));
         }
         check_room(self.run, name).await?;
         self.create_volume().await?;
@@ -141,6 +139,20 @@ impl<'a> PoolTest<'a> {
         }
         self.probe = Some(probe);
         Ok(with_writes(Finding::passed(""), &seen, ""))
+    }
+
+    /// A migration takes the volume to another pool if its target has lost this one. The next host then starts anew.
+    async fn check_volume_stayed(&mut self) -> Result<()> {
+        let volume = cleanup::find_volume(self.run).await?;
+        let Some(moved) = volume.filter(|volume| volume.pool != self.pool.name) else {
+            return Ok(());
+        };
+        (self.probe, self.has_volume) = (None, false);
+        cleanup::remove_probe(self.run).await?;
+        Err(fault(format!(
+            "the host does not offer the pool any more, so the migration moved the volume to pool {}; see `ctl host check`",
+            moved.pool
+        )))
     }
 
     async fn create_volume(&mut self) -> Result<()> {
