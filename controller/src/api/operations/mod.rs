@@ -4,11 +4,11 @@ mod images;
 
 use std::time::Duration;
 
-use drover_proto::ApiError;
 use drover_proto::v1::{
     ListOperationsRequest, ListOperationsResponse, OperationRecord, RenewOperationRequest,
     WatchOperationRequest, WatchOperationResponse,
 };
+use drover_proto::{ApiError, Code};
 use drover_state::{Operation, State, Topic, operation_not_found};
 use tokio::time::{Instant, timeout_at};
 
@@ -34,6 +34,11 @@ pub(crate) fn list(
     request: &ListOperationsRequest,
     reader: &Reader,
 ) -> Result<ListOperationsResponse, ApiError> {
+    let subject = &request.subject;
+    if !subject.is_empty() && !subject.contains('/') {
+        let message = format!("subject is \"{subject:.63}\", expected a kind and a name, such as \"vm/web\"");
+        return Err(ApiError::new(Code::InvalidArgument, message).field("subject"));
+    }
     let limit = match request.limit {
         0 => usize::MAX,
         limit => limit as usize,
