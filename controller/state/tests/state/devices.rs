@@ -44,7 +44,7 @@ fn resize(volume: &str, size_bytes: u64) -> Kind {
 }
 
 /// The VMM of `vm` has these volumes, by slot, and was told of the specification's `revision`.
-fn has(c: &Cluster, vm: &str, revision: u64, disks: &[(u32, &str)]) -> Kind {
+pub fn has(c: &Cluster, vm: &str, revision: u64, disks: &[(u32, &str)]) -> Kind {
     let device = |&(slot, volume): &(u32, &str)| VmDevice {
         slot,
         volume: volume.into(),

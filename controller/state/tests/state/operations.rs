@@ -5,8 +5,9 @@ use drover_proto::v1::{
     Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
     CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest, DrainHostRequest,
     EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord, OperationState,
-    RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, RevokeTokenRequest, Role,
-    RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User, VmState, Volume, VolumeUpdate,
+    RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, ReportVmRequest,
+    RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User, VmState, Volume,
+    VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -16,6 +17,7 @@ use drover_state::{
 };
 
 use crate::common::*;
+use crate::devices::has;
 use crate::indexes::apply_checked;
 use crate::recovery::{formed, formed_at_level, pieces};
 use crate::volume_moves::{copied, with_both_pools};
@@ -544,6 +546,17 @@ fn undoing_a_clone_leaves_a_team_the_volume_that_the_clone_only_reads() {
         by_ada(&mut c, &token, kind).unwrap();
     }
     settle(&mut c);
+    let spec = c.vm("reader").spec.clone().unwrap();
+    let Kind::ReportVm(plugged) = has(
+        &c,
+        "reader",
+        spec.devices_revision,
+        &[(spec.disks[0].slot, "spare")],
+    ) else {
+        unreachable!("it is a report")
+    };
+    let host = host_of(c.vm("reader")).to_owned();
+    c.ok(Kind::ReportVm(ReportVmRequest { host, ..plugged }));
     let id = by_ada(&mut c, &token, clone_vm("reader", "vm2"))
         .unwrap()
         .operation;
