@@ -1,4 +1,4 @@
-"""Debian's graphical installer in the web console. See also controller/web/tests/cluster/installer.spec.ts."""
+"""Debian's graphical installer in the web console. See controller/web/tests/cluster/installer.spec.ts."""
 
 import pytest
 
