@@ -55,7 +55,7 @@ test("one form leads to a running VM, also after a refusal halfway", async ({ pa
   await expect(page.getByRole("alert")).toContainText(/key/);
   await expect
     .poll(() => call(page, "GET /operations?subject=vm/shop"))
-    .toMatchObject({ items: expect.arrayContaining([expect.objectContaining(FAILED_CREATION)]) as unknown });
+    .toMatchObject({ items: expect.arrayContaining([expect.objectContaining(FAILED_CREATION)]) });
   await expectNone(page, "networks", "volumes", "vms");
 
   const changes = recordChanges(page);
