@@ -20,7 +20,7 @@ use super::Tx;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
-use crate::operations::conflicts::{Intent, check_free};
+use crate::operations::conflicts::{Intent, check_free, is_free};
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
@@ -287,7 +287,7 @@ impl Tx<'_> {
     /// Gives new variables to a VM with UEFI that has lost them in a restore of the cluster.
     pub(super) fn replace_lost_variables(&mut self, name: &str) -> Result<(), ApiError> {
         let vm = self.known_vm("name", name)?;
-        if occupies(vm) || vm.restore.is_some() {
+        if occupies(vm) || !is_free(Intent::ReplaceVariables, vm) {
             return Ok(());
         }
         let mut spec = spec_of(vm).clone();

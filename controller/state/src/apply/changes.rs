@@ -249,15 +249,12 @@ fn names_of<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static
 
 /// Refuses to change `settings` while the VM has a run, or waits for the one of a snapshot.
 fn check_stopped(vm: &Vm, settings: &str) -> Result<(), ApiError> {
-    let name = &spec_of(vm).name;
-    let message = if occupies(vm) {
-        format!("{name} must be stopped to change its {settings}: use `ctl vm shutdown`")
-    } else if vm.restore.is_some() {
-        format!("{name} is being restored from a snapshot and keeps its {settings}")
-    } else {
-        return Ok(());
-    };
-    Err(ApiError::new(Code::VmState, message).field("vm"))
+    if occupies(vm) {
+        let name = &spec_of(vm).name;
+        let message = format!("{name} must be stopped to change its {settings}: use `ctl vm shutdown`");
+        return Err(ApiError::new(Code::VmState, message).field("vm"));
+    }
+    check_free(Intent::ChangeNextRun(settings), "vm", vm)
 }
 
 /// Gives the guest all of its memory again.

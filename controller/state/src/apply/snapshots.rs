@@ -3,8 +3,8 @@
 use drover_proto::text::Text;
 use drover_proto::v1::{
     BeginRestoreRequest, CommandResponse, CreateSnapshot, DeleteSnapshot, Reason, Removal,
-    ReportSnapshotRequest, Restore, RestoreVm, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmDevice,
-    VmDeviceState, VmNic, VmSpec, VmState, Volume,
+    ReportSnapshotRequest, Restore, RestoreVm, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmNic, VmSpec,
+    VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -615,12 +615,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     if vm.state() != VmState::Running || !vm.desired_running || vm.deleting {
         return Err(wrong_vm_state(name, vm, "a snapshot needs a running VM"));
     }
-    if let Some(what) = pending_device_change(vm) {
-        let message = format!(
-            "{what} is being attached to {name} or detached from it; wait until this is complete, or restart the VM"
-        );
-        return refused(Code::DeviceBusy, message);
-    }
+    check_free(Intent::SnapshotDevices, "vm", vm)?;
     let writes = spec.disks.iter().filter(|disk| !disk.read_only);
     let writes: Vec<&Volume> = writes.filter_map(|disk| state.volume(&disk.volume)).collect();
     if let Some(volume) = writes.iter().find(|volume| volume.is_on_export()) {
@@ -718,32 +713,6 @@ fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     }
     let message = format!("{} has no free slots for new NICs", spec.name);
     Err(ApiError::new(Code::InvalidArgument, message).field("clone"))
-}
-
-/// A hot-plug or hot-unplug that the VMM has not confirmed yet.
-fn pending_device_change(vm: &Vm) -> Option<String> {
-    let devices = vm.devices.as_ref().map_or(&[][..], |devices| &devices.devices);
-    let has = |is_it: &dyn Fn(&VmDevice) -> bool| {
-        let mut those = devices.iter().filter(|device| is_it(device));
-        those.any(|device| device.state() == VmDeviceState::Attached)
-    };
-    let spec = spec_of(vm);
-    let disk = spec.disks.iter().find(|disk| {
-        let here = || has(&|device| device.volume == disk.volume);
-        disk.detach_revision > 0 || disk.attach_revision > 0 && !here()
-    });
-    let nic = spec.nics.iter().find(|nic| {
-        // Older VMMs do not report NICs by MAC; a reported slot means that the NIC is plugged in.
-        let here = || {
-            has(&|device| {
-                device.mac == nic.mac
-                    || device.mac.is_empty() && device.volume.is_empty() && device.slot == nic.slot
-            })
-        };
-        nic.detach_revision > 0 || nic.attach_revision > 0 && !here()
-    });
-    let disk = disk.map(|disk| format!("volume {}", disk.volume));
-    disk.or_else(|| nic.map(|nic| format!("the NIC {} in {}", nic.mac, nic.network)))
 }
 
 /// Whether a read-only volume, which the snapshot does not contain, is unchanged since then.

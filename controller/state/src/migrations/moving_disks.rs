@@ -7,7 +7,7 @@ use drover_proto::{ApiError, Code};
 use crate::fields::quoted;
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
-use crate::operations::conflicts::{Intent, check_free};
+use crate::operations::conflicts::{AttachedVolume, Intent, check_free};
 use crate::state::State;
 use crate::storage::local_pools::{is_local, local_pool};
 use crate::storage::volume_moves::{
@@ -128,13 +128,7 @@ fn check_stays_available(state: &State, spec: &VmSpec, volume: &Volume, pool: &s
 
 fn check_movable(state: &State, vm: &str, disk: &VmDisk, volume: &Volume) -> Result<(), ApiError> {
     check_free(Intent::ReleaseVolume, "name", volume)?;
-    if disk.detach_revision > 0 || !volume.initialized {
-        let message = format!(
-            "volume {} is being attached to or detached from {vm}; wait until this is complete",
-            volume.name
-        );
-        return Err(ApiError::new(Code::DeviceBusy, message).field("name"));
-    }
+    check_free(Intent::MigrateDisk, "name", &AttachedVolume { vm, disk, volume })?;
     check_unused_by_others(state, &volume.name, vm)?;
     check_no_snapshots(state, volume).map_err(|fault| {
         let obstacle = Text::obstacle(Obstacle::Snapshots, &fault);

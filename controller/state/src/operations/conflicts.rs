@@ -3,7 +3,7 @@
 //! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
 
-use drover_proto::v1::{Vm, Volume};
+use drover_proto::v1::{Vm, VmDevice, VmDeviceState, VmDisk, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::reasons::vm_name;
@@ -17,6 +17,8 @@ pub(crate) enum Activity {
     Migration,
     Snapshot,
     Restore,
+    /// A device is being attached or detached.
+    DeviceChange,
     /// A volume is being filled from an image, or that has failed.
     Import,
     Move,
@@ -28,6 +30,10 @@ pub(crate) enum Intent<'a> {
     /// Starting or shutting down a VM, or changing its settings.
     Change,
     ChangeDevices,
+    /// Changing these settings, which only the next run gets.
+    ChangeNextRun(&'a str),
+    /// Giving a VM new UEFI variables for those that it has lost.
+    ReplaceVariables,
     /// Changing the memory target of a VM whose specification a restore has replaced.
     ChangeRestoredMemory,
     Restart,
@@ -35,6 +41,8 @@ pub(crate) enum Intent<'a> {
     /// Choosing a VM for a drain or an evacuation. The preflight of its migration follows.
     Relocate,
     Snapshot,
+    /// Recording the devices of a running VM in its snapshot.
+    SnapshotDevices,
     /// Restoring a clone in place.
     RestoreClone,
     /// Resizing this volume, for each VM that has it.
@@ -43,6 +51,10 @@ pub(crate) enum Intent<'a> {
     ResizeWritten,
     /// Moving a volume that the VM has, without its migration.
     MoveDisk,
+    /// Taking this disk along in a migration.
+    MigrateDisk,
+    /// Exporting a volume that the VM writes to. The volumes of a new clone have no files until its restore has begun.
+    ExportDisk,
     /// Attaching, exporting, resizing or moving a volume.
     UseVolume,
     /// Detaching or deleting a volume, or taking it along in a migration.
@@ -52,7 +64,7 @@ pub(crate) enum Intent<'a> {
 impl Intent<'_> {
     /// The activities that prevent it. The first one found is the refusal.
     fn conflicts(self) -> &'static [Activity] {
-        use Activity::{Deletion, Import, Migration, Move, Restore, Snapshot};
+        use Activity::{Deletion, DeviceChange, Import, Migration, Move, Restore, Snapshot};
         match self {
             Self::Change => &[Deletion],
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
@@ -60,7 +72,13 @@ impl Intent<'_> {
             Self::Migrate | Self::Snapshot => &[Migration, Snapshot],
             Self::Relocate | Self::ResizeShared(_) => &[Migration],
             Self::ResizeWritten => &[Snapshot, Restore],
-            Self::ChangeRestoredMemory | Self::RestoreClone | Self::MoveDisk => &[Restore],
+            Self::ChangeRestoredMemory
+            | Self::ChangeNextRun(_)
+            | Self::ReplaceVariables
+            | Self::RestoreClone
+            | Self::MoveDisk
+            | Self::ExportDisk => &[Restore],
+            Self::SnapshotDevices | Self::MigrateDisk => &[DeviceChange],
             Self::UseVolume => &[Import, Move],
             Self::ReleaseVolume => &[Move],
         }
@@ -101,7 +119,8 @@ impl Busy for Vm {
             Activity::Deletion => check_not_deleting(field, self),
             Activity::Migration => check_no_migration(intent, field, self),
             Activity::Snapshot => check_no_snapshot(field, self),
-            Activity::Restore => check_no_restore(field, self),
+            Activity::Restore => check_not_restoring(intent, field, self),
+            Activity::DeviceChange => check_no_device_change(field, self),
             Activity::Import | Activity::Move => Ok(()),
         }
     }
@@ -115,6 +134,75 @@ impl Busy for Volume {
             _ => Ok(()),
         }
     }
+}
+
+/// A volume as the disk of a VM.
+pub(crate) struct AttachedVolume<'a> {
+    pub(crate) vm: &'a str,
+    pub(crate) disk: &'a VmDisk,
+    pub(crate) volume: &'a Volume,
+}
+
+impl Busy for AttachedVolume<'_> {
+    fn check_without(&self, activity: Activity, _: Intent<'_>, field: &str) -> Result<(), ApiError> {
+        let is_changing = self.disk.detach_revision > 0 || !self.volume.initialized;
+        if activity != Activity::DeviceChange || !is_changing {
+            return Ok(());
+        }
+        let message = format!(
+            "volume {} is being attached to or detached from {}; wait until this is complete",
+            self.volume.name, self.vm
+        );
+        Err(ApiError::new(Code::DeviceBusy, message).field(field))
+    }
+}
+
+fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {
+    match intent {
+        Intent::ChangeNextRun(settings) if vm.restore.is_some() => {
+            let name = &spec_of(vm).name;
+            let message = format!("{name} is being restored from a snapshot and keeps its {settings}");
+            Err(ApiError::new(Code::VmState, message).field(field))
+        }
+        _ => check_no_restore(field, vm),
+    }
+}
+
+fn check_no_device_change(field: &str, vm: &Vm) -> Result<(), ApiError> {
+    let Some(what) = pending_device_change(vm) else {
+        return Ok(());
+    };
+    let name = &spec_of(vm).name;
+    let message = format!(
+        "{what} is being attached to {name} or detached from it; wait until this is complete, or restart the VM"
+    );
+    Err(ApiError::new(Code::DeviceBusy, message).field(field))
+}
+
+/// A hot-plug or hot-unplug that the VMM has not confirmed yet.
+fn pending_device_change(vm: &Vm) -> Option<String> {
+    let devices = vm.devices.as_ref().map_or(&[][..], |devices| &devices.devices);
+    let has = |is_it: &dyn Fn(&VmDevice) -> bool| {
+        let mut those = devices.iter().filter(|device| is_it(device));
+        those.any(|device| device.state() == VmDeviceState::Attached)
+    };
+    let spec = spec_of(vm);
+    let disk = spec.disks.iter().find(|disk| {
+        let here = || has(&|device| device.volume == disk.volume);
+        disk.detach_revision > 0 || disk.attach_revision > 0 && !here()
+    });
+    let nic = spec.nics.iter().find(|nic| {
+        // Older VMMs do not report NICs by MAC; a reported slot means that the NIC is plugged in.
+        let here = || {
+            has(&|device| {
+                device.mac == nic.mac
+                    || device.mac.is_empty() && device.volume.is_empty() && device.slot == nic.slot
+            })
+        };
+        nic.detach_revision > 0 || nic.attach_revision > 0 && !here()
+    });
+    let disk = disk.map(|disk| format!("volume {}", disk.volume));
+    disk.or_else(|| nic.map(|nic| format!("the NIC {} in {}", nic.mac, nic.network)))
 }
 
 fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {

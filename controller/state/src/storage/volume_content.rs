@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, listed, quoted};
 use crate::hosts::has_pool;
-use crate::operations::conflicts::{Intent, check_free};
+use crate::operations::conflicts::{Intent, check_free, is_free};
 use crate::reasons::vm_name;
 use crate::requests::validate;
 use crate::state::{State, occupies};
@@ -38,8 +38,7 @@ pub fn volume_content(state: &State, request: &ExportVolumeRequest) -> Result<Vo
         );
         return Err(invalid("volume", message));
     }
-    // The volumes of a new clone have no files until its restore has begun.
-    let may_write = |vm: &&Vm| occupies(vm) || vm.restore.is_some();
+    let may_write = |vm: &&Vm| occupies(vm) || !is_free(Intent::ExportDisk, *vm);
     if let Some(vm) = state.find_user(name, "", |writes| writes).filter(may_write) {
         let vm = vm_name(vm);
         let message = text![

@@ -779,3 +779,21 @@ fn an_import_without_its_vm_does_not_succeed_and_owns_no_clone() {
     c.ok(end_operation("o1", None));
     assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
 }
+
+#[test]
+fn a_pending_restore_and_a_pending_device_are_conflicts() {
+    let mut c = cluster();
+    c.ok(take("vm1", "a"));
+    settle(&mut c);
+    c.ok(restore("vm1", "a", "vm2"));
+    let fault = c.fault(update("vm2", |change| change.vcpus = 3));
+    assert_eq!((fault.code, fault.field.as_str()), (Code::VmState, "vm"));
+    let expected = "vm2 is being restored from a snapshot and keeps its ";
+    assert!(fault.message.starts_with(expected), "{fault:?}");
+
+    c.ok(attach_disk("vm1", "spare"));
+    let fault = c.fault(take("vm1", "b"));
+    assert_eq!((fault.code, fault.field.as_str()), (Code::DeviceBusy, "vm"));
+    let expected = "volume spare is being attached to vm1 or detached from it";
+    assert!(fault.message.starts_with(expected), "{fault:?}");
+}
