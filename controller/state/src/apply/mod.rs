@@ -119,8 +119,13 @@ fn apply_all(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         let (answer, more) = apply_one(state, command);
         answers.push(answer);
         effects.extend(more);
-        state.hosts.close();
-        state.vms.close();
+        state.hosts.end_command();
+        state.vms.end_command();
+        state.volumes.end_command();
+        state.networks.end_command();
+        state.snapshots.end_command();
+        state.removals.end_command();
+        state.operations.end_command();
     }
     let response = CommandResponse {
         answers,

@@ -38,7 +38,7 @@ use std::collections::BTreeMap;
 use drover_proto::v1::{Snapshot, StepState, Vm};
 
 use crate::levels::IDENTITIES;
-use crate::operations::steps::{Claim, Status, action_of};
+use crate::operations::steps::{Claim, OwnVms, Status, action_of};
 use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
 use crate::storage::snapshots::{is_usable, snapshot_spec};
@@ -87,6 +87,7 @@ pub fn broken_references(state: &State) -> Vec<String> {
     }
     for operation in state.operations.find(OperationBy::Active, "") {
         let holder = format!("operation {}", id_of(operation));
+        let own = OwnVms::of(operation);
         for step in operation.steps.iter().filter(|step| !step.settled) {
             let action = action_of(step);
             let is_intact = match step.state() {
@@ -96,7 +97,7 @@ pub fn broken_references(state: &State) -> Vec<String> {
                         Status::Running | Status::Committed
                     )
                 }
-                StepState::Done => action.claim(state, operation, step) == Claim::Own,
+                StepState::Done => action.claim(state, &own, step) == Claim::Own,
                 _ => true,
             };
             broken.unless(is_intact, &holder, "object", &step.name);

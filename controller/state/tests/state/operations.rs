@@ -3,11 +3,11 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
-    CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest, DrainHostRequest,
-    EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord, OperationState,
-    RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, ReportVmRequest,
-    RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User, VmState, Volume,
-    VolumeUpdate,
+    CommandBatch, CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest,
+    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord,
+    OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
+    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User,
+    VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -796,4 +796,45 @@ fn a_pending_restore_and_a_pending_device_are_conflicts() {
     assert_eq!((fault.code, fault.field.as_str()), (Code::DeviceBusy, "vm"));
     let expected = "volume spare is being attached to vm1 or detached from it";
     assert!(fault.message.starts_with(expected), "{fault:?}");
+}
+
+#[test]
+fn the_work_for_operations_grows_linearly_with_a_batch() {
+    let (idle, mut busy) = (cluster(), cluster());
+    busy.ok(begin_operation("vm-import"));
+    let visited = |c: &Cluster, commands: usize| {
+        let command = |kind| Command {
+            now_ms: c.now_ms,
+            kind: Some(kind),
+            ..Command::default()
+        };
+        let commands = (0..commands).map(|number| command(create_volume(&format!("v{number}"), "", MIB)));
+        let batch = command(Kind::Batch(CommandBatch {
+            commands: commands.collect(),
+        }));
+        let (mut state, before) = (c.state.clone(), rows_visited());
+        let answers = apply(&mut state, &batch).0.answers;
+        assert!(answers.iter().all(|answer| answer.error.is_none()));
+        rows_visited() - before
+    };
+    let [few, many] = [20, 80].map(|commands| visited(&busy, commands) - visited(&idle, commands));
+    assert!(many <= 5 * few, "{few} and {many}");
+}
+
+#[test]
+fn a_validation_removes_only_the_volumes_that_its_own_vms_use() {
+    let mut c = cluster();
+    c.ok(begin_operation("validation"));
+    for kind in [
+        create_volume("own", "", MIB),
+        create_volume("used", "", MIB),
+        create_with_disks("probe", &["own"]),
+    ] {
+        part(&mut c, "o1", "", kind).unwrap();
+    }
+    c.ok(create_with_disks("other", &["used"]));
+    c.ok(end_operation("o1", None));
+    settle(&mut c);
+    let exists = ["own", "used"].map(|name| c.state.volume(name).is_some());
+    assert_eq!(exists, [false, true]);
 }

@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Command, CommandResponse, OperationState, Reason, StepState, StoredOperation};
+use drover_proto::v1::{
+    Command, CommandResponse, OperationState, Reason, StepState, StoredOperation, StoredStep,
+};
 use drover_proto::{ApiError, Code};
 
 use super::history::settle;
@@ -15,7 +17,7 @@ use crate::levels::OPERATIONS;
 use crate::limits::OPERATION_WAIT_MS;
 use crate::operations::kinds::{SNAPSHOT_DELETION, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
-use crate::operations::steps::{Claim, Status, action_of, add_subject, new_step};
+use crate::operations::steps::{Claim, OwnVms, Status, action_of, add_subject, new_step};
 use crate::operations::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::state::{State, specs_of};
 
@@ -119,8 +121,9 @@ impl Tx<'_> {
             return false;
         };
         let mut operation = before.clone();
-        for at in 0..operation.steps.len() {
-            update_claim(self.state, &mut operation, at);
+        let own = OwnVms::of(&operation);
+        for step in &mut operation.steps {
+            update_claim(self.state, &own, step);
         }
         if operation.state() == OperationState::Running && !is_client_driven(&operation) {
             self.run_steps(&mut operation, &mut expired);
@@ -219,8 +222,9 @@ impl Tx<'_> {
         let mut order: Vec<usize> = (0..operation.steps.len()).collect();
         order.retain(|at| operation.steps[*at].state() != StepState::Pending);
         order.sort_by_cached_key(|at| (action_of(&operation.steps[*at]).layer(), Reverse(*at)));
+        let own = OwnVms::of(operation);
         for at in order {
-            update_claim(self.state, operation, at);
+            update_claim(self.state, &own, &mut operation.steps[at]);
             let step = &operation.steps[at];
             if step.settled {
                 continue;
@@ -321,14 +325,11 @@ fn too_slow() -> Reason {
 }
 
 /// Gives up the object of a finished step if it is gone, or somebody else's.
-fn update_claim(state: &State, operation: &mut StoredOperation, at: usize) {
-    let step = &operation.steps[at];
+fn update_claim(state: &State, own: &OwnVms, step: &mut StoredStep) {
     if step.settled || step.state() != StepState::Done {
         return;
     }
-    let claim = action_of(step).claim(state, operation, step);
-    let step = &mut operation.steps[at];
-    match claim {
+    match action_of(step).claim(state, own, step) {
         Claim::Own => {}
         Claim::Gone => {
             step.set_state(StepState::Undone);
@@ -338,7 +339,7 @@ fn update_claim(state: &State, operation: &mut StoredOperation, at: usize) {
     }
 }
 
-/// The operations that the changes of this log entry may concern. Advancing any other one would change nothing.
+/// The operations that the changes of this command may concern. Advancing any other one would change nothing.
 fn touched_operations(state: &State) -> BTreeSet<u64> {
     let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
     if state.hosts.changed_keys().next().is_some() {

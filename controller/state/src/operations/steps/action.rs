@@ -1,5 +1,7 @@
 //! What the engine asks of a step.
 
+use std::collections::BTreeSet;
+
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, OperationVm, Reason, StoredOperation, StoredStep, Vm};
 use drover_proto::{ApiError, Code};
@@ -37,7 +39,7 @@ pub(crate) trait Action {
     }
 
     /// Whose the object of a finished step is by now.
-    fn claim(&self, _state: &State, _operation: &StoredOperation, _step: &StoredStep) -> Claim {
+    fn claim(&self, _state: &State, _own: &OwnVms, _step: &StoredStep) -> Claim {
         Claim::Own
     }
 
@@ -80,6 +82,21 @@ pub(crate) enum Claim {
     Gone,
     /// A VM from outside the operation uses it.
     Taken,
+}
+
+/// The UUIDs of the VMs that go with an operation. Their use of its objects does not take these from it.
+pub(crate) struct OwnVms(BTreeSet<String>);
+
+impl OwnVms {
+    pub(crate) fn of(operation: &StoredOperation) -> Self {
+        let steps = operation.steps.iter();
+        let own = steps.filter(|step| !step.kept && !step.uuid.is_empty());
+        Self(own.map(|step| step.uuid.clone()).collect())
+    }
+
+    pub(crate) fn contains(&self, vm: &Vm) -> bool {
+        self.0.contains(uuid_of(vm))
+    }
 }
 
 /// Where the leader's memory has the progress of a step.

@@ -6,25 +6,16 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, DeleteNetwork, DeleteVm, StoredOperation, StoredStep, Vm};
 
-use super::action::{Action, Claim, Layer, add_subject, bind_vm, vm_of};
+use super::action::{Action, Claim, Layer, OwnVms, add_subject, bind_vm, vm_of};
 use super::snapshots::Take;
 use super::volumes::deletion;
 use crate::state::State;
 use crate::state::index::VmBy;
-use crate::vms::uuid::uuid_of;
 
-fn claim_with<'a>(
-    exists: bool,
-    operation: &StoredOperation,
-    mut users: impl Iterator<Item = &'a Vm>,
-) -> Claim {
-    let is_own = |vm: &Vm| {
-        let mut steps = operation.steps.iter();
-        steps.any(|step| !step.kept && step.uuid == uuid_of(vm))
-    };
+fn claim_with<'a>(exists: bool, own: &OwnVms, mut users: impl Iterator<Item = &'a Vm>) -> Claim {
     match exists {
         false => Claim::Gone,
-        true if users.all(is_own) => Claim::Own,
+        true if users.all(|vm| own.contains(vm)) => Claim::Own,
         true => Claim::Taken,
     }
 }
@@ -46,7 +37,7 @@ impl Action for NewVm {
         }
     }
 
-    fn claim(&self, state: &State, _: &StoredOperation, step: &StoredStep) -> Claim {
+    fn claim(&self, state: &State, _: &OwnVms, step: &StoredStep) -> Claim {
         vm_of(state, step).map_or(Claim::Gone, |_| Claim::Own)
     }
 
@@ -79,9 +70,9 @@ impl Action for NewSnapshot {
         Take.bind(state, response, operation, at);
     }
 
-    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+    fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
         let restored = state.vms.find(VmBy::Restore, &step.name);
-        claim_with(state.snapshot(&step.name).is_some(), operation, restored)
+        claim_with(state.snapshot(&step.name).is_some(), own, restored)
     }
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
@@ -116,11 +107,11 @@ impl Action for NewVolume {
         operation.steps[at].number = volume.created_ms;
     }
 
-    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+    fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
         let exists = state
             .volume(&step.name)
             .is_some_and(|found| found.created_ms == step.number);
-        claim_with(exists, operation, state.vms_with_volume(&step.name))
+        claim_with(exists, own, state.vms_with_volume(&step.name))
     }
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
@@ -160,12 +151,8 @@ impl Action for NewNetwork {
         operation.steps[at].number = network.created_ms;
     }
 
-    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
-        claim_with(
-            has_network(state, step),
-            operation,
-            state.vms_in_network(&step.name),
-        )
+    fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
+        claim_with(has_network(state, step), own, state.vms_in_network(&step.name))
     }
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
@@ -193,9 +180,9 @@ impl Action for NewImage {
     /// No response names an image: `RecordImage` sets the name.
     fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
 
-    fn claim(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Claim {
+    fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
         let booted = state.vms.find(VmBy::Kernel, &step.name);
-        claim_with(true, operation, booted.chain(state.vms_with_medium(&step.name)))
+        claim_with(true, own, booted.chain(state.vms_with_medium(&step.name)))
     }
 
     fn is_undone(&self, _: &State, _: &StoredStep) -> bool {

@@ -62,7 +62,10 @@ pub(crate) struct Table<K: Ord, V: Row> {
     index: Index<K, V::By, V::Totals>,
     /// The key of the open row, and the rows that the index describes.
     open: Option<(K, Map<K, V>)>,
+    /// The keys that the current command may have changed.
     changed: BTreeSet<K>,
+    /// The same for the earlier commands of a batch.
+    changed_earlier: BTreeSet<K>,
 }
 
 impl<K: Ord, V: Row> Default for Table<K, V> {
@@ -75,6 +78,7 @@ impl<K: Ord, V: Row> Default for Table<K, V> {
             },
             open: None,
             changed: BTreeSet::new(),
+            changed_earlier: BTreeSet::new(),
         }
     }
 }
@@ -192,15 +196,21 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         }
     }
 
-    /// The keys of the rows that may have changed since the last [`Self::take_changes`].
+    /// The keys of the rows that may have changed since the last [`Self::end_command`] or [`Self::take_changes`].
     pub(crate) fn changed_keys(&self) -> impl Iterator<Item = &K> {
         self.changed.iter()
     }
 
+    /// Separates two commands of a batch.
+    pub(crate) fn end_command(&mut self) {
+        self.close();
+        self.changed_earlier.extend(std::mem::take(&mut self.changed));
+    }
+
     /// The keys of the rows that differ from `before`, a copy from the time of the last call.
     pub(crate) fn take_changes(&mut self, before: &Self) -> BTreeSet<K> {
-        self.close();
-        let mut keys = std::mem::take(&mut self.changed);
+        self.end_command();
+        let mut keys = std::mem::take(&mut self.changed_earlier);
         keys.retain(|key| self.rows.get(key) != before.rows.get(key));
         keys
     }
