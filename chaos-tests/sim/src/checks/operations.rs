@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use drover_proto::Code;
 use drover_proto::v1::{Host, OperationRecord, OperationState, Snapshot, StepState, VmSpec, VmState};
-use drover_state::{Operation, State};
+use drover_state::State;
+use drover_state::limits::OPERATION_WAIT_MS;
 
 use super::room::spec_of;
 use crate::cluster::cluster;
@@ -39,7 +40,7 @@ pub enum Object {
 pub struct Temporaries {
     /// The objects that clients have asked for within operations, and that nothing else has used so far.
     objects: BTreeSet<(Object, String)>,
-    /// The IDs of the snapshots that a clone may leave: a user has restored them, or they come from a backup.
+    /// The IDs of the snapshots that a clone may leave, because they come from a backup.
     kept_snapshots: BTreeSet<String>,
     /// The number of hosts in the last state.
     hosts: usize,
@@ -64,10 +65,7 @@ impl Temporaries {
             let of_vms = state.vms().map(spec_of).filter(|spec| !is_own(spec));
             let mut specs = of_vms.chain(state.snapshots().filter_map(|snapshot| snapshot.spec.as_ref()));
             let is_used = match object {
-                Object::Volume => {
-                    state.volume(name).is_some_and(|volume| volume.moving.is_some())
-                        || specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name))
-                }
+                Object::Volume => specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name)),
                 Object::Network => specs.any(|spec| spec.nics.iter().any(|nic| nic.network == *name)),
                 Object::Snapshot => state
                     .vms()
@@ -84,13 +82,6 @@ impl Temporaries {
         if state.recovery().is_some() {
             self.kept_snapshots
                 .extend(state.snapshots().map(|snapshot| snapshot.id.clone()));
-        }
-        for vm in state.vms() {
-            let Some(restore) = &vm.restore else { continue };
-            let by = state.operation(&state.operation_of_vm(vm));
-            if matches!(by, Some(Operation::Stored(operation)) if operation.kind == "restore") {
-                self.kept_snapshots.insert(restore.snapshot.clone());
-            }
         }
     }
 
@@ -164,6 +155,19 @@ fn waits_for_host(state: &State, operation: &OperationRecord) -> bool {
         && operation.steps.iter().any(|step| step.waits_for.is_some())
 }
 
+/// Whether it says that a restore keeps it from deleting this snapshot.
+fn names_restored_snapshot(operation: &OperationRecord, id: &str) -> bool {
+    let mut reasons = operation.steps.iter().filter_map(|step| step.waits_for.as_ref());
+    operation.subjects.contains(&format!("snapshot/{id}"))
+        && reasons.any(|why| why.code == Code::SnapshotInUse.as_str())
+}
+
+/// Whether it waits to delete a snapshot that a VM is still to be restored from.
+fn waits_for_restore(state: &State, operation: &OperationRecord) -> bool {
+    let mut restores = state.vms().filter_map(|vm| vm.restore.as_ref());
+    restores.any(|restore| names_restored_snapshot(operation, &restore.snapshot))
+}
+
 fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Unsettled> {
     let reason = operation.reason.as_ref();
     let has_reason = reason.is_some_and(|reason| !reason.code.is_empty() && !reason.message.is_empty());
@@ -172,6 +176,7 @@ fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Uns
         OperationState::Failed | OperationState::Cancelled if has_reason => return None,
         OperationState::Failed | OperationState::Cancelled => "operation-says-why",
         _ if is_active(operation) && waits_for_host(state, operation) => return None,
+        _ if is_active(operation) && waits_for_restore(state, operation) => return None,
         _ => "operation-ends",
     };
     Some((rule, format!("{}: {operation:?}", operation.title)))
@@ -188,9 +193,15 @@ fn temporary_snapshot(
             .filter(|one| one.kind == "clone" && is_active(one));
         clones.any(|clone| concerns(clone, &snapshot.vm))
     };
+    let is_given_up = |snapshot: &Snapshot| {
+        operations.iter().any(|one| {
+            one.changed_ms.saturating_sub(one.created_ms) >= OPERATION_WAIT_MS
+                && names_restored_snapshot(one, &snapshot.id)
+        })
+    };
     let left = state
         .snapshots()
-        .filter(|snapshot| !kept.contains(&snapshot.id))
+        .filter(|snapshot| !kept.contains(&snapshot.id) && !is_given_up(snapshot))
         .find(|snapshot| !snapshot.name.starts_with(USER_SNAPSHOT) && !is_needed(snapshot))?;
     let what = format!("{} still has the temporary snapshot {}", left.vm, left.id);
     Some((LEAVES_NOTHING, what))

@@ -512,6 +512,9 @@ impl Tx<'_> {
         }
         let vm = self.vm_mut(name);
         (vm.restore, vm.spec_before_restore, vm.restored) = (None, None, number);
+        if let Some(restore) = &run.restore {
+            self.release_snapshot(restore);
+        }
         if let Some(before) = &run.spec_before_restore {
             self.delete_variables(before);
         }
@@ -526,6 +529,7 @@ impl Tx<'_> {
         let Some(restore) = vm.restore.take() else { return };
         let (disks, shown) = (spec_of(vm).disks.clone(), vm_name(vm));
         undo_restored_spec(vm);
+        self.release_snapshot(&restore);
         for disk in disks.iter().filter(|disk| !disk.read_only) {
             let Some(volume) = self.state.volume(&disk.volume).cloned() else {
                 continue;
@@ -549,6 +553,13 @@ impl Tx<'_> {
                 };
                 self.event("volume.deleted", format!("volume/{}", disk.volume), message);
             }
+        }
+    }
+
+    /// The restore needs its snapshot no more. An operation may be waiting to delete that.
+    fn release_snapshot(&mut self, restore: &Restore) {
+        if let Some(number) = snapshot_number(&restore.snapshot) {
+            self.state.snapshots.touch(number);
         }
     }
 

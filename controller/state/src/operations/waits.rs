@@ -14,7 +14,10 @@ impl State {
             .steps
             .iter()
             .find(|step| step.state() == StepState::Running);
-        running.map_or_else(Work::default, |step| action_of(step).work(self, step))
+        let mut work = running.map_or_else(Work::default, |step| action_of(step).work(self, step));
+        // Its command was refused, and is retried.
+        work.is_limited |= running.is_some_and(|step| step.problem.is_some());
+        work
     }
 
     /// Whether a host that is up still has to remove an old content of one of the operation's volumes.

@@ -91,7 +91,7 @@ pub fn broken_references(state: &State) -> Vec<String> {
         for step in operation.steps.iter().filter(|step| !step.settled) {
             let action = action_of(step);
             let is_intact = match step.state() {
-                StepState::Running => {
+                StepState::Running if step.problem.is_none() => {
                     matches!(
                         action.examine(state, operation, step),
                         Status::Running | Status::Committed

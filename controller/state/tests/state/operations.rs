@@ -6,8 +6,8 @@ use drover_proto::v1::{
     CommandBatch, CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest,
     DrainHostRequest, EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord,
     OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
-    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, Token, User,
-    VmState, Volume, VolumeUpdate,
+    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, StepState, Token,
+    User, VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -837,4 +837,108 @@ fn a_validation_removes_only_the_volumes_that_its_own_vms_use() {
     settle(&mut c);
     let exists = ["own", "used"].map(|name| c.state.volume(name).is_some());
     assert_eq!(exists, [false, true]);
+}
+
+fn step_states(c: &Cluster, id: &str) -> Vec<StepState> {
+    record(c, id).steps.iter().map(|step| step.state()).collect()
+}
+
+/// The code with which the operation's first waiting step explains itself.
+fn waits_for(c: &Cluster, id: &str) -> String {
+    let why = record(c, id).steps.into_iter().find_map(|step| step.waits_for);
+    why.map(|why| why.code).unwrap_or_default()
+}
+
+fn expire_wait(c: &mut Cluster, id: &str) {
+    let mut waits = c.state.operations_with_limited_waits().into_iter();
+    let (id, revision) = waits.find(|(found, _)| found == id).unwrap();
+    c.ok(Kind::ExpireOperation(ExpireOperation {
+        id,
+        abandoned: false,
+        revision,
+    }));
+}
+
+#[test]
+fn the_undoing_of_a_moving_volume_is_retried_until_its_time_limit() {
+    let mut c = cluster();
+    c.ok(begin_operation("vm-import"));
+    part(&mut c, "o1", "", from_image("new")).unwrap();
+    settle(&mut c);
+    c.ok(Kind::MoveVolume(MoveVolumeRequest {
+        name: "new".into(),
+        pool: "fast".into(),
+        ..MoveVolumeRequest::default()
+    }));
+    c.ok(cancel("o1"));
+    assert_eq!(step_states(&c, "o1"), [StepState::Undoing]);
+    assert_eq!(waits_for(&c, "o1"), Code::VolumeMoving.as_str());
+
+    let mut late = c.clone();
+    expire_wait(&mut late, "o1");
+    settle(&mut late);
+    assert_eq!(step_states(&late, "o1"), [StepState::Failed]);
+    assert!(late.state.volume("new").is_some());
+
+    settle(&mut c);
+    assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
+    assert_eq!(step_states(&c, "o1"), [StepState::Undone]);
+    assert!(waits_for(&c, "o1").is_empty() && c.state.volume("new").is_none());
+}
+
+#[test]
+fn a_clone_deletes_its_snapshot_when_another_restore_has_released_it() {
+    let mut started = cluster();
+    started.ok(clone_vm("vm1", "vm2"));
+    let (snapshot_is_done, _) = next_report(&started.state).unwrap();
+    started.ok(snapshot_is_done);
+    started.ok(restore("vm1", "s1", "vm3"));
+    for is_cancelled in [false, true] {
+        let mut waiting = started.clone();
+        if is_cancelled {
+            waiting.ok(cancel("o1"));
+        }
+        while waiting
+            .state
+            .vm("vm2")
+            .is_some_and(|vm| vm.state() != VmState::Running)
+        {
+            let (kind, _) = next_report(&waiting.state).unwrap();
+            part(&mut waiting, "", "", kind).unwrap();
+        }
+        assert_eq!(waits_for(&waiting, "o1"), Code::SnapshotInUse.as_str());
+        for release in [None, Some(delete("vm3"))] {
+            let mut c = waiting.clone();
+            if let Some(kind) = release {
+                c.ok(kind);
+            }
+            settle(&mut c);
+            assert!(c.state.operations(true).is_empty() && waits_for(&c, "o1").is_empty());
+            assert_eq!(c.state.snapshots().count(), 0);
+        }
+        expire_wait(&mut waiting, "o1");
+        assert!(!waiting.state.operation("o1").unwrap().is_active());
+        assert!(step_states(&waiting, "o1").contains(&StepState::Failed));
+    }
+}
+
+#[test]
+fn an_image_is_removed_after_another_volume_was_filled_from_it() {
+    let mut waiting = formed("prod", 1_000);
+    waiting.ok(begin_operation("vm-import"));
+    part(&mut waiting, "o1", "", record_image("debian")).unwrap();
+    let host = cluster().state.host("host1").unwrap().spec.clone().unwrap();
+    waiting.ok(Kind::RegisterHost(host));
+    waiting.ok(from_image("other"));
+    waiting.ok(cancel("o1"));
+    assert_eq!(waits_for(&waiting, "o1"), Code::VolumeNotReady.as_str());
+    assert!(waiting.state.images_to_remove().is_empty());
+    let (is_filled, _) = next_report(&waiting.state).unwrap();
+    for kind in [is_filled, delete_volume("other")] {
+        let mut c = waiting.clone();
+        c.ok(kind);
+        assert_eq!(c.state.images_to_remove().len(), 1);
+        settle(&mut c);
+        assert_eq!(step_states(&c, "o1"), [StepState::Undone]);
+    }
 }

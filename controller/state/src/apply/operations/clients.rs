@@ -20,7 +20,7 @@ use crate::limits::{
 };
 use crate::operations::kinds::{VALIDATION, VM_CREATION, VM_IMPORT};
 use crate::operations::steps::created::{NewImage, NewNetwork, NewSnapshot, NewVm, NewVolume};
-use crate::operations::steps::{Action, add_subject, new_step};
+use crate::operations::steps::{Action, add_subject, is_temporary, new_step};
 use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, spec_of};
 use crate::storage::images::image_on;
@@ -207,7 +207,7 @@ impl Tx<'_> {
             for step in &mut operation.steps {
                 if step.action == NewImage.name() && step.name == name && !step.settled {
                     step.set_state(StepState::Done);
-                    (step.kept, step.settled) = (true, true);
+                    (step.kept, step.settled, step.problem) = (true, true, None);
                 }
             }
             self.store_operation(operation);
@@ -233,7 +233,17 @@ impl Tx<'_> {
         let Some(step) = step.filter(|_| is_undoing) else {
             return Ok(CommandResponse::default());
         };
-        settle(step, report.failure.as_ref().map(bounded));
+        let failure = report.failure.as_ref().map(bounded);
+        if failure
+            .as_ref()
+            .and_then(|why| Code::parse(&why.code))
+            .is_some_and(is_temporary)
+        {
+            // The engine hands the image to the leader again when no volume is filled from it.
+            (step.undo_begun, step.problem) = (false, failure);
+        } else {
+            settle(step, failure);
+        }
         self.store_operation(operation);
         Ok(applied())
     }

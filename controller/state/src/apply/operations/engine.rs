@@ -17,7 +17,7 @@ use crate::levels::OPERATIONS;
 use crate::limits::OPERATION_WAIT_MS;
 use crate::operations::kinds::{SNAPSHOT_DELETION, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
-use crate::operations::steps::{Claim, OwnVms, Status, action_of, add_subject, new_step};
+use crate::operations::steps::{Claim, OwnVms, Status, action_of, add_subject, is_temporary, new_step};
 use crate::operations::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::state::{State, specs_of};
 
@@ -155,9 +155,17 @@ impl Tx<'_> {
             let action = action_of(&operation.steps[at]);
             let started = match operation.steps[at].state() {
                 StepState::Pending => self.start_step(operation, at),
+                StepState::Running if operation.steps[at].problem.is_some() => self.start_step(operation, at),
                 StepState::Running => Ok(()),
                 _ => continue,
             };
+            if let Err(fault) = &started
+                && action.is_clean_up()
+                && awaits_retry(&mut operation.steps[at], fault, *expired)
+            {
+                return;
+            }
+            operation.steps[at].problem = None;
             let status = match started {
                 Ok(()) => action.examine(self.state, operation, &operation.steps[at]),
                 Err(fault) => Status::Failed(fault.into()),
@@ -230,16 +238,20 @@ impl Tx<'_> {
                 continue;
             }
             let action = action_of(step);
-            let undo = action
-                .undo(self.state, step)
-                .filter(|_| !step.undo_begun && !step.kept);
-            let undo = undo.map(|kind| unchecked(operation, kind));
-            let refusal = undo.and_then(|command| self.nested(&command, None, true).err());
+            let refusal = match step.undo_begun || step.kept {
+                true => None,
+                false => self.begin_undo(operation, step).err(),
+            };
             let step = &mut operation.steps[at];
-            step.undo_begun = true;
             if step.state() != StepState::Failed {
                 step.set_state(StepState::Undoing);
             }
+            if let Some(fault) = &refusal
+                && awaits_retry(step, fault, *expired)
+            {
+                return false;
+            }
+            (step.undo_begun, step.problem) = (true, None);
             let problem = match refusal {
                 Some(fault) => Some(fault.into()),
                 None if action.is_undone(self.state, step) => None,
@@ -250,6 +262,15 @@ impl Tx<'_> {
             settle(step, problem);
         }
         true
+    }
+
+    fn begin_undo(&mut self, operation: &StoredOperation, step: &StoredStep) -> Result<(), ApiError> {
+        let action = action_of(step);
+        action.check_undo(self.state, step)?;
+        match action.undo(self.state, step) {
+            Some(kind) => self.nested(&unchecked(operation, kind), None, true).map(drop),
+            None => Ok(()),
+        }
     }
 
     /// Applies the command of a step, with the checks of its caller's access if it asks for them.
@@ -324,26 +345,46 @@ fn too_slow() -> Reason {
     reason(Code::DeadlineExceeded, message)
 }
 
+/// Whether a refused removal is to be tried again. If so, the step records the refusal.
+fn awaits_retry(step: &mut StoredStep, fault: &ApiError, expired: bool) -> bool {
+    if expired || !is_temporary(fault.code) {
+        return false;
+    }
+    // Any change of the operation starts its time limit anew, so a new wording is not stored.
+    if step
+        .problem
+        .as_ref()
+        .is_none_or(|why| why.code != fault.code.as_str())
+    {
+        step.problem = Some(fault.to_reason());
+    }
+    true
+}
+
 /// Gives up the object of a finished step if it is gone, or somebody else's.
 fn update_claim(state: &State, own: &OwnVms, step: &mut StoredStep) {
-    if step.settled || step.state() != StepState::Done {
+    let was_refused = step.state() == StepState::Undoing && !step.undo_begun;
+    if step.settled || step.state() != StepState::Done && !was_refused {
         return;
     }
     match action_of(step).claim(state, own, step) {
-        Claim::Own => {}
-        Claim::Gone => {
-            step.set_state(StepState::Undone);
-            step.settled = true;
+        Claim::Own => return,
+        Claim::Gone => step.set_state(StepState::Undone),
+        Claim::Taken => {
+            step.set_state(StepState::Done);
+            step.kept = true;
         }
-        Claim::Taken => (step.kept, step.settled) = (true, true),
     }
+    (step.settled, step.problem) = (true, None);
 }
 
 /// The operations that the changes of this command may concern. Advancing any other one would change nothing.
 fn touched_operations(state: &State) -> BTreeSet<u64> {
     let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
-    if state.hosts.changed_keys().next().is_some() {
-        // A clean-up waits only for hosts that are up. No other step depends on a host.
+    // A clean-up waits only for hosts that are up; no other step depends on a host. It also waits for volumes that are
+    // filled from its image, and a deleted volume names no image any more.
+    let is_deleted = |name: &String| state.volume(name).is_none();
+    if state.hosts.changed_keys().next().is_some() || state.volumes.changed_keys().any(is_deleted) {
         let undoing = state.operations.tagged(OperationBy::Undoing, "");
         numbers.extend(undoing.keys().map(|(_, number)| *number));
     }
@@ -362,7 +403,10 @@ fn touched_operations(state: &State) -> BTreeSet<u64> {
             subjects.extend([&spec.kernel, &spec.initrd, &spec.cdrom].map(|image| format!("image/{image}")));
         }
     }
-    subjects.extend(state.volumes.changed_keys().map(|name| format!("volume/{name}")));
+    for name in state.volumes.changed_keys() {
+        subjects.insert(format!("volume/{name}"));
+        subjects.extend(state.volume(name).map(|volume| format!("image/{}", volume.image)));
+    }
     subjects.extend(
         state
             .removals

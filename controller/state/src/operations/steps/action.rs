@@ -48,6 +48,11 @@ pub(crate) trait Action {
         None
     }
 
+    /// For a step that the leader undoes: the refusal that it would get, if that ends by itself.
+    fn check_undo(&self, _state: &State, _step: &StoredStep) -> Result<(), ApiError> {
+        Ok(())
+    }
+
     /// Whether the hosts have finished undoing it.
     fn is_undone(&self, _state: &State, _step: &StoredStep) -> bool {
         true
@@ -139,6 +144,14 @@ impl Work {
             ..Self::default()
         }
     }
+}
+
+/// Whether a removal was refused because of work that ends by itself: a restore, a move, or the filling of a volume.
+pub(crate) fn is_temporary(code: Code) -> bool {
+    matches!(
+        code,
+        Code::SnapshotInUse | Code::VolumeMoving | Code::VolumeNotReady
+    )
 }
 
 pub(crate) fn cancelled(message: String) -> Status {

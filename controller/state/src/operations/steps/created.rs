@@ -3,13 +3,15 @@
 //! The engine asks for the claim after every command that concerns the object. So a step gives up its object before a
 //! successor can take the name, and for good once a VM from outside has used it.
 
+use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, DeleteNetwork, DeleteVm, StoredOperation, StoredStep, Vm};
 
-use super::action::{Action, Claim, Layer, OwnVms, add_subject, bind_vm, vm_of};
+use super::action::{Action, Claim, Layer, OwnVms, add_subject, bind_vm, is_temporary, vm_of};
 use super::snapshots::Take;
 use super::volumes::deletion;
 use crate::state::State;
+use crate::state::dependents::check_image_unused;
 use crate::state::index::VmBy;
 
 fn claim_with<'a>(exists: bool, own: &OwnVms, mut users: impl Iterator<Item = &'a Vm>) -> Claim {
@@ -183,6 +185,13 @@ impl Action for NewImage {
     fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
         let booted = state.vms.find(VmBy::Kernel, &step.name);
         claim_with(true, own, booted.chain(state.vms_with_medium(&step.name)))
+    }
+
+    fn check_undo(&self, state: &State, step: &StoredStep) -> Result<(), ApiError> {
+        match check_image_unused(state, &step.name) {
+            Err(fault) if is_temporary(fault.code) => Err(fault),
+            _ => Ok(()),
+        }
     }
 
     fn is_undone(&self, _: &State, _: &StoredStep) -> bool {

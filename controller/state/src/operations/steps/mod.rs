@@ -9,7 +9,7 @@ pub(crate) mod volumes;
 use drover_proto::v1::{StepState, StoredStep};
 
 pub use self::action::ProgressSource;
-pub(crate) use self::action::{Action, Claim, OwnVms, Status, Work, add_subject};
+pub(crate) use self::action::{Action, Claim, OwnVms, Status, Work, add_subject, is_temporary};
 
 const ACTIONS: &[&dyn Action] = &[
     &snapshots::Take,

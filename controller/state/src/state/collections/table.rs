@@ -201,6 +201,11 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         self.changed.iter()
     }
 
+    /// Counts a row among the [`Self::changed_keys`], because something that refers to it has changed.
+    pub(crate) fn touch(&mut self, key: K) {
+        self.changed.insert(key);
+    }
+
     /// Separates two commands of a batch.
     pub(crate) fn end_command(&mut self) {
         self.close();
