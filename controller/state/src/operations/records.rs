@@ -177,7 +177,7 @@ fn of_stored(state: &State, operation: &StoredOperation, progress: Progress<'_>)
         };
         OperationStep {
             title: action.title(step),
-            state: step.state,
+            state: action.shown_state(operation, step).into(),
             host: work.host,
             progress: work.progress.as_ref().and_then(progress),
             waits_for: work.waits_for.or_else(|| step.problem.clone()),

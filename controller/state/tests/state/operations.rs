@@ -1,13 +1,14 @@
 //! Every operation ends with its complete result or without leftovers, whatever happens at any of its steps.
 
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
     Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
     CommandBatch, CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest,
-    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, MoveVolumeRequest, OperationRecord,
-    OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
-    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase, SnapshotUpdate, StepState, Token,
-    User, VmState, Volume, VolumeUpdate,
+    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, ImageOnHost, MoveVolumeRequest,
+    NoteAction, OperationRecord, OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval,
+    ReportSnapshotRequest, ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase,
+    SnapshotUpdate, StepState, Token, User, VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -941,4 +942,31 @@ fn an_image_is_removed_after_another_volume_was_filled_from_it() {
         settle(&mut c);
         assert_eq!(step_states(&c, "o1"), [StepState::Undone]);
     }
+}
+
+#[test]
+fn the_step_of_an_image_is_done_only_after_its_upload() {
+    let mut c = cluster();
+    c.ok(begin_operation("vm-import"));
+    for name in ["whole", "broken", "killed"] {
+        part(&mut c, "o1", "", record_image(name)).unwrap();
+    }
+    let note = |name: &str, error: Option<ApiError>| {
+        Kind::NoteAction(NoteAction {
+            action: Some(Action::ImportImage(name.into())),
+            hosts: Vec::from_iter(error.is_none().then(ImageOnHost::default)),
+            error: error.map(Into::into),
+            ..NoteAction::default()
+        })
+    };
+    part(&mut c, "o1", "", note("whole", None)).unwrap();
+    let cut_off = ApiError::new(Code::Cancelled, "the client has disconnected");
+    part(&mut c, "o1", "", note("broken", Some(cut_off))).unwrap_err();
+    assert_eq!(
+        step_states(&c, "o1"),
+        [StepState::Done, StepState::Failed, StepState::Running]
+    );
+    c.ok(cancel("o1"));
+    settle(&mut c);
+    assert_eq!(step_states(&c, "o1"), [StepState::Undone; 3]);
 }

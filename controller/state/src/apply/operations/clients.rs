@@ -3,7 +3,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action as Noted;
 use drover_proto::v1::{
-    BeginOperationRequest, Command, CommandResponse, EndOperationRequest, OperationState, Reason,
+    BeginOperationRequest, Command, CommandResponse, EndOperationRequest, NoteAction, OperationState, Reason,
     RecordImage, ReportImageRemoval, StepState, StoredOperation,
 };
 use drover_proto::{ApiError, Code};
@@ -21,7 +21,7 @@ use crate::limits::{
 use crate::operations::kinds::{VALIDATION, VM_CREATION, VM_IMPORT};
 use crate::operations::steps::created::{NewImage, NewNetwork, NewSnapshot, NewVm, NewVolume};
 use crate::operations::steps::{Action, add_subject, is_temporary, new_step};
-use crate::operations::table::{OperationBy, id_of};
+use crate::operations::table::{OperationBy, id_of, is_active};
 use crate::state::{State, spec_of};
 use crate::storage::images::image_on;
 
@@ -113,6 +113,9 @@ impl Tx<'_> {
                 .map_err(|fault| fault.field("operation"))?;
         }
         let response = self.kind(kind)?;
+        if let Some(Kind::NoteAction(note)) = kind {
+            self.record_upload(id, note);
+        }
         match kind {
             Some(Kind::NoteAction(note)) if self.caller.starts_with("user/") && note.error.is_none() => {
                 match &note.action {
@@ -196,6 +199,29 @@ impl Tx<'_> {
             }
             _ => return,
         }
+        self.store_operation(operation);
+    }
+
+    /// Records the result of an upload in the step of the operation that has announced it.
+    fn record_upload(&mut self, id: &str, note: &NoteAction) {
+        let Some(Noted::ImportImage(name)) = &note.action else {
+            return;
+        };
+        let found = self.state.operation_of_client(id, self.caller).ok();
+        let Some(mut operation) = found.filter(|found| is_active(found)).cloned() else {
+            return;
+        };
+        let mut images = operation
+            .steps
+            .iter_mut()
+            .filter(|step| step.action == NewImage.name());
+        let Some(step) = images.find(|step| step.name == *name && step.number != NewImage::UPLOADED) else {
+            return;
+        };
+        step.number = match note.error.is_none() && note.hosts.iter().any(|on| on.failure.is_none()) {
+            true => NewImage::UPLOADED,
+            false => NewImage::UPLOAD_FAILED,
+        };
         self.store_operation(operation);
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CommandResponse, OperationVm, Reason, StoredOperation, StoredStep, Vm};
+use drover_proto::v1::{CommandResponse, OperationVm, Reason, StepState, StoredOperation, StoredStep, Vm};
 use drover_proto::{ApiError, Code};
 
 use crate::state::{State, spec_of};
@@ -36,6 +36,11 @@ pub(crate) trait Action {
     /// Who works on the running step, or what it waits for.
     fn work(&self, _state: &State, _step: &StoredStep) -> Work {
         Work::default()
+    }
+
+    /// The state that clients see.
+    fn shown_state(&self, _operation: &StoredOperation, step: &StoredStep) -> StepState {
+        step.state()
     }
 
     /// Whose the object of a finished step is by now.

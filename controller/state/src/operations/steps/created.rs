@@ -5,7 +5,9 @@
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CommandResponse, DeleteNetwork, DeleteVm, StoredOperation, StoredStep, Vm};
+use drover_proto::v1::{
+    CommandResponse, DeleteNetwork, DeleteVm, OperationState, StepState, StoredOperation, StoredStep, Vm,
+};
 
 use super::action::{Action, Claim, Layer, OwnVms, add_subject, bind_vm, is_temporary, vm_of};
 use super::snapshots::Take;
@@ -168,7 +170,15 @@ impl Action for NewNetwork {
 }
 
 /// Images are files on hosts. The leader deletes them, and ends the step with `ReportImageRemoval`.
+///
+/// The step owns its image from the first byte on, so it is stored as done. `StoredStep.number` is the result of the upload,
+/// or 0 while there is none.
 pub(crate) struct NewImage;
+
+impl NewImage {
+    pub(crate) const UPLOADED: u64 = 1;
+    pub(crate) const UPLOAD_FAILED: u64 = 2;
+}
 
 impl Action for NewImage {
     fn name(&self) -> &'static str {
@@ -181,6 +191,15 @@ impl Action for NewImage {
 
     /// No response names an image: `RecordImage` sets the name.
     fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
+
+    fn shown_state(&self, operation: &StoredOperation, step: &StoredStep) -> StepState {
+        match (step.state(), step.number) {
+            (StepState::Done, Self::UPLOADED) => StepState::Done,
+            (StepState::Done, 0) if operation.state() == OperationState::Running => StepState::Running,
+            (StepState::Done, _) => StepState::Failed,
+            (other, _) => other,
+        }
+    }
 
     fn claim(&self, state: &State, own: &OwnVms, step: &StoredStep) -> Claim {
         let booted = state.vms.find(VmBy::Kernel, &step.name);
