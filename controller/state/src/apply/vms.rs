@@ -28,6 +28,7 @@ use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::is_drained;
+use crate::levels::OPERATIONS;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
@@ -35,7 +36,7 @@ use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
-use crate::state::dependents::left_behind;
+use crate::state::dependents::{left_behind, outliving_snapshots};
 use crate::state::{epoch_of, host_of, is_committed, occupies, snapshot_number, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
@@ -190,9 +191,8 @@ impl Tx<'_> {
             .known_vm("name", name)
             .is_ok_and(|vm| self.state.agent_is_reachable(vm));
         if runs && (answers || without_lease) {
-            let stopped = || reason(Code::VmStopped, format!("{name} was stopped"));
-            self.abort_uncommitted(name, stopped());
-            self.fail_snapshot_of(name, stopped());
+            self.abort_uncommitted(name, reason(Code::VmStopped, format!("{name} was stopped")));
+            self.stop_snapshot_of(name);
             if state != VmState::Stopping {
                 let awaited = match answers {
                     true => format!("waiting for the agent on {host} to report the end of the VMM"),
@@ -203,6 +203,13 @@ impl Tx<'_> {
         } else {
             self.finish_run(name, "it was not running");
         }
+    }
+
+    /// Fails the snapshot that is being taken of a VM that was stopped or deleted.
+    fn stop_snapshot_of(&mut self, name: &str) {
+        let is_deleted = self.state.feature_level >= OPERATIONS && self.vm_mut(name).deleting;
+        let what = if is_deleted { "deleted" } else { "stopped" };
+        self.fail_snapshot_of(name, reason(Code::VmStopped, format!("{name} was {what}")));
     }
 
     pub(super) fn place_vm(&mut self, place: &PlaceVm) -> Applied {
@@ -478,8 +485,8 @@ impl Tx<'_> {
         let message = text![name, " has stopped: ", why];
         let stopped = reason(Code::VmStopped, format!("{name} was stopped"));
         self.abort_uncommitted(name, stopped.clone());
-        self.finish_committed(name, stopped.clone());
-        self.fail_snapshot_of(name, stopped);
+        self.finish_committed(name, stopped);
+        self.stop_snapshot_of(name);
         let was_restarting = self.vm_mut(name).restarting;
         self.clear_run_state(name);
         let vm = self.vm_mut(name);
@@ -512,7 +519,11 @@ impl Tx<'_> {
     fn remove_vm(&mut self, name: &str) {
         let vm = self.vm_mut(name).clone();
         let left = left_behind(self.state, &vm).unwrap_or_default();
-        for number in left.snapshots.iter().filter_map(|id| snapshot_number(id)) {
+        let snapshots = outliving_snapshots(self.state, &vm);
+        let numbers: Vec<u64> = snapshots
+            .filter_map(|snapshot| snapshot_number(&snapshot.id))
+            .collect();
+        for number in numbers {
             // Users who lost access to the VM must not regain its snapshots.
             let spec = self.snapshot_mut(number).spec.get_or_insert_default();
             spec.labels.clone_from(&spec_of(&vm).labels);

@@ -9,6 +9,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, listed_texts};
 use crate::levels::{IDENTITIES, TEAM_VOLUMES};
+use crate::operations::kinds::CLONE;
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
 use crate::storage::local_pools::is_local;
@@ -169,6 +170,20 @@ pub(crate) fn check_snapshot_unused(state: &State, snapshot: &Snapshot) -> Resul
     )
 }
 
+/// The snapshots that become those of a deleted VM; none below [`IDENTITIES`].
+pub(crate) fn outliving_snapshots<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a Snapshot> {
+    let snapshots = state.snapshots_of(&spec_of(vm).name);
+    snapshots.filter(move |snapshot| {
+        state.feature_level >= IDENTITIES && snapshot.phase() != SnapshotPhase::Deleting
+    })
+}
+
+/// Whether a clone has taken the snapshot, and is going to delete it.
+fn is_temporary(state: &State, snapshot: &Snapshot) -> bool {
+    let mut operations = state.operations_on(&format!("snapshot/{}", snapshot.id));
+    operations.any(|operation| operation.kind == CLONE.name)
+}
+
 /// The volumes and snapshots that remain when the VM is deleted; `None` below [`IDENTITIES`].
 pub(crate) fn left_behind(state: &State, vm: &Vm) -> Option<LeftBehind> {
     if state.feature_level < IDENTITIES {
@@ -183,8 +198,7 @@ pub(crate) fn left_behind(state: &State, vm: &Vm) -> Option<LeftBehind> {
     let disks = specs_of(vm).flat_map(VmSpec::guest_disks);
     let volumes = disks.filter_map(|disk| state.volume(&disk.volume)).filter(stays);
     let volumes: BTreeSet<String> = volumes.map(|volume| volume.name.clone()).collect();
-    let snapshots = state.snapshots_of(&spec_of(vm).name);
-    let snapshots = snapshots.filter(|snapshot| snapshot.phase() != SnapshotPhase::Deleting);
+    let snapshots = outliving_snapshots(state, vm).filter(|snapshot| !is_temporary(state, snapshot));
     Some(LeftBehind {
         volumes: volumes.into_iter().collect(),
         snapshots: snapshots.map(|snapshot| snapshot.id.clone()).collect(),

@@ -970,3 +970,16 @@ fn the_step_of_an_image_is_done_only_after_its_upload() {
     settle(&mut c);
     assert_eq!(step_states(&c, "o1"), [StepState::Undone; 3]);
 }
+
+#[test]
+fn a_vm_that_is_deleted_during_its_clone_leaves_no_temporary_snapshot() {
+    let mut c = cluster();
+    c.ok(take("vm1", "a"));
+    settle(&mut c);
+    let id = c.ok(clone_vm("vm1", "vm2")).operation;
+    let left = c.ok(delete("vm1")).vm.unwrap().left_behind.unwrap();
+    assert_eq!(left.snapshots, ["s1"]);
+    settle(&mut c);
+    assert_eq!(record(&c, &id).reason.unwrap().message, "vm1 was deleted");
+    assert_eq!(c.state.snapshots().count(), 1);
+}
