@@ -6,8 +6,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::{PlacementRule, Role, UpdateVmRequest};
 
 use super::targets::{
-    Target, cd, disk, groups, initrd, migration, moved_volumes, network, new_vm, of_snapshot, operation,
-    readers, restored_devices, snapshot, vm, volume,
+    Target, cd, disk, groups, groups_of_clone, initrd, migration, moved_volumes, network, new_vm,
+    of_snapshot, operation, readers, restored_devices, snapshot, vm, volume,
 };
 use crate::levels::CHECKED_CALLERS;
 use crate::limits::{DISKS_MAX, NICS_MAX};
@@ -210,7 +210,11 @@ impl Scoped for rpc::RestoreVm {
                     &[]
                 };
                 targets.push(new_vm("clone", exempt, Cow::Borrowed(labels)));
-                targets.extend(groups(state, "snapshot", rules_of_clone(state, source), &[]));
+                let (rules, has_source) = (
+                    rules_of_clone(state, source),
+                    state.vm_of_snapshot(source).is_some(),
+                );
+                targets.extend(groups_of_clone(state, "snapshot", rules, has_source));
             }
             targets.extend(restored_devices(state, saved, request.clone.is_empty()));
         }
@@ -228,7 +232,7 @@ impl Scoped for rpc::CloneVm {
                 &spec.labels,
                 Cow::Borrowed(spec.labels.as_slice()),
             ));
-            targets.extend(groups(state, "vm", &spec.rules, &[]));
+            targets.extend(groups_of_clone(state, "vm", &spec.rules, true));
             targets.extend(restored_devices(state, spec, false));
         }
         Scope::Vms(targets)

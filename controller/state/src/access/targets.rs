@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, VmNic, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
-use crate::levels::SAFE_RESTORES;
+use crate::levels::{OPERATIONS, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
@@ -235,6 +235,39 @@ pub(super) fn groups<'a>(
     asked: &'a [PlacementRule],
     now: &[PlacementRule],
 ) -> Vec<Target<'a>> {
+    let remedy = "choose another name, or ask an operator of the whole cluster";
+    joined_groups(state, field, asked, now, remedy)
+}
+
+/// Like [`groups`], for a clone, which cannot choose its rules. `has_source`: they come from a VM, not from a snapshot.
+pub(super) fn groups_of_clone<'a>(
+    state: &'a State,
+    field: &str,
+    rules: &'a [PlacementRule],
+    has_source: bool,
+) -> Vec<Target<'a>> {
+    // The audit log stores the refusal.
+    if state.feature_level() < OPERATIONS {
+        return groups(state, field, rules, &[]);
+    }
+    let remedy = match has_source {
+        true => {
+            "a clone joins the groups of its source: ask an operator of the whole cluster to create it, or first remove the source's rules with `ctl vm set VM --no-rules` (REST: `clear_rules`)"
+        }
+        false => {
+            "the new VM joins the groups in the snapshot: ask an operator of the whole cluster to restore it"
+        }
+    };
+    joined_groups(state, field, rules, &[], remedy)
+}
+
+fn joined_groups<'a>(
+    state: &'a State,
+    field: &str,
+    asked: &'a [PlacementRule],
+    now: &[PlacementRule],
+    remedy: &str,
+) -> Vec<Target<'a>> {
     let mut known: BTreeSet<(i32, &str)> = now.iter().map(|rule| (rule.kind, rule.name.as_str())).collect();
     let joined = asked
         .iter()
@@ -243,7 +276,7 @@ pub(super) fn groups<'a>(
         .filter(|&rule| known.insert((rule.kind, rule.name.as_str())));
     let members = |rule: &'a PlacementRule| {
         let message = format!(
-            "placement group {} has VMs outside your roles, and joining it could block their failover; choose another name, or ask an operator of the whole cluster",
+            "placement group {} has VMs outside your roles, and joining it could block their failover; {remedy}",
             rule.name
         );
         all_of(group_members(state, rule).map(labels_of), denied(field, message))

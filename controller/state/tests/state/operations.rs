@@ -6,9 +6,9 @@ use drover_proto::v1::{
     Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
     CommandBatch, CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest,
     DrainHostRequest, EndOperationRequest, ExpireOperation, Image, ImageOnHost, MoveVolumeRequest,
-    NoteAction, OperationRecord, OperationState, RecordImage, RemoveHostRequest, ReportImageRemoval,
-    ReportSnapshotRequest, ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, SnapshotPhase,
-    SnapshotUpdate, StepState, Token, User, VmState, Volume, VolumeUpdate,
+    NoteAction, OperationRecord, OperationState, PlacementRule, PlacementRuleKind, RecordImage,
+    RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, ReportVmRequest, RevokeTokenRequest, Role,
+    RoleBinding, SnapshotPhase, SnapshotUpdate, StepState, Token, User, VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -982,4 +982,28 @@ fn a_vm_that_is_deleted_during_its_clone_leaves_no_temporary_snapshot() {
     settle(&mut c);
     assert_eq!(record(&c, &id).reason.unwrap().message, "vm1 was deleted");
     assert_eq!(c.state.snapshots().count(), 1);
+}
+
+#[test]
+fn a_team_whose_clone_would_join_a_foreign_group_gets_a_remedy_that_works() {
+    let (mut c, token) = with_team();
+    c.ok(create("secret"));
+    let rule = PlacementRule {
+        kind: PlacementRuleKind::AntiAffinity.into(),
+        name: "spread".into(),
+        preferred: true,
+    };
+    for vm in ["vm1", "secret"] {
+        c.ok(update(vm, |change| change.rules = vec![rule.clone()]));
+    }
+    let message = by_ada(&mut c, &token, clone_vm("vm1", "vm2"))
+        .unwrap_err()
+        .message;
+    assert!(message.contains("--no-rules"), "{message}");
+    assert!(
+        !message.contains("another name") && !message.contains("secret"),
+        "{message}"
+    );
+    by_ada(&mut c, &token, update("vm1", |change| change.clear_rules = true)).unwrap();
+    by_ada(&mut c, &token, clone_vm("vm1", "vm2")).unwrap();
 }
