@@ -145,11 +145,15 @@ impl<'a> Operation<'a> {
 
     /// Its record, with the progress that `progress` finds for the running step.
     pub fn record(self, state: &State, progress: Progress<'_>) -> OperationRecord {
-        let record = match self {
+        let mut record = match self {
             Self::Stored(operation) => of_stored(state, operation, progress),
             Self::Migration(migration) => of_migration(state, migration, progress),
             Self::Drain(host, drain) => of_drain(host, drain),
         };
+        if record.state() != OperationState::Running {
+            // These steps will never run.
+            record.steps.retain(|step| step.state() != StepState::Pending);
+        }
         OperationRecord {
             subjects: self.subjects(),
             created_ms: self.created_ms(),

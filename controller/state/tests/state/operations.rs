@@ -1007,3 +1007,29 @@ fn a_team_whose_clone_would_join_a_foreign_group_gets_a_remedy_that_works() {
     by_ada(&mut c, &token, update("vm1", |change| change.clear_rules = true)).unwrap();
     by_ada(&mut c, &token, clone_vm("vm1", "vm2")).unwrap();
 }
+
+#[test]
+fn a_late_cancel_says_whether_and_how_the_operation_has_ended() {
+    let mut c = cluster();
+    c.ok(clone_vm("vm1", "vm2"));
+    let mut failed = c.clone();
+    while record(&c, "o1").can_cancel {
+        let (kind, _) = next_report(&c.state).unwrap();
+        c.ok(kind);
+    }
+    assert_eq!(c.refused(cancel("o1")), Code::OperationConflict);
+    settle(&mut c);
+    let fault = c.fault(cancel("o1"));
+    assert_eq!(
+        (fault.code, fault.message.as_str()),
+        (Code::OperationEnded, "operation o1 has ended: it has succeeded")
+    );
+
+    failed.ok(stop("vm1"));
+    settle(&mut failed);
+    assert_eq!(
+        failed.fault(cancel("o1")).message,
+        "operation o1 has ended: it has failed [vm_stopped]"
+    );
+    assert_eq!(step_states(&failed, "o1"), [StepState::Failed]);
+}

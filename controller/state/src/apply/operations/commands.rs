@@ -3,7 +3,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortDrainRequest, AbortMigrationRequest, CancelOperationRequest, CloneVmRequest, CommandResponse,
-    CreateSnapshot, ExpireOperation, OperationState, ReportSnapshotRequest, SnapshotUpdate,
+    CreateSnapshot, ExpireOperation, OperationRecord, OperationState, ReportSnapshotRequest, SnapshotUpdate,
 };
 use drover_proto::{ApiError, Code};
 
@@ -94,13 +94,7 @@ impl Tx<'_> {
             return Ok(operation_response(id));
         }
         if !operation.can_cancel() {
-            let message = match operation.is_active() {
-                true => {
-                    format!("operation {id} is past the point at which it can be undone; wait until it ends")
-                }
-                false => format!("operation {id} has ended"),
-            };
-            return Err(ApiError::new(Code::OperationEnded, message).field("id"));
+            return Err(too_late(&operation.record(self.state, &|_| None)).field("id"));
         }
         let is_foreign = operation.client().is_some_and(|client| client != self.caller);
         if let Some(principal) = self.principal.as_ref().filter(|_| is_foreign) {
@@ -154,6 +148,26 @@ impl Tx<'_> {
         }
         Ok(applied())
     }
+}
+
+/// The refusal to cancel an operation that has ended, or can only finish.
+fn too_late(operation: &OperationRecord) -> ApiError {
+    let id = &operation.id;
+    let outcome = match (operation.state(), &operation.reason) {
+        (OperationState::Succeeded, _) => "has succeeded".to_owned(),
+        (OperationState::Cancelled, _) => "was cancelled".to_owned(),
+        (OperationState::Failed, Some(why)) => format!("has failed [{}]", why.code),
+        (OperationState::Failed, None) => "has failed".to_owned(),
+        _ => {
+            let message =
+                format!("operation {id} is past the point at which it can be undone; wait until it ends");
+            return ApiError::new(Code::OperationConflict, message);
+        }
+    };
+    ApiError::new(
+        Code::OperationEnded,
+        format!("operation {id} has ended: it {outcome}"),
+    )
 }
 
 pub(super) fn operation_response(id: &str) -> CommandResponse {
