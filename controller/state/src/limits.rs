@@ -20,6 +20,8 @@ pub const OPERATIONS_ACTIVE_MAX: usize = 4_096;
 pub const OPERATIONS_OF_TEAM_USER_MAX: usize = 256;
 /// Ended operations that are kept.
 pub const OPERATIONS_ENDED_MAX: usize = 1_000;
+/// The share of one user whose roles are for some VMs only. All its active operations can end together and still be read.
+pub const OPERATIONS_ENDED_OF_TEAM_USER_MAX: usize = OPERATIONS_OF_TEAM_USER_MAX;
 /// Active operations that one user has begun with `BeginOperation`.
 pub const CLIENT_OPERATIONS_OF_USER_MAX: usize = 32;
 /// Steps of an operation: enough for a validation with a VM, a volume and a snapshot on each host.

@@ -21,6 +21,8 @@ pub(crate) enum OperationBy {
     Undoing,
     /// In the order in which they ended.
     Ended,
+    /// The same for one user whose roles are for some VMs only.
+    EndedOfTeamUser,
     /// The UUID of one of its VMs.
     Vm,
     /// The ID of a migration that is a part of it.
@@ -49,6 +51,13 @@ impl Row for StoredOperation {
             tags.extend(is_client_driven(self).then_some((OperationBy::Client, "", 0)));
         } else {
             tags.push((OperationBy::Ended, "", self.end_event));
+            if self.of_team {
+                tags.push((
+                    OperationBy::EndedOfTeamUser,
+                    self.requested_by.as_str(),
+                    self.end_event,
+                ));
+            }
         }
         tags
     }

@@ -12,7 +12,10 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
-use drover_state::limits::{MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_OF_TEAM_USER_MAX};
+use drover_state::limits::{
+    MIGRATIONS_ENDED_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_ENDED_OF_TEAM_USER_MAX,
+    OPERATIONS_OF_TEAM_USER_MAX,
+};
 use drover_state::{
     State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
 };
@@ -1032,4 +1035,25 @@ fn a_late_cancel_says_whether_and_how_the_operation_has_ended() {
         "operation o1 has ended: it has failed [vm_stopped]"
     );
     assert_eq!(step_states(&failed, "o1"), [StepState::Failed]);
+}
+
+#[test]
+fn a_team_cannot_flush_the_history() {
+    let (mut c, token) = with_team();
+    c.ok(take("vm1", "a"));
+    settle(&mut c);
+    let mut last = String::new();
+    for _ in 0..OPERATIONS_ENDED_MAX {
+        last = by_ada(&mut c, &token, begin_operation("vm-import"))
+            .unwrap()
+            .operation;
+        by_ada(&mut c, &token, cancel(&last)).unwrap();
+    }
+    assert_eq!(
+        c.state.operations(false).len(),
+        OPERATIONS_ENDED_OF_TEAM_USER_MAX + 1
+    );
+    let kept = ["o1", "o2", last.as_str()].map(|id| c.state.operation(id).is_some());
+    assert_eq!(kept, [true, false, true]);
+    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
 }

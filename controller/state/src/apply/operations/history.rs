@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::v1::{OperationState, Reason, StepState, StoredOperation, StoredStep, Vm};
 
 use crate::apply::{Tx, reason};
-use crate::limits::{OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX};
+use crate::limits::{OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_ENDED_OF_TEAM_USER_MAX};
 use crate::operations::outcome;
 use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, spec_of};
@@ -22,6 +22,7 @@ impl Tx<'_> {
         operation.number = self.state.last_operation;
         operation.set_state(OperationState::Running);
         self.caller.clone_into(&mut operation.requested_by);
+        operation.of_team = self.is_called_by_team();
         operation.created_ms = self.now_ms;
         let id = id_of(&operation);
         let message = format!("{} started {id}: {}", self.caller, operation.title);
@@ -40,7 +41,7 @@ impl Tx<'_> {
         self.state.operations.insert(operation.number, operation);
     }
 
-    /// Moves an operation into the history, and drops the one that ended first if that is full.
+    /// Moves an operation into the history, and drops the one that ended first if that, or its user's share, is full.
     pub(super) fn finish_operation(&mut self, mut operation: StoredOperation) {
         let state = outcome(operation.reason.as_ref());
         let result = match (state, &operation.reason) {
@@ -70,12 +71,19 @@ impl Tx<'_> {
             }
         }
         self.event("operation.ended", format!("operation/{id}"), message);
+        let user = operation.requested_by.clone();
         self.store_operation(operation);
-        let ended = self.state.operations.tagged(OperationBy::Ended, "");
-        for (_, number) in ended
-            .keys()
-            .take(ended.len().saturating_sub(OPERATIONS_ENDED_MAX))
-        {
+        self.drop_oldest_operations(
+            OperationBy::EndedOfTeamUser,
+            &user,
+            OPERATIONS_ENDED_OF_TEAM_USER_MAX,
+        );
+        self.drop_oldest_operations(OperationBy::Ended, "", OPERATIONS_ENDED_MAX);
+    }
+
+    fn drop_oldest_operations(&mut self, by: OperationBy, name: &str, kept: usize) {
+        let ended = self.state.operations.tagged(by, name);
+        for (_, number) in ended.keys().take(ended.len().saturating_sub(kept)) {
             self.state.operations.remove(number);
         }
     }
