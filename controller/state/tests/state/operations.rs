@@ -921,7 +921,9 @@ fn a_clone_deletes_its_snapshot_when_another_restore_has_released_it() {
             assert_eq!(c.state.snapshots().count(), 0);
         }
         expire_wait(&mut waiting, "o1");
-        assert!(!waiting.state.operation("o1").unwrap().is_active());
+        settle(&mut waiting);
+        assert!(waiting.state.operations(true).is_empty());
+        assert_eq!(waiting.state.snapshots().count(), 1);
         assert!(step_states(&waiting, "o1").contains(&StepState::Failed));
     }
 }
