@@ -5,7 +5,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
-use super::operation::follow::Started;
+use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
 use super::{Session, pool, volume_export, volume_move};
 use crate::client::RetryPolicy;
@@ -175,7 +175,10 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
     if !no_wait && view.state == VolumeState::Importing {
         view = imported(session, &view, timeout.deadline()).await?;
     }
-    session.out.done(&view, &view.sentence())?;
+    let running = view.operation.as_deref().filter(|_| no_wait);
+    session
+        .out
+        .done(&view, &with_wait_hint(&view.sentence(), running))?;
     pool::warn_if_promised(session, &view).await;
     Ok(())
 }

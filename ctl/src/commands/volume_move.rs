@@ -6,7 +6,7 @@ use clap::Args;
 use drover_proto::{rpc, v1};
 use drover_views::VolumeView;
 
-use super::operation::follow::Started;
+use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
 use super::{Session, pool};
 use crate::failure::{CliError, Result};
@@ -46,7 +46,11 @@ pub async fn run(session: &Session, args: MoveArgs) -> Result<()> {
     };
     let begun = VolumeView::from(session.client.ask::<rpc::MoveVolume>(request).await?);
     if args.no_wait {
-        let sentence = format!("moving {name} to pool {pool}; see `ctl volume list`");
+        let sentence = format!("moving {name} to pool {pool}");
+        let sentence = match begun.operation.as_deref() {
+            None => format!("{sentence}; see `ctl volume list`"),
+            operation => with_wait_hint(&sentence, operation),
+        };
         session.out.done(&begun, &sentence)?;
     } else {
         let view = moved(session, &begun, args.timeout.deadline()).await?;

@@ -145,6 +145,31 @@ fn commands_show_their_operations_progress_and_print_their_object() {
 }
 
 #[test]
+fn commands_that_do_not_wait_name_their_operation_if_there_is_one() {
+    for line in [
+        "vm snapshot create vm1 --no-wait",
+        "vm snapshot delete vm1 s7 --no-wait",
+        "vm snapshot restore vm1 s7 --no-wait",
+        "volume create root --image debian --no-wait",
+    ] {
+        let ended = cluster(vec![operation(Running)]).run(line);
+        assert!(
+            ended.stdout.ends_with("; see `ctl operation wait o7`\n"),
+            "{line}: {ended:?}"
+        );
+        let json = cluster(vec![operation(Running)])
+            .run(&format!("{line} -o json"))
+            .json();
+        assert_eq!(json["operation"], "o7", "{line}");
+        let ended = cluster(vec![]).run(line);
+        assert!(
+            ended.code == Some(0) && !ended.stdout.contains("operation"),
+            "{line}: {ended:?}"
+        );
+    }
+}
+
+#[test]
 fn commands_keep_their_own_codes_if_their_operation_does_not_succeed() {
     let cancelled = || because(Cancelled, Code::Cancelled);
     for (line, state, exit, code) in [

@@ -91,6 +91,14 @@ impl<'a> Started<'a> {
     }
 }
 
+/// What a command prints if it does not wait: `sentence`, and the ID of the operation if there is one.
+pub fn with_wait_hint(sentence: &str, operation: Option<&str>) -> String {
+    match operation {
+        Some(id) => format!("{sentence}; see `ctl operation wait {id}`"),
+        None => sentence.to_owned(),
+    }
+}
+
 /// The operation as it is now.
 pub async fn get(client: &Client, id: &str) -> Result<OperationView> {
     Ok(poll(client, id, 0, Duration::ZERO).await?.0)

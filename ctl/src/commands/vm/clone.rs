@@ -41,10 +41,8 @@ pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
     };
     match session.client.ask::<rpc::CloneVm>(request).await {
         Ok(operation) if args.no_wait => {
-            let sentence = format!(
-                "cloning {vm} as {name}; see `ctl operation wait {}`",
-                operation.id
-            );
+            let sentence =
+                follow::with_wait_hint(&format!("cloning {vm} as {name}"), Some(operation.id.as_str()));
             return session.out.done(&OperationView::from(operation), &sentence);
         }
         Ok(operation) => cloned(session, &operation.id, args).await?,

@@ -8,7 +8,7 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::{SnapshotView, VmView};
 
 use crate::commands::Session;
-use crate::commands::operation::follow::Started;
+use crate::commands::operation::follow::{Started, with_wait_hint};
 use crate::commands::operation::legacy::Job;
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
@@ -87,10 +87,12 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             timeout,
             ..
         } => {
-            let mut view = create(session, &vm, name.unwrap_or_default()).await?;
-            if !no_wait {
-                view = taken(session, &view, timeout.deadline(), "the operation continues").await?;
+            let begun = create(session, &vm, name.unwrap_or_default()).await?;
+            if no_wait {
+                let sentence = with_wait_hint(&begun.sentence(), begun.operation.as_deref());
+                return session.out.done(&begun, &sentence);
             }
+            let view = taken(session, &begun, timeout.deadline(), "the operation continues").await?;
             session.out.done(&view, &view.sentence())
         }
         SnapshotCommand::List { vm } => {
@@ -115,6 +117,7 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             let accepted = restore(session, &vm, &snapshot, &clone, new_addresses).await?;
             if no_wait {
                 let sentence = format!("starting {} from snapshot {snapshot} of {vm}", accepted.name);
+                let sentence = with_wait_hint(&sentence, accepted.operation.as_deref());
                 return session.out.done(&accepted, &sentence);
             }
             let view = restored(session, &accepted, timeout.deadline()).await?;
@@ -124,7 +127,8 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
         SnapshotCommand::Delete { vm, snapshot, wait } => {
             let deleted = delete(session, &vm, &snapshot).await?;
             if wait.no_wait {
-                return session.out.done(&deleted, &deleted.sentence());
+                let sentence = with_wait_hint(&deleted.sentence(), deleted.operation.as_deref());
+                return session.out.done(&deleted, &sentence);
             }
             gone(session, &deleted, Deadline::after(wait.timeout)).await?;
             let sentence = format!("{} of {vm} deleted", deleted.name);
