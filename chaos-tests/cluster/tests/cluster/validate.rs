@@ -306,6 +306,37 @@ fn ctrl_c_leaves_nothing_and_a_second_run_is_refused_meanwhile() {
 }
 
 #[test]
+fn a_cancelled_run_says_so_and_fails_no_check() {
+    let Some(cluster) = patient_cluster() else { return };
+    cordon(&cluster, &["host2", "host3"]);
+    let run = start_until_snapshot(&cluster);
+    let active = output(
+        cluster
+            .ctl()
+            .args(["operation", "list", "--active", "-o", "json"]),
+    );
+    let active: Vec<Value> = serde_json::from_str(&active).expect("a list");
+    let validation = active.iter().find(|operation| operation["kind"] == "validation");
+    let id = validation
+        .and_then(|found| found["id"].as_str())
+        .expect("it is listed");
+    output(cluster.ctl().args(["operation", "cancel", id, "--no-wait"]));
+    cluster.release(BEFORE_SNAPSHOT);
+
+    let ended = Ended::of(run);
+    assert_eq!(
+        (ended.code, &ended.report["result"]),
+        (Some(4), &json!("incomplete"))
+    );
+    assert!(
+        ended.error.contains("(validate the cluster) was cancelled"),
+        "{}",
+        ended.error
+    );
+    assert_nothing_left(&cluster, &[]);
+}
+
+#[test]
 fn the_next_run_waits_until_the_cluster_has_removed_what_a_killed_run_left() {
     let Some(cluster) = patient_cluster() else { return };
     cordon(&cluster, &["host2", "host3"]);

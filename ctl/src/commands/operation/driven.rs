@@ -38,6 +38,11 @@ impl<'a> Driven<'a> {
         })
     }
 
+    /// The ID of the operation.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
     /// A client whose calls belong to the operation.
     pub fn client(&self) -> Result<Client> {
         self.client.within_operation(&self.id)

@@ -16,12 +16,14 @@ pub fn name_of(host: &v1::Host) -> &str {
     host.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) {
+pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) -> Result<()> {
     let checks = stream::iter(hosts).map(|host| async move { (host, check_one(run, host).await) });
     let mut checks = checks.buffered(CONCURRENT_MAX);
     while let Some((host, found)) = checks.next().await {
-        report.add(Check::Host, Subject::host(name_of(host)), found);
+        run.record(report, Check::Host, Subject::host(name_of(host)), found)
+            .await?;
     }
+    Ok(())
 }
 
 /// The agent's checks have short time limits, so a failure must occur twice. Otherwise it is a warning.

@@ -14,10 +14,11 @@ use super::probe::{Probe, drop_if_harmed};
 use super::report::{Check, Finding, Report, Subject, has_failed, skipped};
 use crate::failure::Result;
 
-pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) {
+pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) -> Result<()> {
     for ring in by_vendor(hosts) {
-        tour(run, &ring, report).await;
+        tour(run, &ring, report).await?;
     }
+    Ok(())
 }
 
 /// Whether the CPUs allow a migration between two hosts. An older agent reports no vendor.
@@ -41,12 +42,12 @@ fn by_vendor(hosts: &[v1::Host]) -> Vec<Vec<&v1::Host>> {
     rings
 }
 
-async fn tour<'a>(run: &'a Run, ring: &[&'a v1::Host], report: &mut Report) {
+async fn tour<'a>(run: &'a Run, ring: &[&'a v1::Host], report: &mut Report) -> Result<()> {
     let (mut probe, mut first) = (None, None);
     for &host in ring {
         let host = name_of(host);
         if probe.is_some() {
-            hop(&mut probe, host, report).await;
+            hop(run, &mut probe, host, report).await?;
             continue;
         }
         let started = boot(run, host).await.map(|booted| {
@@ -54,21 +55,24 @@ async fn tour<'a>(run: &'a Run, ring: &[&'a v1::Host], report: &mut Report) {
             first = first.or(Some(host));
             Finding::passed("the guest runs")
         });
-        report.add(Check::Start, Subject::host(host), started);
+        run.record(report, Check::Start, Subject::host(host), started)
+            .await?;
     }
     let (Some(first), Some(last)) = (first, probe.as_ref().map(|probe| probe.host)) else {
-        return;
+        return Ok(());
     };
     if last == first {
         let reason = "no other host with this CPU vendor has taken the VM";
         report.add(Check::Migration, Subject::host(first), Err(skipped(reason)));
     } else {
-        hop(&mut probe, first, report).await;
+        hop(run, &mut probe, first, report).await?;
     }
     if let Some(probe) = probe {
         let swept = check_memory(run, &probe).await;
-        report.add(Check::Memory, Subject::host(probe.host), swept);
+        run.record(report, Check::Memory, Subject::host(probe.host), swept)
+            .await?;
     }
+    Ok(())
 }
 
 async fn boot<'a>(run: &'a Run, host: &'a str) -> Result<Probe<'a>> {
@@ -77,18 +81,21 @@ async fn boot<'a>(run: &'a Run, host: &'a str) -> Result<Probe<'a>> {
     Ok(probe)
 }
 
-async fn hop<'a>(probe: &mut Option<Probe<'a>>, to: &'a str, report: &mut Report) {
-    let Some(running) = probe.as_mut() else { return };
+async fn hop<'a>(run: &Run, probe: &mut Option<Probe<'a>>, to: &'a str, report: &mut Report) -> Result<()> {
+    let Some(running) = probe.as_mut() else {
+        return Ok(());
+    };
     let subject = Subject::host(to).coming_from(running.host);
     let moved = match running.migrate(to, None).await {
         Ok(finding) => running.await_report().await.map(|_| finding),
         failed => failed,
     };
     let may_be_harmed = has_failed(&moved);
-    report.add(Check::Migration, subject, moved);
+    run.record(report, Check::Migration, subject, moved).await?;
     if may_be_harmed {
         drop_if_harmed(probe).await;
     }
+    Ok(())
 }
 
 /// Most pages were written only at boot, so one sweep finds a page that any of the migrations has damaged.

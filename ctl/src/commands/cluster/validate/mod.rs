@@ -27,12 +27,12 @@ use std::time::Duration;
 
 use clap::Args;
 use drover_proto::{ApiError, Code, rpc, v1};
-use drover_views::ImageChangeView;
+use drover_views::{ImageChangeView, OperationState};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, Take};
 
 use self::objects::{Disk, IDLE_VM};
-use self::report::{Check, Finding, Report, Subject};
+use self::report::{Check, Finding, Outcome, Report, Subject, has_failed};
 use crate::client::RetryPolicy;
 use crate::commands::operation::driven::Driven;
 use crate::commands::operation::follow;
@@ -40,12 +40,12 @@ use crate::commands::{Session, image};
 use crate::dev::probe_file;
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
-
-/// How often a run checks that the cluster is still in service.
-const SERVICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 use crate::output::Output;
 use crate::units::{parse_duration, parse_mib};
 use crate::wait::{Deadline, Wait};
+
+/// How often a run checks that the cluster is still in service.
+const SERVICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Memory sizes of the probe VM, in MiB. The guest needs some for itself, and maps only its first gigabytes.
 const MEMORY_MIB: std::ops::RangeInclusive<u64> = 32..=8192;
@@ -73,6 +73,8 @@ fn parse_memory(text: &str) -> std::result::Result<u64, String> {
 struct Run {
     /// Its calls belong to the operation. It is quiet, so that waits print nothing between the results.
     session: Session,
+    /// ID of the operation.
+    operation: String,
     /// The cluster at the beginning of the run.
     cluster: v1::Cluster,
     /// Name of the probe's image.
@@ -86,6 +88,29 @@ impl Run {
     /// The deadline of a step that begins now.
     fn deadline(&self) -> Deadline {
         Deadline::after(self.timeout)
+    }
+
+    /// Adds the result of a check to the report. Fails instead if the check has failed and the operation no longer runs:
+    /// the cluster then deletes the probe, so the failure says nothing about the hosts.
+    async fn record(
+        &self,
+        report: &mut Report,
+        check: Check,
+        subject: Subject,
+        found: Result<Finding>,
+    ) -> Result<()> {
+        let is_failure = has_failed(&found)
+            || found
+                .as_ref()
+                .is_ok_and(|finding| finding.result == Outcome::Failed);
+        if is_failure
+            && let Ok(operation) = follow::get(&self.session.client, &self.operation).await
+            && operation.state != OperationState::Running
+        {
+            return Err(follow::failure(&operation));
+        }
+        report.add(check, subject, found);
+        Ok(())
     }
 
     /// The cluster's default limit of a blackout, in microseconds.
@@ -111,6 +136,7 @@ pub async fn run(session: Session, args: &ValidateArgs) -> Result<()> {
             client: operation.client()?,
             out: Output { quiet: true, ..out },
         },
+        operation: operation.id().to_owned(),
         cluster,
         image: objects::new_image_name()?,
         memory_mib: args.memory,
@@ -169,7 +195,9 @@ async fn validate(
     let stored = ImageChangeView::new(run.image.clone(), stored, Vec::new());
     for (host, reason) in stored.failures() {
         let message = format!("it cannot store the probe's image: {}", reason.message);
-        report.add(Check::Host, Subject::host(host), Ok(Finding::failed(message)));
+        let found = Ok(Finding::failed(message));
+        run.record(report, Check::Host, Subject::host(host), found)
+            .await?;
     }
     let reported = image::wait_until_reported(&run.session, &stored, "", run.deadline());
     interrupts.during(reported).await?;
@@ -205,10 +233,11 @@ async fn service_refusal(run: &Run) -> Option<CliError> {
 
 async fn check_all(run: &Run, report: &mut Report) -> Result<()> {
     let hosts = run.session.client.hosts(RetryPolicy::default()).await?;
-    hosts::check(run, &hosts, report).await;
+    hosts::check(run, &hosts, report).await?;
     let synced = controllers::check(run).await;
-    report.add(Check::Controllers, Subject::default(), synced);
-    migrations::check(run, &hosts, report).await;
+    run.record(report, Check::Controllers, Subject::default(), synced)
+        .await?;
+    migrations::check(run, &hosts, report).await?;
     pools::check(run, &hosts, report).await
 }
 

@@ -38,7 +38,7 @@ pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) -> Result
             probe: None,
             has_volume: false,
         };
-        Box::pin(test.check(report)).await;
+        Box::pin(test.check(report)).await?;
     }
     Ok(())
 }
@@ -72,7 +72,7 @@ struct PoolTest<'a> {
 }
 
 impl<'a> PoolTest<'a> {
-    async fn check(mut self, report: &mut Report) {
+    async fn check(mut self, report: &mut Report) -> Result<()> {
         let (run, pool) = (self.run, self.pool);
         let offers = |host: &&v1::Host| pool.hosts.iter().any(|name| name == name_of(host));
         let members: Vec<&'a v1::Host> = self.hosts.iter().filter(offers).collect();
@@ -81,18 +81,19 @@ impl<'a> PoolTest<'a> {
             let subject = || Subject::pool(&pool.name).on(name_of(host));
             let written = self.write_from(host).await;
             let (is_written, mut may_be_harmed) = (written.is_ok(), has_failed(&written));
-            report.add(Check::Write, subject(), written);
+            run.record(report, Check::Write, subject(), written).await?;
             if is_written
                 && !has_written
                 && let Some(probe) = &mut self.probe
             {
                 has_written = true;
                 let fenced = fencing::check(run, probe, pool, &members).await;
-                report.add(Check::Fencing, Subject::pool(&pool.name), fenced);
+                run.record(report, Check::Fencing, Subject::pool(&pool.name), fenced)
+                    .await?;
                 let restored = snapshots::check(run, probe).await;
                 // A restore that was not admitted leaves the VM stopped.
                 may_be_harmed = restored.is_err();
-                report.add(Check::Snapshot, subject(), restored);
+                run.record(report, Check::Snapshot, subject(), restored).await?;
             }
             if may_be_harmed {
                 drop_if_harmed(&mut self.probe).await;
@@ -107,8 +108,10 @@ impl<'a> PoolTest<'a> {
             && local_pool(owner) == Some(pool.name.as_str())
         {
             let moved = self.move_away(owner).await;
-            report.add(Check::DiskMove, Subject::pool(&pool.name), moved);
+            run.record(report, Check::DiskMove, Subject::pool(&pool.name), moved)
+                .await?;
         }
+        Ok(())
     }
 
     async fn write_from(&mut self, host: &'a v1::Host) -> Result<Finding> {
