@@ -93,14 +93,15 @@ pub fn check_free_space(pool: &str, free: u64, needed: u64) -> Result<(), ApiErr
     if free >= needed.saturating_add(POOL_RESERVE_BYTES) {
         return Ok(());
     }
-    let message = format!(
-        "{pool} has {}{}, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
-        free >> 20,
-        text::FREE_SPACE_UNIT,
+    let rest = format!(
+        " MiB free, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
         needed.div_ceil(1 << 20),
         POOL_RESERVE_BYTES >> 20
     );
-    Err(ApiError::new(Code::DiskUnusable, message))
+    let message = text::Text::from(format!("{pool} has "))
+        .and(text::Text::capacity(free >> 20))
+        .and(rest);
+    Err(ApiError::typed(Code::DiskUnusable, message))
 }
 
 impl v1::HostCheck {

@@ -9,6 +9,7 @@
 //! An argument refers to its bytes of the message, so the full text is stored once, and the words around an argument mean
 //! nothing. [`Text`] has no `Display`, because `format!` would drop the arguments: join texts with [`text!`](crate::text!).
 
+mod figures;
 mod visit;
 
 use std::fmt::Display;
@@ -16,6 +17,7 @@ use std::ops::Range;
 
 use prost::Message;
 
+pub use self::figures::mark_storage_figures;
 pub use self::visit::{MessageMut, Messages, messages_of};
 use crate::v1::{ArgumentKind, MessageArgument, MessageDetails, Obstacle, Reason};
 use crate::{ApiError, Code};
@@ -25,9 +27,6 @@ const ARGUMENTS_MAX: usize = 96;
 
 /// Bytes of the name or UUID in an argument. Clients and agents can send details, which the state then stores.
 const NAME_BYTES_MAX: usize = 63;
-
-/// Follows the free space of a pool in the refusal of [`crate::check_free_space`]. Agents and VMMs send that as plain text.
-pub(crate) const FREE_SPACE_UNIT: &str = " MiB free";
 
 /// Joins strings, texts, errors and reasons into a [`Text`](crate::text::Text) that has all their arguments.
 #[macro_export]
@@ -105,7 +104,6 @@ impl Text {
 
     /// The message and its encoded details, for storing.
     pub fn encode(mut self) -> (String, Vec<u8>) {
-        self.mark_free_space();
         if self.arguments.len() > ARGUMENTS_MAX {
             self.arguments.truncate(ARGUMENTS_MAX);
             let last = &mut self.arguments[ARGUMENTS_MAX - 1];
@@ -222,24 +220,6 @@ impl Text {
         Self {
             message: message.to_owned(),
             arguments: details.arguments,
-        }
-    }
-
-    fn mark_free_space(&mut self) {
-        for (end, _) in self.message.match_indices(FREE_SPACE_UNIT) {
-            let start = self.message[..end]
-                .trim_end_matches(|c: char| c.is_ascii_digit())
-                .len();
-            let (start, end) = (offset(start), offset(end));
-            if start < end && !self.arguments.iter().any(|it| it.start < end && it.end > start) {
-                let at = self.arguments.partition_point(|it| it.start < start);
-                let figure = MessageArgument {
-                    start,
-                    end,
-                    ..argument(ArgumentKind::Capacity)
-                };
-                self.arguments.insert(at, figure);
-            }
         }
     }
 }
@@ -396,12 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn free_space_is_an_argument_as_this_and_released_agents_report_it() {
-        let own = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
-        let released = "pool a has 777 MiB free, but the copy needs 999 MiB";
-        for message in [own.message.as_str(), released] {
-            let reason = Text::from(message).into_reason("disk_unusable");
-            assert_eq!(covered(&Text::from(&reason)), [(ArgumentKind::Capacity, "777")]);
-        }
+    fn the_free_space_of_a_pool_is_an_argument() {
+        let fault = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
+        assert_eq!(covered(&Text::from(&fault)), [(ArgumentKind::Capacity, "777")]);
     }
 }

@@ -478,13 +478,17 @@ async fn stored_reasons_are_redacted_in_rest_redfish_and_their_streams() {
             .await;
         streams.push(answer.into_body().into_data_stream());
     }
-    let id = t
+    let v1::Migration { id, from, .. } = t
         .ada::<rpc::MigrateVm>(message!(MigrateVmRequest { vm: "web" }))
         .await
-        .unwrap()
-        .id;
-    let full = v1::Reason::from(check_free_space("pool default", 777 * MIB, 999 * MIB).unwrap_err());
+        .unwrap();
+    // The source reports the target's refusal as plain text.
+    let full = v1::Reason {
+        details: Vec::new(),
+        ..v1::Reason::from(check_free_space("pool default", 777 * MIB, 999 * MIB).unwrap_err())
+    };
     let abort = Kind::AbortMigration(message!(AbortMigrationRequest {
+        host: &from,
         migration: &id,
         reason: full
     }));

@@ -1,0 +1,89 @@
+//! Types the figures in hosts' reports about their storage.
+//!
+//! Such a report can have the free space of a pool as plain text: older agents send no arguments, and the migration
+//! protocol carries none. Its wording depends on the host's version, so each number counts as a capacity.
+
+use super::{ARGUMENTS_MAX, Messages, Text, argument, offset};
+use crate::Code;
+use crate::v1::{ArgumentKind, MessageArgument};
+
+/// Makes a capacity of each number in the typed `disk_unusable` messages of `report`. Untyped messages stay untyped.
+pub fn mark_storage_figures(report: &mut impl Messages) {
+    report.visit_messages(&mut |found| {
+        if found.code == Code::DiskUnusable.as_str() && !found.details.is_empty() {
+            *found.details = with_figures(Text::decode(found.message, found.details))
+                .encode()
+                .1;
+        }
+    });
+}
+
+/// Digits within a name, such as `host1` or `pool-2`, are not a number.
+fn with_figures(mut text: Text) -> Text {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
+    let mut at = 0;
+    for piece in text.message.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        let (start, end) = (offset(at), offset(at + word.len()));
+        at += piece.len();
+        let is_number = !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit());
+        if !is_number || text.arguments.iter().any(|it| it.start < end && it.end > start) {
+            continue;
+        }
+        let place = text.arguments.partition_point(|it| it.start < start);
+        let figure = MessageArgument {
+            start,
+            end,
+            ..argument(ArgumentKind::Capacity)
+        };
+        text.arguments.insert(place, figure);
+        // `encode` covers all that follows with one argument.
+        if place >= ARGUMENTS_MAX {
+            break;
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::Reason;
+    use crate::{ApiError, text};
+
+    fn covered(mut reason: Reason) -> Vec<String> {
+        mark_storage_figures(&mut reason);
+        let text = Text::from(&reason);
+        let arguments = text.arguments().iter();
+        arguments.map(|it| text.full()[it.bytes()].to_owned()).collect()
+    }
+
+    #[test]
+    fn numbers_in_a_storage_failure_are_arguments_whatever_the_wording() {
+        let text = text![
+            "größe of pool-2 on host1: 777 left for ",
+            Text::vm("42", "u1"),
+            ", not 999"
+        ];
+        assert_eq!(
+            covered(text.clone().into_reason("disk_unusable")),
+            ["777", "42", "999"]
+        );
+        assert_eq!(covered(text.into_reason("vmm_died")), ["42"]);
+    }
+
+    #[test]
+    fn excess_numbers_are_covered_by_the_last_argument() {
+        let message = "7 ".repeat(1_000) + "end";
+        let arguments = covered(Text::from(message).into_reason("disk_unusable"));
+        assert_eq!(arguments.len(), ARGUMENTS_MAX);
+        assert!(arguments[ARGUMENTS_MAX - 1].ends_with("7 end"));
+    }
+
+    #[test]
+    fn an_untyped_reason_gets_no_details() {
+        let mut reason = Reason::from(ApiError::new(Code::DiskUnusable, "777 left"));
+        mark_storage_figures(&mut reason);
+        assert!(reason.details.is_empty());
+    }
+}
