@@ -107,8 +107,8 @@ fn outcome(name: String, imported: ImportImageResponse) -> Answer<ImageChangeVie
         && let Some(host) = imported.hosts.first()
         && let Some(failure) = &host.failure
     {
-        let code = Code::parse(&failure.code).unwrap_or(Code::Internal);
-        return Err(ApiError::new(code, format!("{}: {}", host.host, failure.message)).into());
+        let message = format!("{}: {}", host.host, failure.message);
+        return Err(ApiError::reported(&failure.code, message).into());
     }
     Ok(Json(ImageChangeView::new(name, imported.hosts, imported.down)))
 }

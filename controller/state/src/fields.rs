@@ -27,7 +27,7 @@ pub(crate) fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -
 }
 
 /// `value` in quotes, shortened for a message.
-pub(crate) fn quoted(value: &str) -> String {
+pub fn quoted(value: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 80;
     if value.chars().count() <= SHOWN_CHARS_MAX {
         return format!("{value:?}");

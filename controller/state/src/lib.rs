@@ -46,6 +46,7 @@ pub use apply::{
 pub use desired::grants;
 pub use desired::host_view::{HostView, desired};
 pub use desired::touched::Topic;
+pub use fields::quoted;
 pub use hosts::identity::{check_host_ids, check_takeover};
 pub use hosts::{check_not_switching_off, drain_phase, id_changed};
 pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};

@@ -303,6 +303,11 @@ impl ApiError {
         }
     }
 
+    /// Creates the error that another process has reported. A code that this build does not know becomes `internal`.
+    pub fn reported(code: &str, text: impl Into<Text>) -> Self {
+        Self::typed(Code::parse(code).unwrap_or(Code::Internal), text)
+    }
+
     /// The error as a reason that is marked as typed even if it has no arguments. `Reason::from` does not mark those.
     pub fn to_reason(&self) -> Reason {
         Text::from(self).into_reason(self.code.as_str())

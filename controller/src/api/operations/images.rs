@@ -7,35 +7,35 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{DeleteImageRequest, HostState, Reason, ReportImageRemoval};
 use drover_proto::{ApiError, Code};
-use drover_state::{State, Topic};
+use drover_state::{Operation, State, Topic};
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tonic::Request;
 
 use crate::api::Api;
 
-/// The time until a new leader begins, and between two attempts.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Never returns.
+    /// Returns only when the consensus has stopped.
     pub(crate) async fn remove_images_of_operations(self) {
         let consensus = &self.shared.consensus;
-        loop {
+        let mut leadership = consensus.leadership();
+        while leadership.wait_for(Option::is_some).await.is_ok() {
             let change = consensus.next_change([Topic::Operations]);
-            let leads = consensus.leadership().borrow().is_some();
-            let due = match leads {
-                true => consensus.read(State::images_to_remove),
-                false => Vec::new(),
-            };
-            let removals = due
+            let removals = consensus
+                .read(State::images_to_remove)
                 .into_iter()
                 .map(|(operation, name)| self.remove_image_of(operation, name));
             let outcomes = join_all(removals).await;
             if outcomes.iter().any(Result::is_err) {
-                sleep(INTERVAL).await;
-            } else {
-                let _ = timeout(INTERVAL, change.wait()).await;
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            tokio::select! {
+                () = change.wait() => {}
+                alive = leadership.changed() => if alive.is_err() { return },
             }
         }
     }
@@ -60,8 +60,7 @@ impl Api {
         let failure: Option<Reason> = match deleted.map_err(|status| ApiError::from(&status)) {
             Ok(response) => response.into_inner().hosts.into_iter().find_map(|on| {
                 let why = on.failure?;
-                let code = Code::parse(&why.code).unwrap_or(Code::Internal);
-                Some(ApiError::new(code, format!("{}: {}", on.host, why.message)).into())
+                Some(ApiError::reported(&why.code, format!("{}: {}", on.host, why.message)).into())
             }),
             Err(fault) if fault.code == Code::ImageNotFound => None,
             Err(fault) if matches!(fault.code, Code::NoLeader | Code::Overloaded) => return Err(fault),
@@ -81,9 +80,15 @@ impl Api {
 
 /// Names a host that has gone down during the operation. It may have stored the image without reporting that.
 fn unreported_copy(state: &State, operation: &str) -> Option<Reason> {
-    let began_ms = state.operation(operation)?.record(state, &|_| None).created_ms;
+    let Operation::Stored(stored) = state.operation(operation)? else {
+        return None;
+    };
     let mut down = state.hosts().filter(|host| host.state() != HostState::Up);
-    let host = &down.find(|host| host.changed_ms >= began_ms)?.spec.as_ref()?.name;
+    let host = &down
+        .find(|host| host.changed_ms >= stored.created_ms)?
+        .spec
+        .as_ref()?
+        .name;
     let message = format!("{host} is down and may have a copy; delete the image again when it is up");
     Some(ApiError::new(Code::HostDown, message).into())
 }

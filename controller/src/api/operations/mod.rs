@@ -9,7 +9,7 @@ use drover_proto::v1::{
     WatchOperationRequest, WatchOperationResponse,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{Operation, State, Topic, operation_not_found};
+use drover_state::{Operation, State, Topic, operation_not_found, quoted};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::auth::access::Reader;
@@ -36,7 +36,10 @@ pub(crate) fn list(
 ) -> Result<ListOperationsResponse, ApiError> {
     let subject = &request.subject;
     if !subject.is_empty() && !subject.contains('/') {
-        let message = format!("subject is \"{subject:.63}\", expected a kind and a name, such as \"vm/web\"");
+        let message = format!(
+            "subject is {}, expected a kind and a name, such as \"vm/web\"",
+            quoted(subject)
+        );
         return Err(ApiError::new(Code::InvalidArgument, message).field("subject"));
     }
     let limit = match request.limit {

@@ -204,10 +204,7 @@ async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer
             return call.propose("", record).await.map(|_| NoteImportResponse {});
         }
         let outcome = match note.error {
-            Some(Reason { code, message, .. }) => Err(ApiError::new(
-                Code::parse(&code).unwrap_or(Code::Internal),
-                message,
-            )),
+            Some(Reason { code, message, .. }) => Err(ApiError::reported(&code, message)),
             None => Ok(note.hosts),
         };
         let import = Asked::new(&call, note.request_id, Action::ImportImage(note.name));

@@ -85,6 +85,12 @@ async fn a_clone_is_listed_and_can_be_cancelled() {
     assert_eq!(listed(&program, "subject=vm/other").await, json!([]));
     let refusal = program.get("/operations?subject=web").await.refusal(400);
     assert_eq!(refusal.0, "invalid_argument");
+    let refusal = program.get("/operations?subject=a%22b").await;
+    assert!(
+        refusal.text.contains(r#"subject is \"a\\\"b\""#),
+        "{}",
+        refusal.text
+    );
     work_until(&mut host, &program, &path_of(&second), "succeeded").await;
     work_until(&mut host, &program, "/vms/web2", "running").await;
 }

@@ -227,5 +227,5 @@ pub fn leftovers(operation: &OperationView) -> Option<CliError> {
         "the cleanup of step \"{}\" is incomplete: {}; see `ctl operation show {}`",
         step.title, why.message, operation.id
     );
-    Some(ApiError::new(Code::parse(&why.code).unwrap_or(Code::Internal), message).into())
+    Some(ApiError::reported(&why.code, message).into())
 }
