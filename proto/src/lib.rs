@@ -47,6 +47,11 @@ pub const TYPING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5
 /// Metadata: the ID of the operation of which a call is a part. See `BeginOperationRequest`.
 pub const OPERATION_KEY: &str = "drover-operation";
 
+/// The volume of `ctl cluster validate`. Agents try to lock it during their host checks.
+pub const VALIDATION_VOLUME: &str = "drover-validate";
+/// The host check in which an agent reports its attempt to lock [`VALIDATION_VOLUME`].
+pub const FENCING_CHECK: &str = "fencing";
+
 /// The UDP port of tunnels, unless a network names another (RFC 7348, 5).
 pub const VXLAN_PORT: u16 = 4789;
 

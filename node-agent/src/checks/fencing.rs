@@ -8,14 +8,11 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use drover_proto::v1::HostCheck;
+use drover_proto::{FENCING_CHECK as CHECK, VALIDATION_VOLUME as VOLUME};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::storage::pools::explained;
-
-/// The probe's volume and the name of the check, as in `ctl/src/commands/cluster/validate`.
-const VOLUME: &str = "drover-validate";
-const CHECK: &str = "fencing";
 
 /// The check of the pool in `folder`; `None` unless it contains the probe's volume. Blocks on storage.
 pub fn check(pool: &str, folder: &Path) -> Option<HostCheck> {

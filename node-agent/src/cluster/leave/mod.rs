@@ -54,8 +54,7 @@ pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
         Some(drained) = by_cluster => drained,
         outcome = stop_guests_if_needed(config, deadline, until, &answered) => return outcome,
     };
-    quorum::hold_controller(&controllers, name, within, until, quorum::is_powering_off).await;
-    outcome(name, drain)
+    finish(&controllers, name, drain, within, until, quorum::is_powering_off).await
 }
 
 /// The part of [`leave`] that needs only the controllers, for a machine that is being switched off. It waits for a leader
@@ -72,15 +71,23 @@ pub async fn leave_through(controllers: &Controllers, name: &str, within: Durati
         &watch::Sender::new(began),
     )
     .await;
-    quorum::hold_controller(controllers, name, within, began + within, || true).await;
-    outcome(name, drain)
+    finish(controllers, name, drain, within, began + within, || true).await
 }
 
 fn drain_deadline(within: Duration) -> Duration {
     within.saturating_sub(SHUTDOWN_TIME).max(within / 2)
 }
 
-fn outcome(name: &str, drain: Drain) -> anyhow::Result<()> {
+/// Keeps this machine's controller up while it is needed, and returns the result of the drain that has ended.
+async fn finish(
+    controllers: &Controllers,
+    name: &str,
+    drain: Drain,
+    within: Duration,
+    until: Instant,
+    is_powering_off: fn() -> bool,
+) -> anyhow::Result<()> {
+    quorum::hold_controller(controllers, name, within, until, is_powering_off).await;
     if drain.phase() != DrainPhase::Empty {
         let why = drain
             .reason

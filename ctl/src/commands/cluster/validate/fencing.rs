@@ -3,12 +3,12 @@
 //! The controllers must refuse the volume to another VM. The storage must refuse its lock to the agent of each host that
 //! has the pool; this fails on a file system whose locks stay on one host.
 
-use drover_proto::{Code, rpc, v1};
+use drover_proto::{Code, FENCING_CHECK, rpc, v1};
 use drover_views::{CheckResult, ClusterPoolView, HostCheckView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::Run;
-use super::hosts::{FENCING_CHECK, name_of, with_remedy};
+use super::hosts::{name_of, with_remedy};
 use super::objects::{self, Disk, SECOND_VM};
 use super::probe::Probe;
 use super::report::{Finding, Outcome, fault, skipped};

@@ -1,6 +1,6 @@
 //! The checks of `ctl host check`, as one result for each host.
 
-use drover_proto::v1;
+use drover_proto::{FENCING_CHECK, v1};
 use drover_views::{CheckResult, HostCheckView, HostChecksView};
 use futures_util::{StreamExt, stream};
 
@@ -8,9 +8,6 @@ use super::Run;
 use super::report::{Check, Finding, Outcome, Report, Subject, skipped};
 use crate::commands::host::check::{CONCURRENT_MAX, inspect};
 use crate::failure::Result;
-
-/// The host check in which an agent reports its attempt to lock a volume.
-pub const FENCING_CHECK: &str = "fencing";
 
 pub fn name_of(host: &v1::Host) -> &str {
     host.spec.as_ref().map_or("", |spec| &spec.name)

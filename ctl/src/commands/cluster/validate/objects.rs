@@ -15,8 +15,8 @@ pub const VM: &str = "drover-validate";
 pub const SECOND_VM: &str = "drover-validate-second";
 /// A VM for questions to placement and for log entries that change nothing. It never runs.
 pub const IDLE_VM: &str = "drover-validate-idle";
-/// The probe's volume. Agents know this name (`node-agent/src/checks/fencing.rs`).
-pub const VOLUME: &str = "drover-validate";
+/// The probe's volume.
+pub const VOLUME: &str = drover_proto::VALIDATION_VOLUME;
 /// It holds the guest's journal. Volumes have no labels, so the unusual size also marks it as temporary.
 const VOLUME_BYTES: u64 = 3 << 20;
 
