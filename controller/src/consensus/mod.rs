@@ -50,7 +50,6 @@ use std::time::{Duration, Instant};
 
 use drover_pki::{Credentials, Validity};
 use drover_proto::revocation::CONTROLLER;
-use drover_proto::text::mark_storage_figures;
 use drover_proto::v1::raft_server::RaftServer;
 use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::level_of;
@@ -408,7 +407,6 @@ impl Consensus {
     /// Like [`Self::propose`].
     pub(crate) async fn propose_timed(&self, mut command: v1::Command) -> Result<Timed, ApiError> {
         self.read(|state| drover_state::prepare_messages(state, &mut command));
-        mark_storage_figures(&mut command);
         let level = command.kind.as_ref().map_or(0, level_of);
         if level > self.read(State::feature_level) {
             self.read(|state| levels::check_not_held(state, level))?;

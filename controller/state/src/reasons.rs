@@ -2,7 +2,7 @@
 //!
 //! `drover_proto::text` has the format. The controller's `api/auth/render.rs` decides what a reader sees.
 
-use drover_proto::text::{Messages, Text};
+use drover_proto::text::{Messages, Text, mark_storage_figures};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ArgumentKind, Command, Obstacle, Reason, Snapshot, Vm};
 use drover_proto::{ApiError, Code, text};
@@ -63,8 +63,9 @@ pub(crate) fn stored(feature_level: u32, mut why: Reason) -> Reason {
     if feature_level < TYPED_REASONS {
         why.remove_details();
     } else if why.details.is_empty() {
-        let code = Code::parse(&why.code).unwrap_or(Code::Internal);
-        why.details = ApiError::new(code, why.message.as_str()).to_reason().details;
+        why.details = ApiError::reported(&why.code, why.message.as_str())
+            .to_reason()
+            .details;
     }
     why
 }
@@ -79,13 +80,13 @@ pub fn prepare_messages(state: &State, command: &mut Command) {
         Some(Kind::ReportSnapshot(report)) => report.host.clone(),
         Some(Kind::ReportVm(report)) => report.host.clone(),
         Some(Kind::ReportVolume(report)) => report.host.clone(),
-        _ => return,
+        _ => return mark_storage_figures(command),
     };
     type_report(state, &host, command);
 }
 
 /// Gives arguments to the plain texts of an agent and its VMMs: each word that is the name of a VM on `host`, or of one that
-/// migrates there. No other VM is known to them.
+/// migrates there. No other VM is known to them. Figures about storage become arguments too.
 pub fn type_report(state: &State, host: &str, report: &mut impl Messages) {
     let is_there = |vm: &&Vm| {
         host_of(vm) == host
@@ -105,4 +106,5 @@ pub fn type_report(state: &State, host: &str, report: &mut impl Messages) {
         }
         *found.details = text.encode().1;
     });
+    mark_storage_figures(report);
 }

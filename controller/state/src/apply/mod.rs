@@ -184,10 +184,7 @@ pub fn refusal(fault: &ApiError) -> CommandResponse {
 pub fn into_result(response: CommandResponse) -> Result<CommandResponse, ApiError> {
     match &response.error {
         None => Ok(response),
-        Some(why) => {
-            let code = Code::parse(&why.code).unwrap_or(Code::Internal);
-            Err(ApiError::typed(code, why).field(response.field))
-        }
+        Some(why) => Err(ApiError::reported(&why.code, why).field(response.field)),
     }
 }
 

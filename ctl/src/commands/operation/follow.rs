@@ -125,8 +125,9 @@ pub async fn cancel(client: &Client, id: &str) -> Result<OperationView> {
 
 /// Like [`cancel`], but returns false if it is too late.
 pub async fn try_cancel(client: &Client, id: &str) -> Result<bool> {
+    let too_late = [Code::OperationEnded, Code::OperationConflict].map(Code::as_str);
     match cancel(client, id).await {
-        Err(failure) if failure.code == Code::OperationEnded.as_str() => Ok(false),
+        Err(failure) if too_late.contains(&failure.code.as_str()) => Ok(false),
         cancelled => cancelled.map(|_| true),
     }
 }
