@@ -22,6 +22,8 @@ use super::caller::Caller;
 use crate::api::calls::on_leader::Call;
 use crate::api::{Api, Shared};
 
+type AccessCheck<'a> = &'a dyn Fn(&State, &Principal<'_>) -> Result<(), ApiError>;
+
 /// A caller that may make its request, and what else it may do.
 pub(crate) struct Reader {
     pub(crate) caller: Caller,
@@ -67,7 +69,15 @@ impl Shared {
     /// # Errors
     /// `denied`, `unauthenticated`, or "not found" for what the caller does not see.
     pub(crate) fn admit<R: Scoped>(&self, caller: &Caller, request: &R::Request) -> Result<Reader, ApiError> {
-        tracing::debug!(rpc = R::METHOD.name, "checking access");
+        let kind = caller.identity.kind;
+        self.admit_if(caller, R::METHOD.name, &|state, principal| {
+            check::<R>(state, kind, principal, request)
+        })
+    }
+
+    /// Has no type parameter, so that it is compiled once and not for each method.
+    fn admit_if(&self, caller: &Caller, method: &str, check: AccessCheck<'_>) -> Result<Reader, ApiError> {
+        tracing::debug!(rpc = method, "checking access");
         self.check_fresh_for(caller)?;
         let permissions = self.consensus.read(|state| {
             let principal = Principal {
@@ -76,7 +86,7 @@ impl Shared {
                 sso_labels: self.sso_labels(),
                 now_ms: self.consensus.now_ms(state),
             };
-            check::<R>(state, caller.identity.kind, &principal, request)?;
+            check(state, &principal)?;
             Ok::<_, ApiError>(principal.permissions)
         });
         // The audit log has only what was proposed.

@@ -10,7 +10,7 @@
 //! Only controllers may do so, and the kind is checked here again, so that a bug in one controller does not affect the
 //! others.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use drover_pki::{Identity, IdentityKind, VerifiedPeer};
@@ -18,7 +18,7 @@ use drover_proto::v1::CertificateInfo;
 use drover_proto::{ApiError, Code, OPERATION_KEY};
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Request, Status};
+use tonic::{Extensions, Request, Status};
 
 /// Metadata: the URI of the identity on whose behalf a controller forwards a call.
 pub(crate) const CALLER_KEY: &str = "drover-caller";
@@ -89,25 +89,38 @@ impl Caller {
         cluster: &str,
         service: Service,
     ) -> Result<Self, Status> {
+        let peer = || VerifiedPeer::of_request(request, cluster);
+        let (metadata, extensions) = (request.metadata(), request.extensions());
+        Self::from_parts(metadata, extensions, &peer, &|| request.remote_addr(), service)
+    }
+
+    /// Has no type parameter, so that it is compiled once and not for each method.
+    fn from_parts(
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        verify_peer: &dyn Fn() -> Result<VerifiedPeer, ApiError>,
+        remote_addr: &dyn Fn() -> Option<SocketAddr>,
+        service: Service,
+    ) -> Result<Self, Status> {
         // Only this process can add it: it has checked a token or the certificate.
-        if let Some(known) = request.extensions().get::<Self>() {
+        if let Some(known) = extensions.get::<Self>() {
             known.check_service(service)?;
-            return Ok(known.clone().with_operation(request.metadata())?);
+            return Ok(known.clone().with_operation(metadata)?);
         }
         let VerifiedPeer {
             identity,
             certificate,
-        } = VerifiedPeer::of_request(request, cluster)?;
+        } = verify_peer()?;
         let is_host = identity.kind == IdentityKind::Host;
         let peer = Self {
             issued_s: is_host.then_some(certificate.issued_s),
             certificate: Some(certificate),
-            from: request.remote_addr().map(|addr| addr.ip().to_canonical()),
+            from: remote_addr().map(|addr| addr.ip().to_canonical()),
             ..Self::new(Arc::unwrap_or_clone(identity))
         };
-        let caller = named(peer, request.metadata())?;
+        let caller = named(peer, metadata)?;
         caller.check_service(service)?;
-        Ok(caller.with_operation(request.metadata())?)
+        Ok(caller.with_operation(metadata)?)
     }
 
     /// Takes the operation that a user's call names, unless the caller has one already.

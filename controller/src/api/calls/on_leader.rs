@@ -27,6 +27,7 @@ use drover_state::levels::{ACCESS, OPERATIONS, REVISION_LISTS, REVOCATIONS};
 use futures_util::future::BoxFuture;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -163,6 +164,104 @@ impl Call {
     }
 }
 
+/// The attempts to get one request to the leader. It has no type parameters, so it is compiled once and not for each method.
+struct Attempts<'a> {
+    api: &'a Arc<Shared>,
+    service: Service,
+    path: &'static str,
+    wait: Duration,
+    caller: Caller,
+    /// The lineage that an agent has named.
+    lineage: Option<AsciiMetadataValue>,
+    give_up: Instant,
+    pause_max: Duration,
+    leadership: watch::Receiver<Option<u64>>,
+    leader_id: watch::Receiver<Option<u64>>,
+}
+
+/// The outcome of one attempt.
+enum Attempt {
+    /// This controller leads.
+    Here(Call),
+    /// The leader, and its encoded response.
+    Answered(Peer, Bytes),
+    Failed(ApiError),
+}
+
+impl<'a> Attempts<'a> {
+    fn new(
+        api: &'a Arc<Shared>,
+        service: Service,
+        path: &'static str,
+        head: Request<()>,
+        wait: Duration,
+    ) -> Result<Self, Status> {
+        let caller = Caller::from_request(&head, &api.cluster, service)?;
+        if caller.forwarded {
+            api.consensus.formation().check_metadata(head.metadata())?;
+        }
+        Ok(Self {
+            api,
+            service,
+            path,
+            wait,
+            caller,
+            lineage: head.metadata().get(LINEAGE_KEY).cloned(),
+            give_up: Instant::now() + ELECTION_WAIT,
+            pause_max: ELECTION_WAIT,
+            leadership: api.consensus.leadership(),
+            leader_id: api.consensus.leader_id(),
+        })
+    }
+
+    async fn make(&mut self, encode: &(dyn Fn() -> Vec<u8> + Sync)) -> Attempt {
+        let api = self.api;
+        self.leader_id.mark_unchanged();
+        let term = *self.leadership.borrow_and_update();
+        let leader = api.consensus.leader();
+        match (term, leader.filter(|leader| leader.id != api.consensus.me().id)) {
+            (Some(term), _) => Attempt::Here(Call {
+                api: api.clone(),
+                caller: self.caller.clone(),
+                term,
+                needs: None,
+            }),
+            (None, Some(leader)) if !self.caller.forwarded => {
+                let metadata = match api.metadata(&self.caller, self.lineage.clone()) {
+                    Ok(metadata) => metadata,
+                    Err(fault) => return Attempt::Failed(fault),
+                };
+                let forwarded = api.forward(self.service, &leader, self.path, encode(), metadata, self.wait);
+                match Box::pin(forwarded).await {
+                    Ok(answer) => Attempt::Answered(leader, answer),
+                    Err(fault) => Attempt::Failed(fault),
+                }
+            }
+            (None, leader) => Attempt::Failed(no_leader(leader.as_ref())),
+        }
+    }
+
+    /// Waits until another attempt is due. Returns `fault` if none is.
+    async fn pause_after(&mut self, fault: ApiError) -> Result<(), ApiError> {
+        if fault.code != Code::NoLeader || self.caller.forwarded || Instant::now() >= self.give_up {
+            return Err(fault);
+        }
+        let interval = Duration::from_millis(self.api.consensus.read(State::host_count) as u64);
+        tokio::select! {
+            () = sleep(interval.clamp(RETRY_INTERVAL, self.pause_max)) => {
+                self.pause_max = ELECTION_WAIT.min(self.pause_max * 2);
+            }
+            Ok(()) = self.leadership.changed() => {}
+            // The new leader first commits an entry.
+            Ok(()) = self.leader_id.changed() => {
+                self.pause_max = RETRY_INTERVAL * 2;
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Shared {
     /// Answers `request` with `local` if this controller leads, otherwise forwards it to `path` on the leader. `wait`
     /// is the wait that the request asks for.
@@ -180,61 +279,23 @@ impl Shared {
         Local: Fn(Call, Req) -> Answer,
         Answer: Future<Output = Result<Resp, ApiError>>,
     {
-        let caller = Caller::from_request(&request, &self.cluster, service)?;
-        if caller.forwarded {
-            self.consensus.formation().check_metadata(request.metadata())?;
-        }
-        let lineage = request.metadata().get(LINEAGE_KEY).cloned();
-        let message = request.into_inner();
-        let give_up = Instant::now() + ELECTION_WAIT;
-        let mut pause_max = ELECTION_WAIT;
+        let (metadata, extensions, message) = request.into_parts();
+        let head = Request::from_parts(metadata, extensions, ());
+        let mut attempts = Attempts::new(self, service, path, head, wait)?;
         loop {
-            let (mut leadership, mut leader_id) = (self.consensus.leadership(), self.consensus.leader_id());
-            leader_id.mark_unchanged();
-            let term = *leadership.borrow_and_update();
-            let leader = self
-                .consensus
-                .leader()
-                .filter(|leader| leader.id != self.consensus.me().id);
-            let fault = match (term, leader) {
-                (Some(term), _) => {
-                    let call = Call {
-                        api: self.clone(),
-                        caller: caller.clone(),
-                        term,
-                        needs: None,
-                    };
-                    match local(call, message.clone()).await {
-                        Ok(answer) => return Ok(Response::new(answer)),
-                        Err(fault) => fault,
-                    }
-                }
-                (None, Some(leader)) if !caller.forwarded => {
-                    let encoded = message.encode_to_vec();
-                    let metadata = self.metadata(&caller, lineage.clone())?;
-                    match Box::pin(self.forward(service, &leader, path, encoded, metadata, wait)).await {
-                        Ok(answer) => {
-                            let answer = Resp::decode(answer).map_err(|error| unreadable(&leader, &error))?;
-                            return Ok(Response::new(answer));
-                        }
-                        Err(fault) => fault,
-                    }
-                }
-                (None, leader) => no_leader(leader.as_ref()),
+            let fault = match attempts.make(&|| message.encode_to_vec()).await {
+                Attempt::Here(call) => match local(call, message.clone()).await {
+                    Ok(answer) => return Ok(Response::new(answer)),
+                    Err(fault) => fault,
+                },
+                Attempt::Answered(leader, answer) => match Resp::decode(answer) {
+                    Ok(answer) => return Ok(Response::new(answer)),
+                    Err(error) => unreadable(&leader, &error),
+                },
+                Attempt::Failed(fault) => fault,
             };
-            let again = fault.code == Code::NoLeader && !caller.forwarded && Instant::now() < give_up;
-            if !again {
+            if let Err(fault) = attempts.pause_after(fault).await {
                 return Err(fault.into());
-            }
-            let interval = Duration::from_millis(self.consensus.read(State::host_count) as u64);
-            tokio::select! {
-                () = sleep(interval.clamp(RETRY_INTERVAL, pause_max)) => pause_max = ELECTION_WAIT.min(pause_max * 2),
-                Ok(()) = leadership.changed() => {}
-                // The new leader first commits an entry.
-                Ok(()) = leader_id.changed() => {
-                    pause_max = RETRY_INTERVAL * 2;
-                    sleep(RETRY_INTERVAL).await;
-                }
             }
         }
     }

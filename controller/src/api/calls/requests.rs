@@ -24,7 +24,7 @@ use super::on_leader::Call;
 use super::shown::{cluster, operation_record};
 use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::cluster::admission::{AdmissionCheck, Turn};
+use crate::api::cluster::admission::{AdmissionCheck, Demand, Turn};
 use crate::api::{Api, Shared, wait_of};
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
@@ -250,12 +250,15 @@ pub(crate) async fn check_admission<Req>(
     let consensus = &call.api.consensus;
     let check = check.filter(|_| consensus.read(|state| state.policy().enforce));
     match check.and_then(|demand| demand(request)) {
-        Some(demand) => call
-            .api
-            .admission
-            .admit(&call.caller.audit_name(), demand, || consensus.read(State::clone))
-            .await
-            .map(Some),
+        Some(demand) => admit(call, demand).await.map(Some),
         None => Ok(None),
     }
+}
+
+async fn admit(call: &Call, demand: Demand) -> Result<Turn, ApiError> {
+    let state = || call.api.consensus.read(State::clone);
+    call.api
+        .admission
+        .admit(&call.caller.audit_name(), demand, state)
+        .await
 }

@@ -68,6 +68,16 @@ impl Principal<'_> {
         if self.permissions.may(least, None) {
             return Ok(());
         }
+        self.check_scope(state, method, least, scope())
+    }
+
+    fn check_scope(
+        &self,
+        state: &State,
+        method: &str,
+        least: Role,
+        scope: Scope<'_>,
+    ) -> Result<(), ApiError> {
         let denied = |for_what: &str| {
             let (needed, held) = (role_word(least), in_words(&self.permissions.roles()));
             let message = format!(
@@ -76,7 +86,7 @@ impl Principal<'_> {
             );
             Err(ApiError::new(Code::Denied, message))
         };
-        match scope() {
+        match scope {
             Scope::Cluster => denied(" for the whole cluster"),
             Scope::Visible if self.permissions.may_for_some_vms(least) => Ok(()),
             Scope::Visible => denied(""),
