@@ -17,6 +17,7 @@ mod images;
 mod load;
 mod log;
 mod migration_policy;
+mod openapi;
 mod operations;
 mod proxies;
 mod refusals;
