@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use drover_capabilities::{Capability, require};
 use drover_proto::v1::VmmState;
+use memchr::memmem;
 
 use crate::common::{World, flat_out, has_seconds, incoming, slow_link};
 use crate::inside::{Caged, hand_host_way};
@@ -96,10 +97,7 @@ fn found(process: u32, secrets: &[Vec<u8>]) -> Vec<usize> {
                 continue;
             }
             for (secret, found) in secrets.iter().zip(&mut found) {
-                *found += piece
-                    .windows(secret.len())
-                    .filter(|window| window == secret)
-                    .count();
+                *found += memmem::find_iter(&piece, secret).count();
             }
         }
     }
