@@ -421,6 +421,41 @@ fn undoing_spares_what_others_have_used_or_created_again() {
     assert_eq!(late.unwrap_err().code, Code::OperationEnded);
 }
 
+#[test]
+fn undoing_spares_a_later_vm_and_network_of_the_same_name() {
+    let mut c = cluster();
+    c.ok(begin_operation("validation"));
+    for (creation, deletion) in [
+        (create("vm2"), delete("vm2")),
+        (create_network("net", 5, ""), delete_network("net")),
+    ] {
+        part(&mut c, "o1", "", creation.clone()).unwrap();
+        c.ok(deletion);
+        c.ok(creation);
+    }
+    c.ok(cancel("o1"));
+    settle(&mut c);
+    assert_eq!(record(&c, "o1").state(), OperationState::Cancelled);
+    assert_eq!(c.vm("vm2").state(), VmState::Running);
+    assert!(c.state.network("net").is_some());
+}
+
+#[test]
+fn a_clone_whose_guest_may_have_run_is_neither_cancelled_nor_deleted() {
+    let mut c = cluster();
+    c.ok(clone_vm("vm1", "vm2"));
+    while c.state.vm("vm2").is_none_or(|vm| vm.restored == 0) {
+        let (kind, _) = next_report(&c.state).unwrap();
+        c.ok(kind);
+    }
+    assert_eq!(c.refused(cancel("o1")), Code::OperationConflict);
+    let (_, failure) = next_report(&c.state).unwrap();
+    c.ok(failure.unwrap());
+    settle(&mut c);
+    assert_eq!(record(&c, "o1").state(), OperationState::Failed);
+    assert!(!c.vm("vm2").deleting && c.state.volume("vm2-data").is_some());
+}
+
 fn operator_of(vms: &str) -> Vec<RoleBinding> {
     vec![RoleBinding {
         role: Role::Operator.into(),
@@ -693,6 +728,8 @@ fn a_restored_cluster_ends_its_operations_and_deletes_nothing() {
     }
     assert_eq!(record(&c, "o1").reason.unwrap().code, Code::Recovering.as_str());
     assert!(c.state.operations(true).is_empty() && c.state.volume("new").is_some());
+    // The recovery would refuse a deletion, so only the step shows that none was tried.
+    assert_eq!(step_states(&c, "o1"), [StepState::Done]);
 }
 
 #[test]

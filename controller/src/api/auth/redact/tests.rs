@@ -418,3 +418,21 @@ fn an_older_feature_level_stores_no_details() {
         }
     }
 }
+
+#[test]
+fn an_older_feature_level_logs_no_details() {
+    for (level, expected) in [(TYPED_REASONS - 1, false), (TYPED_REASONS, true)] {
+        let fault = ApiError::typed(Code::NoHostFits, Text::vm("db", "uuid"));
+        let mut command = Command {
+            kind: Some(Kind::VmPending(v1::VmPending {
+                vm: "web".into(),
+                reason: Some(fault.to_reason()),
+            })),
+            ..Command::default()
+        };
+        drover_state::prepare_messages(&cluster_at(level), &mut command);
+        let mut has_details = false;
+        command.visit_messages(&mut |found| has_details |= !found.details.is_empty());
+        assert_eq!(has_details, expected, "level {level}");
+    }
+}
