@@ -224,6 +224,9 @@ impl Tx<'_> {
             .map(run_cpu::tsc_only);
         let backup = self.state.restored_backup;
         let is_late = self.state.recovery.is_none();
+        if let Some(restore) = self.vm_mut(&run.vm).restore.take() {
+            self.release_snapshot(&restore);
+        }
         let vm = self.vm_mut(&run.vm);
         vm.placement = Some(Placement {
             host: host.to_owned(),
@@ -231,7 +234,7 @@ impl Tx<'_> {
             started_by_migration: run.started_by_migration.clone(),
             installation: String::new(),
         });
-        (vm.deleting, vm.restore, vm.spec_before_restore) = (false, None, None);
+        (vm.deleting, vm.spec_before_restore) = (false, None);
         vm.seen_epoch = run.epoch;
         if !keeps_shutdown || backup.is_none() {
             vm.desired_running = true;

@@ -557,7 +557,7 @@ impl Tx<'_> {
     }
 
     /// The restore needs its snapshot no more. An operation may be waiting to delete that.
-    fn release_snapshot(&mut self, restore: &Restore) {
+    pub(super) fn release_snapshot(&mut self, restore: &Restore) {
         if let Some(number) = snapshot_number(&restore.snapshot) {
             self.state.snapshots.touch(number);
         }
