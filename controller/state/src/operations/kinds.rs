@@ -1,8 +1,9 @@
 //! The kinds of operations, and the commands that start them.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CommandResponse, Role, StoredOperation};
+use drover_proto::v1::{CommandResponse, Role, StoredOperation, StoredStep};
 
+use super::steps::created::CLIENT_STEPS;
 use super::steps::{Action, restore, snapshots, volumes};
 
 pub(crate) struct OperationKind {
@@ -62,6 +63,15 @@ pub(crate) fn kind_named(name: &str) -> Option<&'static OperationKind> {
 
 pub(crate) fn kind_of(operation: &StoredOperation) -> &'static OperationKind {
     kind_named(&operation.kind).expect("the state has only operations of known kinds")
+}
+
+pub(crate) fn action_named(name: &str) -> Option<&'static dyn Action> {
+    let actions = KINDS.iter().flat_map(|kind| kind.steps).chain(CLIENT_STEPS);
+    actions.copied().find(|action| action.name() == name)
+}
+
+pub(crate) fn action_of(step: &StoredStep) -> &'static dyn Action {
+    action_named(&step.action).expect("the state has only steps with known actions")
 }
 
 /// The kind and the title of the operation that an accepted command starts.

@@ -6,8 +6,8 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::kinds::kind_of;
-use super::steps::{ProgressSource, Work, action_of};
+use super::kinds::{action_of, kind_of};
+use super::steps::{ProgressSource, Work};
 use super::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::hosts::host_name;
 use crate::requests::labels::labels_of;

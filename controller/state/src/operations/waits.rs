@@ -2,8 +2,9 @@
 
 use drover_proto::v1::{OperationState, StepState, StoredOperation};
 
+use super::kinds::action_of;
 use super::steps::created::NewImage;
-use super::steps::{Action, Work, action_of};
+use super::steps::{Action, Work};
 use super::table::{OperationBy, id_of};
 use crate::state::State;
 

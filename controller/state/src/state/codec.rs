@@ -16,8 +16,7 @@ use crate::limits::{
     REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX,
     TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
-use crate::operations::kinds::kind_named;
-use crate::operations::steps::action_named;
+use crate::operations::kinds::{action_named, kind_named};
 use crate::state::collections::Table;
 use crate::state::view_cache::ViewCache;
 use crate::state::{Pieces, Removals, Requests, SpareMigrations, State, migration_number, snapshot_number};

@@ -38,7 +38,8 @@ use std::collections::BTreeMap;
 use drover_proto::v1::{Snapshot, StepState, Vm};
 
 use crate::levels::IDENTITIES;
-use crate::operations::steps::{Claim, OwnVms, Status, action_of};
+use crate::operations::kinds::action_of;
+use crate::operations::steps::{Claim, OwnVms, Status};
 use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
 use crate::storage::snapshots::{is_usable, snapshot_spec};

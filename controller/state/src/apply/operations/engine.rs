@@ -15,9 +15,9 @@ use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
 use crate::levels::OPERATIONS;
 use crate::limits::OPERATION_WAIT_MS;
-use crate::operations::kinds::{SNAPSHOT_DELETION, kind_of, started_by};
+use crate::operations::kinds::{SNAPSHOT_DELETION, action_of, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
-use crate::operations::steps::{Claim, OwnVms, Status, action_of, add_subject, is_temporary, new_step};
+use crate::operations::steps::{Claim, OwnVms, Status, add_subject, is_temporary, new_step};
 use crate::operations::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::state::{State, specs_of};
 

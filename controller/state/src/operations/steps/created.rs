@@ -16,6 +16,9 @@ use crate::state::State;
 use crate::state::dependents::check_image_unused;
 use crate::state::index::VmBy;
 
+/// The steps that a client's calls can be.
+pub(crate) const CLIENT_STEPS: &[&dyn Action] = &[&NewVm, &NewSnapshot, &NewVolume, &NewNetwork, &NewImage];
+
 fn claim_with<'a>(exists: bool, own: &OwnVms, mut users: impl Iterator<Item = &'a Vm>) -> Claim {
     match exists {
         false => Claim::Gone,
