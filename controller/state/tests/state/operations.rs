@@ -990,7 +990,7 @@ fn an_image_is_removed_after_another_volume_was_filled_from_it() {
 fn the_step_of_an_image_is_done_only_after_its_upload() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
-    for name in ["whole", "broken", "killed"] {
+    for name in ["whole", "cut-off", "killed"] {
         part(&mut c, "o1", "", record_image(name)).unwrap();
     }
     let note = |name: &str, error: Option<ApiError>| {
@@ -1003,7 +1003,7 @@ fn the_step_of_an_image_is_done_only_after_its_upload() {
     };
     part(&mut c, "o1", "", note("whole", None)).unwrap();
     let cut_off = ApiError::new(Code::Cancelled, "the client has disconnected");
-    part(&mut c, "o1", "", note("broken", Some(cut_off))).unwrap_err();
+    part(&mut c, "o1", "", note("cut-off", Some(cut_off))).unwrap_err();
     assert_eq!(
         step_states(&c, "o1"),
         [StepState::Done, StepState::Failed, StepState::Running]
