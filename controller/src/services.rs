@@ -2,7 +2,7 @@
 //! [`crate::server`] gives it RocksDB and TCP; the simulator gives it models.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
@@ -114,7 +114,13 @@ impl Services {
             &Threads::Planning.handle(),
         );
         tasks.spawn(bmc::check_regularly(consensus.clone(), bmcs.clone()));
-        tasks.spawn(bmc::switch_off_lost_hosts(consensus.clone(), bmcs));
+        let heard = memory.clone();
+        let hears = move |host: &str, within| heard.leases.is_responsive(host, within, Instant::now());
+        tasks.spawn(bmc::switch_off_lost_hosts(
+            consensus.clone(),
+            bmcs,
+            Arc::new(hears),
+        ));
         Ok(Self {
             limits: RequestLimits::new(&config.cluster_id, consensus.clone()),
             consensus,

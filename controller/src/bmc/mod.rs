@@ -5,12 +5,14 @@
 //! | file | what |
 //! | --- | --- |
 //! | `switch`, `evidence` | switch one host; decide when it is off |
+//! | `hearing` | whether this leader hears enough hosts to cut any power |
 //! | `checks` | check regularly that each BMC could do it |
 //! | `driver`, `redfish` | what is needed of a BMC; its protocol |
 
 mod checks;
 mod driver;
 mod evidence;
+mod hearing;
 mod redfish;
 mod switch;
 
@@ -30,6 +32,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::checks::{check, check_regularly};
 pub use self::driver::{Bmc, BmcError, Bmcs, Power, Reset};
 use self::evidence::Evidence;
+use self::hearing::{Heard, Hears};
 pub use self::redfish::{Redfish, RedfishBmcs};
 use self::switch::POLL_INTERVAL;
 use crate::consensus::Consensus;
@@ -38,7 +41,7 @@ use crate::consensus::Consensus;
 const DELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never returns.
-pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
+pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears) {
     let mut leadership = consensus.leadership();
     let mut orders = JoinSet::new();
     let mut in_progress: BTreeMap<(String, String, PowerChange), AbortHandle> = BTreeMap::new();
@@ -61,9 +64,9 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bm
             !task.is_finished()
         });
         for order in wanted {
-            in_progress
-                .entry(key(&order))
-                .or_insert_with(|| orders.spawn(execute(consensus.clone(), bmcs.clone(), order)));
+            in_progress.entry(key(&order)).or_insert_with(|| {
+                orders.spawn(execute(consensus.clone(), bmcs.clone(), hears.clone(), order))
+            });
         }
         tokio::select! {
             () = change.wait() => {}
@@ -73,10 +76,10 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bm
     }
 }
 
-async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, order: PowerOrder) {
+async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears, order: PowerOrder) {
     let host = &order.login.host;
     let recorded = match order.change {
-        PowerChange::Off { since_ms } => execute_off(&consensus, &*bmcs, &order, since_ms).await,
+        PowerChange::Off { since_ms } => execute_off(&consensus, &*bmcs, &hears, &order, since_ms).await,
         PowerChange::On => {
             let end = EndSwitchOn {
                 host: host.clone(),
@@ -96,6 +99,7 @@ async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, order: PowerOrder) {
 async fn execute_off(
     consensus: &Consensus,
     bmcs: &dyn Bmcs,
+    hears: &Hears,
     order: &PowerOrder,
     since_ms: u64,
 ) -> Result<(), ApiError> {
@@ -106,7 +110,7 @@ async fn execute_off(
             .and_then(|host| host.bmc.as_ref())
             .is_some_and(|bmc| bmc.ordered)
     });
-    let result = match switch_off(consensus, bmcs, order, since_ms).await {
+    let result = match switch_off(consensus, bmcs, hears, order, since_ms).await {
         Err(fault) if !matches!(fault.code, Code::BmcFailed | Code::Cancelled) => return Err(fault),
         result => result,
     };
@@ -135,6 +139,7 @@ async fn execute_off(
 async fn switch_off(
     consensus: &Consensus,
     bmcs: &dyn Bmcs,
+    hears: &Hears,
     order: &PowerOrder,
     since_ms: u64,
 ) -> Result<Power, ApiError> {
@@ -148,8 +153,11 @@ async fn switch_off(
     // The host may be about to return, or other hosts about to be lost.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
+    // Silent hosts are declared down within half of this time, and `is_due` then decides.
+    let limit = Duration::from_millis(consensus.read(State::host_timeout_ms) * 2);
+    let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
+    hearing::wait_for_half(limit, count).await?;
     // The first reading precedes the delay, so that no VM waits through it for a BMC that has died with its host.
-    is_due()?;
     let mut before = switch::first_reading(&*bmc).await?;
     if !is_due()? {
         while !is_due()? {
