@@ -1,6 +1,7 @@
 //! The leader deletes the images that operations have imported and need no more. A new leader repeats a deletion whose
 //! result is not in the log.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
@@ -56,6 +57,7 @@ impl Api {
             request_id: String::new(),
         });
         request.extensions_mut().insert(self.own_caller());
+        let asked = consensus.read(hosts_up);
         let deleted = self.delete_image(request).await;
         let failure: Option<Reason> = match deleted.map_err(|status| ApiError::from(&status)) {
             Ok(response) => response.into_inner().hosts.into_iter().find_map(|on| {
@@ -66,11 +68,11 @@ impl Api {
             Err(fault) if matches!(fault.code, Code::NoLeader | Code::Overloaded) => return Err(fault),
             Err(fault) => Some(fault.into()),
         };
-        let failure = failure.or_else(|| consensus.read(|state| unreported_copy(state, &operation)));
+        let unreported = consensus.read(|state| unreported_copy(state, &operation, &asked))?;
         let report = ReportImageRemoval {
             operation,
             name,
-            failure,
+            failure: failure.or(unreported),
         };
         consensus
             .propose_as_leader(Kind::ReportImageRemoval(report))
@@ -78,17 +80,55 @@ impl Api {
     }
 }
 
+fn hosts_up(state: &State) -> BTreeSet<String> {
+    let up = state.hosts().filter(|host| host.state() == HostState::Up);
+    up.filter_map(|host| Some(host.spec.as_ref()?.name.clone()))
+        .collect()
+}
+
 /// Names a host that has gone down during the operation. It may have stored the image without reporting that.
-fn unreported_copy(state: &State, operation: &str) -> Option<Reason> {
-    let Operation::Stored(stored) = state.operation(operation)? else {
-        return None;
+///
+/// # Errors
+/// A host is up that was not `asked` to delete the image, so the deletion must be repeated.
+fn unreported_copy(
+    state: &State,
+    operation: &str,
+    asked: &BTreeSet<String>,
+) -> Result<Option<Reason>, ApiError> {
+    if let Some(host) = hosts_up(state).difference(asked).next() {
+        return Err(ApiError::new(
+            Code::HostUp,
+            format!("{host} has returned meanwhile"),
+        ));
+    }
+    let Some(Operation::Stored(stored)) = state.operation(operation) else {
+        return Ok(None);
     };
     let mut down = state.hosts().filter(|host| host.state() != HostState::Up);
-    let host = &down
-        .find(|host| host.changed_ms >= stored.created_ms)?
-        .spec
-        .as_ref()?
-        .name;
-    let message = format!("{host} is down and may have a copy; delete the image again when it is up");
-    Some(ApiError::new(Code::HostDown, message).into())
+    let lost = down.find(|host| host.changed_ms >= stored.created_ms);
+    Ok(lost.and_then(|host| host.spec.as_ref()).map(|spec| {
+        let message = format!(
+            "{} is down and may have a copy; delete the image again when it is up",
+            spec.name
+        );
+        ApiError::new(Code::HostDown, message).into()
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconcile::tests_support::cluster;
+
+    #[test]
+    fn a_host_that_returns_during_the_deletion_causes_another_one() {
+        let state = cluster();
+        let mut asked = hosts_up(&state);
+        assert_eq!(unreported_copy(&state, "o1", &asked), Ok(None));
+        asked.pop_first().unwrap();
+        assert_eq!(
+            unreported_copy(&state, "o1", &asked).unwrap_err().code,
+            Code::HostUp
+        );
+    }
 }
