@@ -27,6 +27,7 @@ pub const FOUND_BY: [(&str, &[&str]); 17] = [
             "no-needless-restart",
             "replicas-agree",
             "acknowledged-commands-stay",
+            "ready-means-current",
             "no-panic",
         ],
     ),
