@@ -3,11 +3,22 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest, SnapshotUpdate,
-    VolumeUpdate,
+    EndSnapshotMove, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest,
+    SnapshotTransfer, SnapshotUpdate, Transfer, VolumeUpdate,
 };
+use crate::{ApiError, Code};
 
 impl Removal {
+    /// The files of the snapshot `id` that a move has created or replaced, and that `pool` stores under `number`.
+    pub fn of_snapshot_copy(pool: &str, id: &str, number: u64) -> Self {
+        Self {
+            pool: pool.to_owned(),
+            snapshot: format!("s{number}"),
+            volume: format!("snapshot/{id}"),
+            content_id: number,
+        }
+    }
+
     /// A name for the data that cannot be mistaken for a VM's name.
     pub fn key(&self) -> String {
         format!(
@@ -17,10 +28,56 @@ impl Removal {
     }
 }
 
+impl Transfer {
+    /// The id of its job. It names the source, so that the job starts again when that changes.
+    pub fn job_id(&self) -> String {
+        format!("transfer/{}/{}@{}", self.data().key(), self.from, self.from_addr)
+    }
+
+    fn data(&self) -> Removal {
+        match &self.snapshot {
+            Some(of) => Removal::of_snapshot_copy(&of.to_pool, &of.id, of.number),
+            None => Work::VolumeMove(self.volume.clone().unwrap_or_default()).data(),
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        let volume = self.volume.iter().map(|volume| volume.size_bytes);
+        let memory = self.snapshot.iter().map(|of| of.memory_bytes);
+        let disks = self.snapshot.iter().flat_map(|of| &of.disks);
+        (volume.chain(memory))
+            .chain(disks.map(|disk| disk.size_bytes))
+            .fold(0, u64::saturating_add)
+    }
+}
+
+impl SnapshotTransfer {
+    fn end(&self, report: &ReportJobRequest) -> Option<Kind> {
+        let unsaid = || ApiError::new(Code::Internal, "its host gave no reason").to_reason();
+        let failure = match report.update() {
+            JobUpdate::Done => None,
+            JobUpdate::Failed => Some(report.reason.clone().unwrap_or_else(unsaid)),
+            JobUpdate::Progress | JobUpdate::Unspecified => return None,
+        };
+        Some(Kind::EndSnapshotMove(EndSnapshotMove {
+            snapshot: self.id.clone(),
+            number: self.number,
+            host: report.host.clone(),
+            failure,
+        }))
+    }
+}
+
 impl From<Work> for Job {
     /// The format of the id must not change: an agent derives it for the lists of an older leader, and reports it to the next.
     fn from(work: Work) -> Self {
-        let kind = match work {
+        let kind = match &work {
+            Work::Transfer(transfer) => {
+                return Self {
+                    id: transfer.job_id(),
+                    work: Some(work),
+                };
+            }
             Work::Removal(_) => "removal",
             Work::ImageImport(_) => "import",
             Work::VolumeMove(_) => "move",
@@ -37,6 +94,7 @@ impl Work {
     pub fn data(&self) -> Removal {
         match self {
             Self::Removal(removal) => removal.clone(),
+            Self::Transfer(transfer) => transfer.data(),
             Self::ImageImport(volume) | Self::VolumeMove(volume) => {
                 let target = volume.move_target().unwrap_or_else(|| volume.clone());
                 Removal {
@@ -53,6 +111,7 @@ impl Work {
     pub fn bytes_to_copy(&self) -> Option<u64> {
         match self {
             Self::Removal(_) => None,
+            Self::Transfer(transfer) => Some(transfer.bytes()),
             Self::ImageImport(volume) | Self::VolumeMove(volume) => Some(volume.size_bytes),
         }
     }
@@ -70,6 +129,12 @@ impl Work {
                 }));
             }
             (Self::Removal(_), _) | (_, JobUpdate::Unspecified) => return None,
+            (Self::Transfer(transfer), _) => {
+                return match &transfer.snapshot {
+                    Some(snapshot) => snapshot.end(report),
+                    None => Self::VolumeMove(transfer.volume.clone()?).command(report),
+                };
+            }
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Progress) => VolumeUpdate::Progress,
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Done) => VolumeUpdate::Filled,
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Failed) => VolumeUpdate::Failed,

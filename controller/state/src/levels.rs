@@ -184,6 +184,9 @@ pub const TYPED_REASONS: u32 = 3;
 /// Operations are recorded. `Command.operation` is set only from this level on.
 pub const OPERATIONS: u32 = 3;
 
+/// Volumes and snapshots are copied between hosts, and a volume that is part of snapshots can move.
+pub const TRANSFERS: u32 = 3;
+
 /// Old migrations are dropped by an index, and recent moves have a limit of their own.
 pub const INDEXED_HISTORY: u32 = 3;
 
@@ -194,6 +197,13 @@ const LABELS_WITH_BMC: u32 = 2;
 pub fn level_of(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::RegisterHost(spec) if spec.supports_transfers => TRANSFERS,
+        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.supports_transfers) => {
+            TRANSFERS
+        }
+        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(|spec| spec.supports_transfers) => {
+            TRANSFERS
+        }
         Kind::RegisterHost(spec) if spec.kvm_cpu.is_some() => KVM_CPUS,
         Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
             KVM_CPUS

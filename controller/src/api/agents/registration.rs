@@ -75,6 +75,7 @@ pub(crate) async fn register_host(
             spec.supports_volume_moves = false;
             spec.local_pool.clear();
         }
+        spec.supports_transfers &= state.feature_level() >= drover_state::levels::TRANSFERS;
         if state.feature_level() < drover_state::levels::REVOCATIONS
             || spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX
         {
@@ -246,6 +247,9 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let snapshots = desired.snapshot.iter_mut().chain(source);
     let specs = snapshots.filter_map(|snapshot| {
         snapshot.run_cpu.take_if(|_| level < KVM_CPUS);
+        if level < drover_state::levels::TRANSFERS {
+            (snapshot.copy_number, snapshot.moving, snapshot.move_failure) = (0, None, None);
+        }
         snapshot.spec.as_mut()
     });
     for spec in specs.chain(&mut desired.spec) {

@@ -43,6 +43,7 @@ mod recovery;
 mod restarts;
 mod revocations;
 mod settings;
+mod snapshot_moves;
 mod snapshots;
 mod unresponsive;
 mod vm_uuids;

@@ -3,8 +3,8 @@
 use drover_proto::text::Text;
 use drover_proto::v1::{
     BeginRestoreRequest, CommandResponse, CreateSnapshot, DeleteSnapshot, Reason, Removal,
-    ReportSnapshotRequest, Restore, RestoreVm, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmNic, VmSpec,
-    VmState, Volume,
+    ReportSnapshotRequest, Restore, RestoreVm, Snapshot, SnapshotMove, SnapshotPhase, SnapshotUpdate, Vm,
+    VmNic, VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -12,7 +12,7 @@ use super::boot::new_variables_name;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool};
-use crate::levels::SAFE_RESTORES;
+use crate::levels::{SAFE_RESTORES, TRANSFERS};
 use crate::limits::{
     NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
     VOLUMES_MAX,
@@ -23,8 +23,10 @@ use crate::reasons::{vm_name, with_code};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;
+use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, snapshot_number, spec_of};
-use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
+use crate::storage::snapshot_moves::{destination_for_restore, pool_for_new_volume};
+use crate::storage::snapshots::{self, files_id, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::slots::assign_slots;
@@ -124,6 +126,7 @@ impl Tx<'_> {
             let vm = snapshot.vm.clone();
             self.clear_active_snapshot(&vm, &id);
         }
+        self.abort_snapshot_move(number, reason(Code::Cancelled, "the snapshot was deleted"));
         if was != SnapshotPhase::Deleting {
             self.set_phase(number, SnapshotPhase::Deleting, None);
             self.snapshot_event("deleting", number, message);
@@ -191,11 +194,12 @@ impl Tx<'_> {
             current: true,
             ..CommandResponse::default()
         };
-        if removal.snapshot.is_empty() {
+        if removal.snapshot.is_empty() || removal.volume.starts_with("snapshot/") {
             self.state.removals.remove(&(removal.volume, removal.content_id));
             return Ok(done);
         }
-        let Some(snapshot) = self.state.snapshot(&removal.snapshot) else {
+        let is_meant = |snapshot: &&Snapshot| files_id(snapshot) == removal.snapshot;
+        let Some(snapshot) = self.state.snapshots.find(By::Task, "").find(is_meant) else {
             return Ok(done);
         };
         let number = number_of(snapshot);
@@ -240,7 +244,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn restore_vm(&mut self, asked: &RestoreVm) -> Applied {
-        let snapshot = self
+        let mut snapshot = self
             .state
             .snapshot_of(&asked.vm, &asked.snapshot, "snapshot")?
             .clone();
@@ -254,6 +258,14 @@ impl Tx<'_> {
         }
         let clone = !asked.clone.is_empty();
         let name = if clone { &asked.clone } else { &asked.vm };
+        let destination = destination_for_restore(self.state, &snapshot, clone)?;
+        if let Some(pool) = &destination {
+            self.check_operation_fits()?;
+            snapshot.moving = Some(SnapshotMove {
+                pool: pool.clone(),
+                ..SnapshotMove::default()
+            });
+        }
         let spec = if clone {
             self.spec_for_clone(name, &snapshot, asked.new_addresses)?
         } else if asked.new_addresses {
@@ -289,7 +301,12 @@ impl Tx<'_> {
             self.caller, snapshot.name, snapshot.vm
         );
         self.vm_event("vm.restore", name, message);
-        Ok(self.vm_response(name, true))
+        let mut response = self.vm_response(name, true);
+        if let Some(pool) = &destination {
+            self.begin_snapshot_move(number_of(&snapshot), pool, number);
+            response.snapshot = self.snapshot_response(number_of(&snapshot), true).snapshot;
+        }
+        Ok(response)
     }
 
     /// The VM's specification after a restore in place.
@@ -323,17 +340,23 @@ impl Tx<'_> {
             ..saved.clone()
         };
         let mut spec = with_settings_of(now, spec);
+        let may_have_moved = self.state.feature_level >= TRANSFERS;
+        let is_in_place = |volume: &Volume, then: &Volume| may_have_moved || volume.pool == then.pool;
         let mut pools = Vec::new();
         for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
             if disk.uefi_variables {
                 // They go into the volume that the VM has for them now, or into a new one.
                 let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
                 let own = own.and_then(|name| self.state.volume(name));
-                disk.volume = match own.filter(|volume| volume.pool == then.pool) {
+                let own = own.filter(|volume| is_in_place(volume, then));
+                disk.volume = match own {
                     Some(volume) => volume.name.clone(),
                     None => new_variables_name(self.state, "snapshot", name, &[])?,
                 };
-                pools.push(then.pool.clone());
+                pools.push(match own {
+                    Some(volume) => volume.pool.clone(),
+                    None => pool_for_new_volume(self.state, snapshot, then),
+                });
                 continue;
             }
             let Some(volume) = self.state.volume(&disk.volume) else {
@@ -345,7 +368,7 @@ impl Tx<'_> {
             };
             if disk.read_only {
                 check_volume_unchanged(volume, then)?;
-            } else if (volume.created_ms, &volume.pool) != (then.created_ms, &then.pool) {
+            } else if volume.created_ms != then.created_ms || !is_in_place(volume, then) {
                 let message = format!(
                     "volume {} was deleted and created again: restoring in place would lose its content; restore the snapshot as a new VM, which gets its own volumes",
                     disk.volume
@@ -384,7 +407,7 @@ impl Tx<'_> {
         for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
             if disk.uefi_variables {
                 disk.volume = new_variables_name(self.state, "clone", name, &taken)?;
-                pools.push(then.pool.clone());
+                pools.push(pool_for_new_volume(self.state, snapshot, then));
                 continue;
             }
             if disk.serial.is_empty() {
@@ -412,7 +435,7 @@ impl Tx<'_> {
             }
             taken.push(volume.clone());
             disk.volume = volume;
-            pools.push(then.pool.clone());
+            pools.push(pool_for_new_volume(self.state, snapshot, then));
         }
         if self.state.volumes.len() + pools.len() > VOLUMES_MAX {
             let message =
@@ -468,7 +491,7 @@ impl Tx<'_> {
             }
             let volume = Volume {
                 name: disk.volume.clone(),
-                pool: then.pool.clone(),
+                pool: pool_for_new_volume(self.state, snapshot, then),
                 size_bytes: then.size_bytes,
                 created_ms: self.now_ms,
                 writer_generation: self.first_writer_generation(),
@@ -529,6 +552,7 @@ impl Tx<'_> {
         let Some(restore) = vm.restore.take() else { return };
         let (disks, shown) = (spec_of(vm).disks.clone(), vm_name(vm));
         undo_restored_spec(vm);
+        self.abort_move_for(&restore);
         self.release_snapshot(&restore);
         for disk in disks.iter().filter(|disk| !disk.read_only) {
             let Some(volume) = self.state.volume(&disk.volume).cloned() else {
@@ -565,8 +589,17 @@ impl Tx<'_> {
 
     /// Schedules the removal of an old content of the volume.
     pub(super) fn remove_content(&mut self, volume: &Volume, content: u64) {
+        self.order_removal(Removal {
+            pool: volume.pool.clone(),
+            volume: volume.name.clone(),
+            content_id: content,
+            ..Removal::default()
+        });
+    }
+
+    pub(super) fn order_removal(&mut self, removal: Removal) {
         let removals = &mut self.state.removals;
-        removals.insert((volume.name.clone(), content), volume.pool.clone());
+        removals.insert((removal.volume, removal.content_id), removal.pool);
         let first = removals.keys().next().cloned();
         if let Some(first) = first.filter(|_| removals.len() > REMOVALS_MAX) {
             removals.remove(&first);
@@ -588,7 +621,7 @@ impl Tx<'_> {
         snapshot.changed_ms = now_ms;
     }
 
-    fn snapshot_event(&mut self, what: &str, number: u64, message: impl Into<Text>) {
+    pub(super) fn snapshot_event(&mut self, what: &str, number: u64, message: impl Into<Text>) {
         self.event(
             &format!("snapshot.{what}"),
             format!("snapshot/s{number}"),
@@ -596,7 +629,7 @@ impl Tx<'_> {
         );
     }
 
-    fn snapshot_response(&self, number: u64, current: bool) -> CommandResponse {
+    pub(super) fn snapshot_response(&self, number: u64, current: bool) -> CommandResponse {
         let snapshot = self.state.snapshots.get(&number);
         CommandResponse {
             snapshot: snapshot.map(|snapshot| self.state.snapshot_for_client(snapshot)),

@@ -21,17 +21,19 @@ use drover_proto::{ApiError, Code, text};
 
 use super::volumes::{answer, unknown_news};
 use super::{Applied, Tx, bounded, reason};
+use crate::levels::TRANSFERS;
 use crate::migrations::moving_disks::Selection;
 use crate::reasons::with_code;
 use crate::state::{host_of, spec_of};
-use crate::storage::volume_moves::check_move;
+use crate::storage::snapshots::is_unchanged;
+use crate::storage::volume_moves::{check_move, check_unused_by_others};
 
 impl Tx<'_> {
     pub(super) fn move_volume(&mut self, request: &MoveVolumeRequest) -> Applied {
         let MoveVolumeRequest { name, pool, .. } = request;
         let volume = self.known_volume(name)?;
         let Some(vm) = check_move(self.state, volume, pool)? else {
-            return Ok(self.begin_move(name, pool, ""));
+            return self.move_idle_volumes(&[(name.as_str(), pool.as_str())]);
         };
         let plan = PlanMigration {
             vm: spec_of(vm).name.clone(),
@@ -45,6 +47,20 @@ impl Tx<'_> {
             _ => fault.field("name"),
         })?;
         Ok(answer(self.known_volume(name)?.clone()))
+    }
+
+    /// Begins the moves of distinct volumes with which no VM runs, each into its pool: all of them or none. The answer has the
+    /// last volume.
+    pub(super) fn move_idle_volumes(&mut self, moves: &[(&str, &str)]) -> Applied {
+        for (name, pool) in moves {
+            check_unused_by_others(self.state, name, "")?;
+            check_move(self.state, self.known_volume(name)?, pool)?;
+        }
+        let mut response = CommandResponse::default();
+        for (name, pool) in moves {
+            response = self.begin_move(name, pool, "");
+        }
+        Ok(response)
     }
 
     /// Begins a move that has been checked. `migration`: the one that copies the volume, or empty.
@@ -117,8 +133,27 @@ impl Tx<'_> {
             return CommandResponse::default();
         };
         self.remove_content(&old, old.content_id);
+        if self.state.feature_level >= TRANSFERS {
+            self.follow_in_snapshots(&old, &new);
+        }
         let message = format!("{host} moved {name} from pool {} to pool {}", old.pool, new.pool);
         self.record_move("volume.moved", new, message)
+    }
+
+    /// Snapshots that only read the volume accept its copy, which has the same data.
+    fn follow_in_snapshots(&mut self, old: &Volume, new: &Volume) {
+        let mut readers = Vec::new();
+        for (number, snapshot) in self.state.snapshots.iter() {
+            let disks = snapshot.spec.iter().flat_map(|spec| &spec.disks);
+            for (at, (disk, then)) in disks.zip(&snapshot.volumes).enumerate() {
+                if disk.read_only && then.name == old.name && is_unchanged(old, then) {
+                    readers.push((*number, at));
+                }
+            }
+        }
+        for (number, at) in readers {
+            self.snapshot_mut(number).volumes[at].clone_from(new);
+        }
     }
 
     /// [`Self::abort_move`], together with the migration that copies the volume.

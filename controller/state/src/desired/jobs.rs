@@ -1,23 +1,40 @@
 //! The jobs of a host. They are derived from the objects that wait for them, and each is assigned to one host that is up.
 
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Job, Removal};
+use drover_proto::v1::{Job, Removal, Transfer};
 
 use crate::hosts::has_pool;
 use crate::limits::HOST_TASKS_MAX;
 use crate::state::index::By;
 use crate::state::{State, is_importing};
+use crate::storage::snapshots::files_id;
 
 /// The jobs that the host must do now.
 pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
     let imports = (state.volumes.find(By::Task, ""))
         .filter(|volume| is_importing(volume) && state.import_host(volume) == Some(host));
-    let moves = (state.volumes.find(By::Task, "")).filter(|volume| state.move_host(volume) == Some(host));
+    let moves =
+        (state.volumes.find(By::Task, "")).filter(|volume| state.local_move_host(volume) == Some(host));
+    let transfers = all_transfers(state).filter(|transfer| transfer.to == host);
     (removals(state, host).into_iter().map(Work::Removal))
         .chain(imports.take(HOST_TASKS_MAX).cloned().map(Work::ImageImport))
         .chain(moves.take(HOST_TASKS_MAX).cloned().map(Work::VolumeMove))
+        .chain(transfers.take(HOST_TASKS_MAX).map(Work::Transfer))
         .map(Job::from)
         .collect()
+}
+
+/// The transfers whose data other hosts may read from this one. All are listed, because each target selects its own first ones.
+pub(super) fn offers_of(state: &State, host: &str) -> Vec<Transfer> {
+    let is_offered = |transfer: &Transfer| transfer.from == host && transfer.to != host;
+    all_transfers(state).filter(is_offered).collect()
+}
+
+fn all_transfers(state: &State) -> impl Iterator<Item = Transfer> {
+    let volumes = state.volumes.find(By::Task, "");
+    let snapshots = state.snapshots.find(By::Moving, "");
+    (volumes.filter_map(move |volume| state.volume_transfer(volume)))
+        .chain(snapshots.filter_map(move |snapshot| state.snapshot_transfer(snapshot)))
 }
 
 /// What the host must remove. Each item is assigned to one host that is up and has the pool, preferably the one
@@ -28,7 +45,7 @@ fn removals(state: &State, host: &str) -> Vec<Removal> {
         .filter(|snapshot| state.removal_host(&snapshot.pool, &snapshot.host) == Some(host))
         .map(|snapshot| Removal {
             pool: snapshot.pool.clone(),
-            snapshot: snapshot.id.clone(),
+            snapshot: files_id(snapshot),
             ..Removal::default()
         });
     let mut contents = Vec::new();
@@ -45,11 +62,16 @@ fn removals(state: &State, host: &str) -> Vec<Removal> {
         }
     }
     contents.sort_unstable();
-    let contents = contents.into_iter().map(|((volume, content_id), pool)| Removal {
-        pool,
-        volume,
-        content_id,
-        ..Removal::default()
+    let contents = contents.into_iter().map(|((volume, content_id), pool)| {
+        if let Some(id) = volume.strip_prefix("snapshot/") {
+            return Removal::of_snapshot_copy(&pool, id, content_id);
+        }
+        Removal {
+            pool,
+            volume,
+            content_id,
+            ..Removal::default()
+        }
     });
     snapshots.chain(contents.take(HOST_TASKS_MAX)).collect()
 }

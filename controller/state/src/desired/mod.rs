@@ -94,6 +94,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
         stopping,
         ceph_pools: state.ceph_pools.values().cloned().collect(),
         jobs: jobs::jobs_of(state, host),
+        offers: jobs::offers_of(state, host),
         gateways: state.gateways_on(host),
         ..HostDesired::default()
     }

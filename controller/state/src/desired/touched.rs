@@ -10,6 +10,7 @@ use drover_proto::v1::{MigrationPhase, Snapshot, Vm, VmState, Volume};
 use crate::migrations::host_bandwidth::sources_sharing;
 use crate::state::index::{By, VmBy, footprint};
 use crate::state::{State, awaits_removal, host_of, is_importing, second_host, spec_of, specs_of};
+use crate::storage::transfers::Route;
 
 /// A part of the state that somebody waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,6 +164,7 @@ impl Dependents<'_> {
             self.hosts([&*snapshot.host]);
             self.hosts_of(state.vms.find(VmBy::Restore, &snapshot.id));
             self.remover_of(snapshot);
+            self.movers_of(snapshot);
         }
         for pool in changes.removals.iter().filter_map(|key| state.removals.get(key)) {
             self.hosts(state.removal_host(pool, ""));
@@ -182,6 +184,10 @@ impl Dependents<'_> {
                 .snapshots
                 .find(By::Task, "")
                 .for_each(|snapshot| self.remover_of(snapshot));
+            state
+                .snapshots
+                .find(By::Moving, "")
+                .for_each(|snapshot| self.movers_of(snapshot));
             self.hosts(
                 state
                     .removals
@@ -241,6 +247,16 @@ impl Dependents<'_> {
             self.hosts(self.state.import_host(volume));
         }
         self.hosts(self.state.move_host(volume));
+        self.hosts(self.state.volume_route(volume).into_iter().flat_map(Route::hosts));
+    }
+
+    fn movers_of(&mut self, snapshot: &Snapshot) {
+        self.hosts(
+            self.state
+                .snapshot_route(snapshot)
+                .into_iter()
+                .flat_map(Route::hosts),
+        );
     }
 
     fn remover_of(&mut self, snapshot: &Snapshot) {

@@ -3,7 +3,7 @@
 //! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
 
-use drover_proto::v1::{Vm, VmDevice, VmDeviceState, VmDisk, Volume};
+use drover_proto::v1::{Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::reasons::vm_name;
@@ -43,6 +43,8 @@ pub(crate) enum Intent<'a> {
     Snapshot,
     /// Recording the devices of a running VM in its snapshot.
     SnapshotDevices,
+    /// Moving a snapshot to another pool.
+    MoveSnapshot,
     /// Restoring a clone in place.
     RestoreClone,
     /// Resizing this volume, for each VM that has it.
@@ -70,6 +72,7 @@ impl Intent<'_> {
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
             Self::Restart => &[Deletion, Restore],
             Self::Migrate | Self::Snapshot => &[Migration, Snapshot],
+            Self::MoveSnapshot => &[Move],
             Self::Relocate | Self::ResizeShared(_) => &[Migration],
             Self::ResizeWritten => &[Snapshot, Restore],
             Self::ChangeRestoredMemory
@@ -133,6 +136,19 @@ impl Busy for Volume {
             Activity::Move => check_not_moving(field, self),
             _ => Ok(()),
         }
+    }
+}
+
+impl Busy for Snapshot {
+    fn check_without(&self, activity: Activity, _: Intent<'_>, field: &str) -> Result<(), ApiError> {
+        let Some(moving) = self.moving.as_ref().filter(|_| activity == Activity::Move) else {
+            return Ok(());
+        };
+        let message = format!(
+            "snapshot {} is being moved to pool {}; wait until this is complete, or cancel its operation",
+            self.name, moving.pool
+        );
+        Err(ApiError::new(Code::SnapshotInUse, message).field(field))
     }
 }
 

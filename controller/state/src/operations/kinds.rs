@@ -4,7 +4,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, Role, StoredOperation, StoredStep};
 
 use super::steps::created::CLIENT_STEPS;
-use super::steps::{Action, restore, snapshots, volumes};
+use super::steps::{Action, restore, snapshot_moves, snapshots, volumes};
 
 pub(crate) struct OperationKind {
     pub(crate) name: &'static str,
@@ -39,6 +39,9 @@ const SNAPSHOT: OperationKind = OperationKind {
 };
 pub(crate) const SNAPSHOT_DELETION: OperationKind = kind("snapshot-deletion", &[&snapshots::Delete]);
 const RESTORE: OperationKind = kind("restore", &[&restore::Restore]);
+/// A restore whose snapshot must move first. It is stored as a [`RESTORE`] with a further step.
+const RESTORE_AFTER_MOVE: OperationKind = kind("restore", &[&snapshot_moves::Move, &restore::Restore]);
+const SNAPSHOT_MOVE: OperationKind = kind("snapshot-move", &[&snapshot_moves::Move]);
 const VOLUME_CREATION: OperationKind = kind("volume-creation", &[&volumes::Fill]);
 const VOLUME_MOVE: OperationKind = kind("volume-move", &[&volumes::Move]);
 pub(crate) const VM_IMPORT: OperationKind = kind("vm-import", &[]);
@@ -49,6 +52,7 @@ const KINDS: &[OperationKind] = &[
     CLONE,
     SNAPSHOT,
     SNAPSHOT_DELETION,
+    SNAPSHOT_MOVE,
     RESTORE,
     VOLUME_CREATION,
     VOLUME_MOVE,
@@ -80,17 +84,22 @@ pub(crate) fn started_by(command: &Kind, response: &CommandResponse) -> Option<(
         let snapshot = response.snapshot.as_ref()?;
         Some(format!("snapshot {} of {}", snapshot.name, snapshot.vm))
     };
+    let restore = match response.snapshot {
+        Some(_) => RESTORE_AFTER_MOVE,
+        None => RESTORE,
+    };
     Some(match command {
         Kind::CloneVm(of) => (CLONE, format!("clone {} as {}", of.vm, of.clone)),
         Kind::CreateSnapshot(_) => (SNAPSHOT, format!("take {}", snapshot()?)),
         Kind::DeleteSnapshot(_) => (SNAPSHOT_DELETION, format!("delete {}", snapshot()?)),
+        Kind::MoveSnapshot(of) => (SNAPSHOT_MOVE, format!("move {} to pool {}", snapshot()?, of.pool)),
         Kind::RestoreVm(of) if of.clone.is_empty() => (
-            RESTORE,
+            restore,
             format!("restore {} from snapshot {}", of.vm, of.snapshot),
         ),
         Kind::RestoreVm(of) => {
             let title = format!("restore snapshot {} of {} as {}", of.snapshot, of.vm, of.clone);
-            (RESTORE, title)
+            (restore, title)
         }
         Kind::CreateVolume(_) => {
             let volume = response.volume.as_ref().filter(|volume| volume.importing)?;

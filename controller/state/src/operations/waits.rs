@@ -21,11 +21,15 @@ impl State {
         work
     }
 
-    /// Whether a host that is up still has to remove an old content of one of the operation's volumes.
+    /// Whether a host that is up still has to remove an old content of one of the operation's volumes, or a copy of its
+    /// snapshot.
     pub(crate) fn awaits_removals(&self, operation: &StoredOperation) -> bool {
         let subjects = operation.subjects.iter();
         subjects
-            .filter_map(|subject| subject.strip_prefix("volume/"))
+            .filter_map(|subject| match subject.starts_with("snapshot/") {
+                true => Some(subject.as_str()),
+                false => subject.strip_prefix("volume/"),
+            })
             .any(|name| {
                 let removals = self.removals.starting_at((name.to_owned(), 0));
                 let mut own = removals.take_while(|(key, _)| key.0 == name);

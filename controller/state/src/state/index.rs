@@ -177,6 +177,8 @@ pub(crate) enum By {
     Host,
     /// The name of a snapshot's VM.
     Vm,
+    /// A snapshot is being moved.
+    Moving,
     /// A migration has a receipt.
     Receipt,
 }
@@ -269,6 +271,7 @@ impl Row for Snapshot {
     fn tags(&self) -> Vec<Tag<'_, By>> {
         let mut tags = vec![(By::Vm, &*self.vm, 0)];
         tags.extend(tag_if(awaits_removal(self), By::Task, ""));
+        tags.extend(tag_if(self.moving.is_some(), By::Moving, ""));
         tags
     }
 

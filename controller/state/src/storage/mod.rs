@@ -2,7 +2,9 @@
 
 pub(crate) mod images;
 pub(crate) mod local_pools;
+pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
+pub(crate) mod transfers;
 pub(crate) mod volume_content;
 mod volume_lists;
 pub(crate) mod volume_moves;

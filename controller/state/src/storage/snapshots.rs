@@ -108,6 +108,22 @@ pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
     matches!(snapshot.phase(), SnapshotPhase::Creating | SnapshotPhase::Ready)
 }
 
+/// The ID under which the snapshot's pool stores its files. Agents know a snapshot only by this.
+pub(crate) fn files_id(snapshot: &Snapshot) -> String {
+    match snapshot.copy_number {
+        0 => snapshot.id.clone(),
+        number => format!("s{number}"),
+    }
+}
+
+/// The pool that has the snapshot after its move, if it has one.
+pub(crate) fn final_pool(snapshot: &Snapshot) -> &str {
+    match &snapshot.moving {
+        Some(moving) => &moving.pool,
+        None => &snapshot.pool,
+    }
+}
+
 /// Whether the volume is the same as `then` in a snapshot, and has had no writer since.
 pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
     let marks = |volume: &Volume| {
@@ -124,15 +140,21 @@ pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
 /// How the VM will start: fresh or from a snapshot.
 pub fn start_purpose<'a>(state: &'a State, vm: &Vm) -> Purpose<'a> {
     match state.restore_source(vm) {
+        // No host may read the files now, because the move's end removes them.
+        Some((_, snapshot)) if snapshot.moving.is_some() => restore_from(snapshot, ""),
         Some((_, snapshot)) => restore_purpose(snapshot),
         None => Purpose::Start,
     }
 }
 
 pub(crate) fn restore_purpose(snapshot: &Snapshot) -> Purpose<'_> {
+    restore_from(snapshot, final_pool(snapshot))
+}
+
+fn restore_from<'a>(snapshot: &'a Snapshot, pool: &'a str) -> Purpose<'a> {
     Purpose::Restore {
         snapshot: &snapshot.id,
-        pool: &snapshot.pool,
+        pool,
         cpu_features: &snapshot.cpu_features,
         optional_cpu_features: &snapshot.optional_cpu_features,
         device_model: snapshot.device_model,
@@ -142,11 +164,15 @@ pub(crate) fn restore_purpose(snapshot: &Snapshot) -> Purpose<'_> {
 /// Whether the host can restore the VM. The message continues after the host's name.
 ///
 /// # Errors
-/// `pool_not_found`.
+/// `pool_not_found`; `snapshot_in_use` while the snapshot moves.
 pub(crate) fn check_restore(purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     let Purpose::Restore { snapshot, pool, .. } = purpose else {
         return Ok(());
     };
+    if pool.is_empty() {
+        let message = format!("snapshot {snapshot} is being moved to another pool");
+        return Err(ApiError::new(Code::SnapshotInUse, message));
+    }
     if !has_pool(host, pool) {
         let message = format!(
             "pool {} missing, which contains snapshot {snapshot}",
@@ -199,7 +225,10 @@ pub(crate) fn snapshot_spec(snapshot: &Snapshot) -> &VmSpec {
 pub(crate) fn restore_for_agent(state: &State, vm: &Vm) -> Option<Restore> {
     let (restore, snapshot) = state.restore_source(vm)?;
     Some(Restore {
-        source: Some(cloud::snapshot_for_agent(snapshot)),
+        source: Some(Snapshot {
+            id: files_id(snapshot),
+            ..cloud::snapshot_for_agent(snapshot)
+        }),
         ..restore.clone()
     })
 }

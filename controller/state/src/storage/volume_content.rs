@@ -14,7 +14,7 @@ use crate::operations::conflicts::{Intent, check_free, is_free};
 use crate::reasons::vm_name;
 use crate::requests::validate;
 use crate::state::{State, occupies};
-use crate::storage::snapshots::{is_unchanged, snapshot_spec};
+use crate::storage::snapshots::{files_id, is_unchanged, snapshot_spec};
 
 /// The content that the request asks for, if it can be exported now.
 ///
@@ -99,7 +99,7 @@ fn content_in_snapshot(snapshot: &Snapshot, name: &str) -> Result<VolumeContent,
                     pool: snapshot.pool.clone(),
                     ..volume.clone()
                 }),
-                snapshot: id.clone(),
+                snapshot: files_id(snapshot),
                 slot: disk.slot,
             });
         }
@@ -141,9 +141,10 @@ pub fn check_content_unchanged(state: &State, content: &VolumeContent) -> Result
             None => format!("volume {name} was deleted"),
         }
     } else {
-        match state.snapshot(id).map(Snapshot::phase) {
-            Some(SnapshotPhase::Ready) => return Ok(()),
-            _ => format!("snapshot {id} was deleted"),
+        match state.snapshots().find(|snapshot| files_id(snapshot) == *id) {
+            Some(snapshot) if snapshot.phase() == SnapshotPhase::Ready => return Ok(()),
+            Some(snapshot) => format!("snapshot {} was deleted", snapshot.id),
+            None => "the snapshot was deleted or moved".to_owned(),
         }
     };
     let message = format!("{what} during the export, so the copy would be inconsistent");

@@ -2,20 +2,43 @@
 //! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, HostState, Vm, VmState, Volume};
+use drover_proto::v1::{Host, HostState, Snapshot, Transfer, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
+use crate::levels::TRANSFERS;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::snapshots::is_usable;
+use crate::storage::transfers::{Route, check_route, route, supports_transfers};
 use crate::storage::volumes::check_pool_of;
 
 impl State {
-    /// The host that copies a moving volume. Another one takes over if it goes down.
+    /// The host that writes the copy of a moving volume. Another one takes over if it goes down.
     pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
+        let across = || self.volume_route(volume).map(|route| host_name(route.to));
+        self.local_move_host(volume).or_else(across)
+    }
+
+    /// The hosts that copy a moving volume if none can do that alone.
+    pub(crate) fn volume_route(&self, volume: &Volume) -> Option<Route<'_>> {
+        let to = copied_to(volume).filter(|_| self.local_move_host(volume).is_none())?;
+        route(self, &volume.pool, to)
+    }
+
+    /// The job for [`Self::volume_route`].
+    pub(crate) fn volume_transfer(&self, volume: &Volume) -> Option<Transfer> {
+        let route = self.volume_route(volume)?;
+        Some(Transfer {
+            volume: Some(volume.clone()),
+            ..route.transfer()
+        })
+    }
+
+    /// The host that copies a moving volume between two of its own pools.
+    pub(crate) fn local_move_host(&self, volume: &Volume) -> Option<&str> {
         let to = copied_to(volume)?;
         let mut hosts = self.hosts_with_pools(&volume.pool, to);
         hosts.find(|host| supports_moves(host)).map(host_name)
@@ -24,7 +47,13 @@ impl State {
     /// Why a move waits for a host; `None` if it does not.
     pub(crate) fn move_pending_reason(&self, volume: &Volume) -> Option<String> {
         let to = copied_to(volume)?;
-        self.move_host(volume).is_none().then(|| no_host(volume, to))
+        if self.move_host(volume).is_some() {
+            return None;
+        }
+        Some(match check_route(self, &volume.pool, to) {
+            Err(fault) if self.hosts().any(supports_transfers) => fault.message,
+            _ => no_host(volume, to),
+        })
     }
 
     fn hosts_with_pools<'s>(&'s self, one: &str, other: &str) -> impl Iterator<Item = &'s Host> {
@@ -84,6 +113,18 @@ pub(crate) fn check_move<'a>(
     check_unused_by_others(state, name, "")?;
     check_no_snapshots(state, volume)?;
     let hosts: Vec<&Host> = state.hosts_with_pools(&volume.pool, to).collect();
+    if state.feature_level >= TRANSFERS && !hosts.iter().any(|host| supports_moves(host)) {
+        check_route(state, &volume.pool, to)?;
+    } else {
+        check_local_move(&hosts, volume, to)?;
+    }
+    // The other volumes of a VM can follow one after another.
+    check_runnable(state, (name, to), "", supports_transfers)?;
+    Ok(None)
+}
+
+/// Whether one of `hosts`, which have both pools, can copy the volume.
+fn check_local_move(hosts: &[&Host], volume: &Volume, to: &str) -> Result<(), ApiError> {
     if hosts.is_empty() {
         let message = format!(
             "{}; move it through a shared pool, or migrate a running VM that has it",
@@ -98,8 +139,7 @@ pub(crate) fn check_move<'a>(
         );
         return Err(ApiError::new(Code::ProtocolVersion, message).field("pool"));
     }
-    check_no_vm_stranded(state, name, to, "")?;
-    Ok(None)
+    Ok(())
 }
 
 /// Refuses a move into the pool `to` after which no host has all volumes of a VM other than `except`.
@@ -108,6 +148,16 @@ pub(crate) fn check_no_vm_stranded(
     name: &str,
     to: &str,
     except: &str,
+) -> Result<(), ApiError> {
+    check_runnable(state, (name, to), except, |_| false)
+}
+
+/// Like [`check_no_vm_stranded`], but a host that `can_fetch` the other volumes need not have them yet.
+fn check_runnable(
+    state: &State,
+    (name, to): (&str, &str),
+    except: &str,
+    can_fetch: fn(&Host) -> bool,
 ) -> Result<(), ApiError> {
     for spec in state
         .vms_with_volume(name)
@@ -119,7 +169,7 @@ pub(crate) fn check_no_vm_stranded(
         let fits = |host: &Host| {
             (spec.host.is_empty() || spec.host == host_name(host))
                 && has_pool(host, to)
-                && others.clone().all(|volume| check_pool_of(volume, host).is_ok())
+                && (can_fetch(host) || others.clone().all(|volume| check_pool_of(volume, host).is_ok()))
         };
         if !state.hosts().any(fits) {
             let message = text![
@@ -158,12 +208,15 @@ pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) ->
     Ok(())
 }
 
-/// Snapshots stay in their pool, and could not be restored into the moved volume.
+/// Refuses a volume whose snapshots could not be restored into it after a move. Below [`TRANSFERS`] none can.
 pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
     let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
     let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));
+    let mut snapshots = snapshots.filter(|snapshot| snapshot.volumes.iter().any(is_this));
+    if state.feature_level >= TRANSFERS {
+        return snapshots.try_for_each(|snapshot| check_restores_elsewhere(state, snapshot));
+    }
     let snapshots: Vec<Text> = snapshots
-        .filter(|snapshot| snapshot.volumes.iter().any(is_this))
         .map(|snapshot| text!["snapshot ", snapshot_name(snapshot, &snapshot.name)])
         .collect();
     if snapshots.is_empty() {
@@ -177,4 +230,18 @@ pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), A
         "; snapshots cannot move with it: delete them first"
     ];
     Err(ApiError::typed(Code::VolumeInUse, message).field("name"))
+}
+
+/// An older agent restores a snapshot on Ceph only into the snapshot's own pool.
+fn check_restores_elsewhere(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
+    let is_older = |host: &&Host| has_pool(host, &snapshot.pool) && !supports_transfers(host);
+    let older = state.hosts().find(is_older);
+    let Some(host) = older.filter(|_| state.ceph_pools.contains_key(&snapshot.pool)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "the agent of {} is too old to restore snapshots on Ceph into a volume that has moved; upgrade it",
+        host_name(host)
+    );
+    Err(ApiError::new(Code::ProtocolVersion, message).field("name"))
 }

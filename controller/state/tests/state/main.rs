@@ -53,6 +53,7 @@ mod revocations;
 mod settings;
 mod snapshots;
 mod start_queue;
+mod transfers;
 mod unresponsive;
 mod upgrade;
 mod volume_content;

@@ -8,7 +8,8 @@ use drover_proto::v1::{
     DrainHostRequest, EndOperationRequest, ExpireOperation, Image, ImageOnHost, MoveVolumeRequest,
     NoteAction, OperationRecord, OperationState, PlacementRule, PlacementRuleKind, RecordImage,
     RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, ReportVmRequest, RevokeTokenRequest, Role,
-    RoleBinding, SnapshotPhase, SnapshotUpdate, StepState, Token, User, VmState, Volume, VolumeUpdate,
+    RoleBinding, Snapshot, SnapshotPhase, SnapshotUpdate, StepState, Token, User, VmState, Volume,
+    VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -24,6 +25,7 @@ use crate::common::*;
 use crate::devices::has;
 use crate::indexes::apply_checked;
 use crate::recovery::{formed, formed_at_level, pieces};
+use crate::transfers::{move_snapshot, snapshot_copied};
 use crate::volume_moves::{copied, with_both_pools};
 
 const MIB: u64 = 1 << 20;
@@ -34,6 +36,7 @@ fn cluster() -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in HOSTS {
         let mut spec = with_both_pools(host);
+        spec.supports_transfers = true;
         spec.images.extend((host == "host1").then(|| Image {
             name: "debian".into(),
             kind: "qcow2".into(),
@@ -125,6 +128,10 @@ fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
         let say = |update| news(&of.host, &of.id, of.epoch, update);
         return Some((say(SnapshotUpdate::Done), Some(say(SnapshotUpdate::Failed))));
     }
+    if let Some(of) = state.snapshots().find(|found| found.moving.is_some()) {
+        let say = |failure| snapshot_copied("host1", of, failure);
+        return Some((say(None), Some(say(Some(Code::DiskUnusable)))));
+    }
     for vm in state.vms() {
         let (name, host, epoch) = (&vm.spec.as_ref().unwrap().name, host_of(vm), epoch_of(vm));
         let say = |reached| report(host, name, epoch, reached);
@@ -194,7 +201,10 @@ fn objects(c: &Cluster, with_failed: bool) -> Vec<String> {
         .state
         .snapshots()
         .filter(|snapshot| with_failed || !snapshot.cleared);
-    let snapshots = snapshots.map(|snapshot| format!("snapshot {} {:?}", snapshot.id, snapshot.phase()));
+    let snapshots = snapshots.map(|snapshot| {
+        let Snapshot { id, pool, moving, .. } = snapshot;
+        format!("snapshot {id} {:?} {pool} {moving:?}", snapshot.phase())
+    });
     let networks = c
         .state
         .networks()
@@ -252,6 +262,12 @@ fn cases() -> Vec<Case> {
             "restore",
             vec![take("vm1", "a"), stop("vm1")],
             restore("vm1", "a", ""),
+            0,
+        ),
+        case(
+            "snapshot-move",
+            vec![take("vm1", "a")],
+            move_snapshot("a", "fast"),
             0,
         ),
         case("volume-creation", vec![], from_image("new"), 1),

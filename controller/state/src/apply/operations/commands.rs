@@ -29,7 +29,7 @@ impl Tx<'_> {
         Err(ApiError::new(Code::ProtocolVersion, message))
     }
 
-    pub(super) fn check_operation_fits(&self) -> Result<(), ApiError> {
+    pub(in crate::apply) fn check_operation_fits(&self) -> Result<(), ApiError> {
         self.check_operations_enabled()?;
         let own = self.state.operations.tagged(OperationBy::User, self.caller).len();
         let (whose, max) = if self.state.active_operations() >= OPERATIONS_ACTIVE_MAX {

@@ -411,7 +411,10 @@ fn touched_operations(state: &State) -> BTreeSet<u64> {
         state
             .removals
             .changed_keys()
-            .map(|(name, _)| format!("volume/{name}")),
+            .map(|(name, _)| match name.starts_with("snapshot/") {
+                true => name.clone(),
+                false => format!("volume/{name}"),
+            }),
     );
     subjects.extend(
         state

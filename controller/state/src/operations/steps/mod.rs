@@ -3,6 +3,7 @@
 mod action;
 pub(crate) mod created;
 pub(crate) mod restore;
+pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
 pub(crate) mod volumes;
 

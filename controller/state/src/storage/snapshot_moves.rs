@@ -1,0 +1,141 @@
+//! Which snapshots may move to another pool, and where a restore needs its snapshot. The entries are in
+//! `apply::snapshot_moves`.
+
+use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Volume};
+use drover_proto::{ApiError, Code, text};
+
+use crate::fields::{self, invalid, quoted};
+use crate::hosts::{has_pool, host_name};
+use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::vm_name;
+use crate::state::index::VmBy;
+use crate::state::{State, occupies, spec_of};
+use crate::storage::snapshots::{files_id, final_pool, snapshot_spec};
+use crate::storage::transfers::{Route, check_route, route, supports_transfers};
+use crate::storage::volumes::check_pool_of;
+
+impl State {
+    /// The hosts that copy a moving snapshot.
+    pub(crate) fn snapshot_route(&self, snapshot: &Snapshot) -> Option<Route<'_>> {
+        route(self, &snapshot.pool, &snapshot.moving.as_ref()?.pool)
+    }
+
+    /// The job for [`Self::snapshot_route`].
+    pub(crate) fn snapshot_transfer(&self, snapshot: &Snapshot) -> Option<Transfer> {
+        let (moving, spec) = (snapshot.moving.as_ref()?, snapshot_spec(snapshot));
+        let disks = spec.disks.iter().zip(&snapshot.volumes);
+        let disks = disks
+            .filter(|(disk, _)| !disk.read_only)
+            .map(|(disk, then)| TransferDisk {
+                slot: disk.slot,
+                size_bytes: then.size_bytes,
+            });
+        Some(Transfer {
+            snapshot: Some(SnapshotTransfer {
+                id: snapshot.id.clone(),
+                from_pool: snapshot.pool.clone(),
+                from_id: files_id(snapshot),
+                to_pool: moving.pool.clone(),
+                number: moving.number,
+                memory_bytes: spec.memory_mib << 20,
+                disks: disks.collect(),
+            }),
+            ..self.snapshot_route(snapshot)?.transfer()
+        })
+    }
+}
+
+/// Whether the snapshot may move to the pool `to`.
+pub(crate) fn check_snapshot_move(state: &State, snapshot: &Snapshot, to: &str) -> Result<(), ApiError> {
+    let Snapshot { name, pool, .. } = snapshot;
+    fields::name("pool", to)?;
+    if snapshot.phase() != SnapshotPhase::Ready {
+        let message = format!("snapshot {name} is not ready; see `ctl vm snapshot list`");
+        return Err(ApiError::new(Code::SnapshotNotReady, message).field("name"));
+    }
+    check_free(Intent::MoveSnapshot, "name", snapshot)?;
+    if pool == to {
+        return Err(invalid(
+            "pool",
+            format!("snapshot {name} is already in pool {to}"),
+        ));
+    }
+    if state.ceph_pools.contains_key(pool) {
+        let message = format!(
+            "snapshot {name} is in the Ceph pool {pool}, from which every host can restore it; only snapshots in folder pools can move"
+        );
+        return Err(invalid("name", message));
+    }
+    if !state.hosts().any(|host| has_pool(host, to)) {
+        let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
+        return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
+    }
+    check_not_read(state, snapshot)?;
+    check_route(state, pool, to)
+}
+
+/// Refuses a snapshot whose files a host may be reading for a restore. A restore that waits for a host does not count.
+pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
+    let mut restoring = state.vms.find(VmBy::Restore, &snapshot.id);
+    let Some(vm) = restoring.find(|vm| occupies(vm)) else {
+        return Ok(());
+    };
+    let message = text![
+        "VM ",
+        vm_name(vm),
+        format!(
+            " is being restored from snapshot {}; wait until it has started",
+            snapshot.name
+        )
+    ];
+    Err(ApiError::typed(Code::SnapshotInUse, message).field("name"))
+}
+
+/// The pool to which a restore must first move its snapshot; `None` if that is not needed, or would not help.
+pub(crate) fn destination_for_restore(
+    state: &State,
+    snapshot: &Snapshot,
+    is_clone: bool,
+) -> Result<Option<String>, ApiError> {
+    let can_send = |host: &Host| supports_transfers(host) && has_pool(host, &snapshot.pool);
+    if state.ceph_pools.contains_key(&snapshot.pool) || !state.hosts().any(can_send) {
+        return Ok(None);
+    }
+    let spec = state.vm_of_snapshot(snapshot).filter(|_| !is_clone).map(spec_of);
+    let saved = snapshot_spec(snapshot).guest_disks();
+    let names = saved
+        .filter(|disk| !is_clone || disk.read_only)
+        .map(|disk| disk.volume.as_str())
+        .chain(spec.and_then(|spec| spec.variables_volume()));
+    let volumes: Vec<&Volume> = names.filter_map(|name| state.volume(name)).collect();
+    let fits = |host: &&Host| {
+        spec.is_none_or(|spec| spec.host.is_empty() || spec.host == host_name(host))
+            && volumes.iter().all(|volume| check_pool_of(volume, host).is_ok())
+    };
+    let hosts: Vec<&Host> = state.hosts().filter(fits).collect();
+    if hosts.iter().any(|host| has_pool(host, final_pool(snapshot))) {
+        return Ok(None);
+    }
+    let Some(host) = hosts.first().and_then(|host| host.spec.as_ref()) else {
+        return Ok(None);
+    };
+    let in_pools = volumes.iter().filter(|volume| !volume.is_on_export());
+    let Some(pool) = in_pools.map(|volume| &volume.pool).chain(&host.pools).next() else {
+        return Ok(None);
+    };
+    check_snapshot_move(state, snapshot, pool).map_err(|fault| fault.field("snapshot"))?;
+    Ok(Some(pool.clone()))
+}
+
+/// The pool for a volume that a restore creates: that of the original `then`, unless the snapshot has left its host.
+pub(crate) fn pool_for_new_volume(state: &State, snapshot: &Snapshot, then: &Volume) -> String {
+    let pool = final_pool(snapshot);
+    let hosts: Vec<&Host> = state.hosts().filter(|host| has_pool(host, pool)).collect();
+    let has_moved = snapshot.moving.is_some() || snapshot.copy_number != 0;
+    let is_apart = hosts.iter().any(|host| supports_transfers(host))
+        && !hosts.iter().any(|host| has_pool(host, &then.pool));
+    match has_moved || is_apart {
+        true => pool.to_owned(),
+        false => then.pool.clone(),
+    }
+}
