@@ -9,6 +9,7 @@ use drover_pki::{Credentials, IdentityKind, Incoming, PING_TIMEOUT, PkiError, Ro
 use drover_proto::request_id;
 use drover_proto::v1::HostSpec;
 use drover_proto::v1::agent_server::AgentServer;
+use drover_proto::v1::transfers_server::TransfersServer;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -19,6 +20,7 @@ use tracing::{Span, error};
 
 use crate::cluster::controllers::ConnectError;
 use crate::cluster::service::Console;
+use crate::cluster::transfers::Offers;
 use crate::cluster::{certificate, health, load, loops, runs};
 use crate::config::Config;
 use crate::context::Context;
@@ -211,7 +213,8 @@ impl Agent {
             machine,
         )?);
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
-        let service = Routes::new(AgentServer::new(Console::new(context.clone())));
+        let service = Routes::new(AgentServer::new(Console::new(context.clone())))
+            .add_service(TransfersServer::new(Offers(context.clone())));
         let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);
         let mut tasks = JoinSet::new();
         tasks.spawn(health::watch(context.clone()));
@@ -288,6 +291,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         supports_disk_boot: true,
         supports_firmware: true,
         supports_volume_moves: true,
+        supports_transfers: true,
         local_pool: config.local_pool_name().unwrap_or_default(),
         snapshots: true,
         installation: installation.to_owned(),

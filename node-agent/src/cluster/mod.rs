@@ -15,3 +15,4 @@ pub(crate) mod older_controllers;
 pub(crate) mod revocations;
 pub mod runs;
 pub mod service;
+pub(crate) mod transfers;

@@ -1,14 +1,18 @@
 //! What the agent needs from a pool for its volumes and snapshots, whether it is a folder or on Ceph ([`super::ceph`]). All calls block on
 //! storage.
 
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 
 use super::content::{Content, Fill, Sink};
+use super::partial::{Partial, PartialFile};
+use super::parts::{Part, no_transfers};
 use super::pools::{self, Pool};
 use super::snapshots;
 use super::volumes::{self, Files, mirrors, stream};
@@ -62,6 +66,16 @@ pub trait Backend: Send + Sync {
 
     /// Creates the volume's content, unless it exists: complete or not at all.
     fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError>;
+
+    /// See [`super::Storage::open_part`].
+    fn open_part(&self, _: &Config, _: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        Err(no_transfers())
+    }
+
+    /// See [`super::Storage::receive_part`].
+    fn receive_part(&self, _: &Config, _: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        Err(no_transfers())
+    }
 
     /// Removes a content; succeeds if it does not exist.
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError>;
@@ -121,14 +135,16 @@ pub struct RestoreTarget<'a> {
     pub creator: &'a VmmId,
 }
 
-/// The writable volumes of a snapshot that are in its own pool, with their slots.
+/// The writable volumes of a snapshot that are in its own pool, with their slots. A snapshot that has moved has only files.
 pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
     let disks = snapshot
         .spec
         .iter()
         .flat_map(|spec| &spec.disks)
         .zip(&snapshot.volumes);
-    let kept = disks.filter(|(disk, volume)| !disk.read_only && volume.pool == snapshot.pool);
+    let kept = disks.filter(|(disk, volume)| {
+        !disk.read_only && volume.pool == snapshot.pool && snapshot.copy_number == 0
+    });
     kept.map(|(disk, volume)| (disk.slot, volume))
 }
 
@@ -139,8 +155,10 @@ pub fn restore_by_copy(
     RestoreTarget { pool, volume, .. }: RestoreTarget<'_>,
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
+    // The storage finds its own snapshot of a volume by the content that this had then.
+    let kept = kept_volumes(snapshot).find(|(kept, _)| *kept == slot);
     let content = VolumeContent {
-        volume: Some(volume.clone()),
+        volume: Some(kept.map_or(volume, |(_, then)| then).clone()),
         snapshot: snapshot.id.clone(),
         slot,
     };
@@ -257,6 +275,32 @@ impl Backend for Pool {
 
     fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
         stream::write_content(self.claim(Code::DiskUnusable)?, volume, &config.name, fill)
+    }
+
+    fn open_part(&self, config: &Config, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let pool = self.claim(Code::DiskUnusable)?;
+        let file = match part {
+            Part::Volume(volume) => stream::open_idle(pool, volume)?,
+            Part::SnapshotFile { id, name, .. } => snapshots::folder(pool, &config.cluster_id, id)
+                .and_then(|folder| File::open(folder.join(name)))
+                .map(Some)
+                .map_err(|error| {
+                    let message = format!("{name} of {id} in {}: {error}", pool.display());
+                    ApiError::new(Code::SnapshotDamaged, message)
+                })?,
+        };
+        Ok(file.map(|file| Box::new(file) as _))
+    }
+
+    fn receive_part(&self, config: &Config, part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        let pool = self.claim(Code::DiskUnusable)?;
+        let path = match part {
+            Part::Volume(volume) => stream::prepare_copy(pool, volume)?,
+            Part::SnapshotFile { id, name, .. } => snapshots::make(pool, &config.cluster_id, id)
+                .map_err(internal(pool))?
+                .join(name),
+        };
+        Ok(PartialFile::open(&path, &config.name)?.map(|file| Arc::new(file) as _))
     }
 
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {

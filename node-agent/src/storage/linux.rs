@@ -17,6 +17,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::backend::{self, Backend, RestoreTarget};
 use super::ceph::{self, CephPool, CephPools, staging};
 use super::content::{Content, Sink};
+use super::partial::Partial;
+use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
 use super::volumes::{self, Files};
 use super::{MayContinue, Storage};
@@ -113,6 +115,10 @@ impl LinuxStorage {
 
     fn backend_of(&self, volume: &Volume) -> Result<Box<dyn Backend>, ApiError> {
         self.backend(&volume.pool, &format!("volume {}", volume.name))
+    }
+
+    fn backend_of_part(&self, part: &Part) -> Result<Box<dyn Backend>, ApiError> {
+        self.backend(part.pool(), "the data to move")
     }
 
     /// The names of the pools that can be used, sorted.
@@ -265,6 +271,16 @@ impl Storage for LinuxStorage {
             volumes::moves::copy_content(source, target, &config.name, &*may_continue)
         })
         .await
+    }
+
+    async fn open_part(&self, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        let (pool, config, part) = (self.backend_of_part(part)?, self.config.clone(), part.clone());
+        blocking(move || pool.open_part(&config, &part)).await
+    }
+
+    async fn receive_part(&self, part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        let (pool, config, part) = (self.backend_of_part(part)?, self.config.clone(), part.clone());
+        blocking(move || pool.receive_part(&config, &part)).await
     }
 
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {

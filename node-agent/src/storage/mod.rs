@@ -8,6 +8,8 @@ pub mod ceph;
 pub mod content;
 pub mod jobs;
 pub mod linux;
+pub mod partial;
+pub mod parts;
 pub mod pools;
 pub mod qcow2_export;
 pub mod snapshots;
@@ -26,6 +28,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::content::Content;
+use self::partial::Partial;
+use self::parts::Part;
 use self::volumes::Files;
 use crate::vmm::id::VmmId;
 
@@ -79,6 +83,16 @@ pub trait Storage: Send + Sync {
         target: Volume,
         may_continue: MayContinue,
     ) -> Result<(), ApiError>;
+
+    /// Opens a file that a transfer reads; `None` for a volume that was never used.
+    async fn open_part(&self, _part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        Err(parts::no_transfers())
+    }
+
+    /// Opens the incomplete copy of a file that a transfer writes, or begins one; `None` if the file is complete.
+    async fn receive_part(&self, _part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        Err(parts::no_transfers())
+    }
 
     /// Creates the files into which an incoming VMM receives the volume.
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError>;

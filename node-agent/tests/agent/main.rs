@@ -19,6 +19,7 @@ mod memory_tests;
 mod migration_tests;
 mod nic_tests;
 mod snapshot_tests;
+mod transfer_tests;
 mod vm_tests;
 mod volume_tests;
 mod world;
@@ -110,6 +111,9 @@ tests! {
     job_tests::each_job_is_reported_as_done_or_as_failed_with_its_reason,
     job_tests::a_job_from_a_newer_leader_is_reported_to_an_older_one,
     job_tests::a_job_from_an_older_leader_is_reported_to_a_newer_one_again_if_that_ignores_it,
+    transfer_tests::a_sparse_volume_and_a_snapshot_are_copied_from_another_host,
+    transfer_tests::a_source_serves_only_offered_files_and_only_to_the_named_host,
+    transfer_tests::a_copy_resumes_after_a_restart_and_fails_on_an_invalid_piece,
     volume_tests::a_volume_is_filled_from_its_image_and_reported_and_what_does_not_work_too,
     volume_tests::a_vm_with_a_seed_gets_it_as_a_disk_beside_its_volumes_and_for_the_agents_eyes_only,
     nic_tests::a_tap_is_there_before_its_nic_and_goes_after_the_guest_has_given_it_up,

@@ -17,6 +17,8 @@ use drover_node_agent::inventory::digests::Digests;
 use drover_node_agent::inventory::firmware;
 use drover_node_agent::inventory::images::Images;
 use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
+use drover_node_agent::storage::partial::Partial;
+use drover_node_agent::storage::parts::Part;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
     HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
@@ -164,6 +166,24 @@ impl Storage for Folders {
         self.real.copy_content(volume, target, may_continue).await?;
         tokio::time::sleep(crate::kernel::random::millis(1, 6000)).await;
         Ok(())
+    }
+
+    async fn open_part(&self, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        delay().await;
+        self.check_reachable(part.pool())?;
+        if let Part::Volume(volume) = part
+            && let Some(target) = volume.move_target()
+        {
+            note_copy(&self.path(volume), &self.path(&target));
+        }
+        self.real.open_part(part).await
+    }
+
+    async fn receive_part(&self, part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        delay().await;
+        self.check_reachable(part.pool())?;
+        check_space(Code::DiskUnusable)?;
+        self.real.receive_part(part).await
     }
 
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {

@@ -156,6 +156,8 @@ pub const COMMANDS: &[Command] = &[
     command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()?, name: name(USER_SNAPSHOT, one_of([2, 99])) }),
     command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
         DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
+    command!("MoveSnapshot", 2, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready && snapshot.name.starts_with(USER_SNAPSHOT))?;
+        MoveSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone(), pool: crate::storage::POOLS.into_iter().find(|pool| *pool != snapshot.pool)?.to_owned() }),
     command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;
         let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
         let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };

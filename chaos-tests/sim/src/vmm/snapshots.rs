@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_migration::snapshot_stage::{Completed, CopyProgress};
-use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MANIFEST_UNNAMED};
+use drover_proto::fd_passing::{
+    SNAPSHOT_MANIFEST, SNAPSHOT_MANIFEST_UNNAMED, SNAPSHOT_MEMORY, SNAPSHOT_STATE,
+};
 use drover_proto::v1::TakeSnapshotRequest;
 use drover_proto::{ApiError, Code};
 
@@ -66,6 +68,8 @@ async fn take(instance: &Instance, folder: &Path, disks: &DiskFiles) -> Result<C
     disks
         .iter()
         .try_for_each(|(path, bytes)| File::create(path)?.set_len(*bytes))
+        .and_then(|()| fs::write(folder.join(SNAPSHOT_MEMORY), ""))
+        .and_then(|()| fs::write(folder.join(SNAPSHOT_STATE), ""))
         .and_then(|()| fs::write(folder.join(SNAPSHOT_MANIFEST_UNNAMED), state))
         .map_err(|error| ApiError::new(Code::SnapshotFailed, error.to_string()))?;
     Ok(Completed::Unnamed)

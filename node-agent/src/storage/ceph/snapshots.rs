@@ -24,7 +24,7 @@ use super::{CephPool, staging};
 use crate::config::Config;
 use crate::host::copy;
 use crate::storage::backend::kept_volumes;
-use crate::storage::content::Content;
+use crate::storage::content::{Content, Sink};
 use crate::storage::snapshots;
 
 /// Begins the name of an index. Names of volumes have no underscore.
@@ -127,6 +127,30 @@ impl CephPool {
             return self.collect(&pool).and(Err(missing(&index)));
         }
         uploaded
+    }
+
+    /// Whether a file of a snapshot is complete.
+    pub(super) fn has_file(&self, id: &str, name: &str) -> io::Result<bool> {
+        let (pool, image) = (self.connect()?, format!("{}.{name}", self.index(id)));
+        let exists = pool.open(&image, false)?.is_some();
+        Ok(exists)
+    }
+
+    /// Creates a file of a snapshot that moves into this pool, unless it exists. Its index names no volumes.
+    pub(super) fn write_file(
+        &self,
+        config: &Config,
+        (id, name): (&str, &str),
+        bytes: u64,
+        fill: impl FnOnce(Sink<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (pool, index) = (self.connect()?, self.index(id));
+        images::create_once(&pool, &index, &config.name, |part| {
+            images::write(&pool, part, 1, |sink| sink(b"\n", 0))
+        })?;
+        images::create_once(&pool, &format!("{index}.{name}"), &config.name, |part| {
+            images::write(&pool, part, bytes, fill)
+        })
     }
 
     /// Copies the files that a VMM reads into the folder of the restore with this number.

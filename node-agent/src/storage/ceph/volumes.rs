@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{self, PoolFile, PoolVolume, Snapshot, Volume, VolumeContent};
@@ -20,6 +21,8 @@ use crate::host::copy;
 use crate::images::convert::confined::Confinement;
 use crate::storage::backend::{Backend, RestoreTarget, copy_content, kept_volumes, restore_by_copy};
 use crate::storage::content::{Content, Fill, Sink};
+use crate::storage::partial::{Partial, Piped};
+use crate::storage::parts::Part;
 use crate::storage::snapshots;
 use crate::storage::volumes::{self, Files, stream};
 use crate::vmm::id::VmmId;
@@ -322,6 +325,38 @@ impl Backend for CephPool {
         created.map_err(|error| fault.unwrap_or_else(|| failed(error)))
     }
 
+    fn open_part(&self, _: &Config, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        match part {
+            Part::Volume(volume) => self.open_volume(volume),
+            Part::SnapshotFile { id, .. } => {
+                let message = format!(
+                    "snapshot {id} is in the Ceph pool {}, which it cannot leave",
+                    self.name
+                );
+                Err(ApiError::new(Code::InvalidArgument, message))
+            }
+        }
+    }
+
+    fn receive_part(&self, config: &Config, part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
+        let (pool, config) = (self.clone(), config.clone());
+        let piped = match part.clone() {
+            Part::Volume(volume) => Piped::start(move |_, fill| pool.write_content(&config, &volume, fill)),
+            Part::SnapshotFile { id, name, .. } => {
+                let exists = self.has_file(&id, &name);
+                if exists.map_err(self.snapshot_error(&id, Code::DiskUnusable))? {
+                    return Ok(None);
+                }
+                Piped::start(move |bytes, fill| {
+                    let filled = |sink: Sink<'_>| fill(sink).map_err(|fault| io::Error::other(fault.message));
+                    let written = pool.write_file(&config, (id.as_str(), name.as_str()), bytes, filled);
+                    written.map_err(pool.snapshot_error(&id, Code::DiskUnusable))
+                })
+            }
+        };
+        Ok(Some(Arc::new(piped)))
+    }
+
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
         let image = self.image(volume, content_id);
         let remove = || {
@@ -381,8 +416,9 @@ impl Backend for CephPool {
         target: RestoreTarget<'_>,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError> {
-        // A restored volume is in the pool that it was in.
-        let Some((_, then)) = kept_volumes(snapshot).find(|(kept, _)| *kept == slot) else {
+        // A volume that has left this pool cannot be a clone.
+        let kept = kept_volumes(snapshot).find(|(kept, _)| *kept == slot);
+        let Some((_, then)) = kept.filter(|_| target.volume.pool == self.name) else {
             return restore_by_copy(config, (self, snapshot, slot), target, may_continue);
         };
         self.clone_volume(config, (&snapshot.id, then), target.volume, may_continue)

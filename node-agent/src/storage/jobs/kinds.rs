@@ -4,6 +4,8 @@ use drover_proto::v1::Volume;
 use drover_proto::v1::job::Work;
 use drover_proto::{ApiError, Code};
 
+use super::transfer;
+use crate::context::Context;
 use crate::storage::{MayContinue, Storage};
 
 /// Why a job is not done.
@@ -17,14 +19,16 @@ pub(super) enum Failure {
 
 /// Does the work once.
 pub(super) async fn perform(
-    storage: &dyn Storage,
+    context: &Context,
     work: &Work,
     may_continue: MayContinue,
 ) -> Result<(), Failure> {
+    let storage = &*context.storage;
     match work {
         Work::Removal(removal) => storage.remove(removal).await.map_err(Failure::Temporary),
         Work::ImageImport(volume) => import_image(storage, volume, may_continue).await,
         Work::VolumeMove(volume) => move_volume(storage, volume, may_continue).await,
+        Work::Transfer(of) => (transfer::run(context, of, may_continue).await).map_err(Failure::Permanent),
     }
 }
 

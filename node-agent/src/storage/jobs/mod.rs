@@ -5,6 +5,7 @@
 mod kinds;
 pub(crate) mod runner;
 pub mod snapshots;
+mod transfer;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -29,7 +29,7 @@ use crate::util::pause::pause_point;
 pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     let outcome = match job.work.as_ref().map(|work| (work, work.bytes_to_copy())) {
         Some((work, Some(bytes))) => copy(context, job, work, bytes).await,
-        Some((work, None)) => perform(&*context.storage, work, Arc::new(|_| true)).await,
+        Some((work, None)) => perform(context, work, Arc::new(|_| true)).await,
         None => {
             let message = "the host's agent is too old for this kind of job; upgrade it";
             Err(Failure::Permanent(ApiError::new(Code::ProtocolVersion, message)))
@@ -74,7 +74,7 @@ async fn copy(context: &Context, job: &Job, work: &Work, bytes_total: u64) -> Re
         done_bytes.store(bytes, Ordering::Relaxed);
         desired.borrow().contains(&id)
     });
-    let copying = perform(&*context.storage, work, may_continue);
+    let copying = perform(context, work, may_continue);
     let outcome = with_progress(copying, &done, bytes_total, |progress| {
         let mut update = request(context, job, JobUpdate::Progress);
         update.progress = Some(progress);

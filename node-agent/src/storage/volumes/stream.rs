@@ -1,9 +1,10 @@
 //! Reads and writes a volume's file piece by piece, for copies to and from pools of another kind.
 
 use std::cell::Cell;
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 
 use drover_proto::ApiError;
 use drover_proto::v1::Volume;
@@ -12,12 +13,32 @@ use super::{content_exists, create, data_file, moves, open_content, path, remove
 use crate::host::copy;
 use crate::storage::content::{Content, Fill, Sink};
 
+/// Opens the file of a volume that has no writer; `None` if it was never used.
+pub(crate) fn open_idle(pool: &Path, volume: &Volume) -> Result<Option<File>, ApiError> {
+    let file = open_content(pool, volume)?;
+    if let Some(file) = &file {
+        moves::check_no_writer(file, pool, volume)?;
+    }
+    Ok(file)
+}
+
+/// Creates the folder for the copy of a move, and returns the path of that copy.
+pub(crate) fn prepare_copy(pool: &Path, volume: &Volume) -> Result<PathBuf, ApiError> {
+    let path = path(pool, volume);
+    content_exists(volume, &path, "the move has no content id")?;
+    match DirBuilder::new().mode(0o700).create(pool.join(&volume.name)) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => File::open(pool).and_then(|pool| pool.sync_all()),
+    }
+    .map_err(|error| unusable(volume, &path, &error.to_string()))?;
+    Ok(path)
+}
+
 /// Gives the volume's data to `sink`.
 pub fn read_content(pool: &Path, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
-    let Some(mut file) = open_content(pool, volume)? else {
+    let Some(mut file) = open_idle(pool, volume)? else {
         return Ok(());
     };
-    moves::check_no_writer(&file, pool, volume)?;
     file.read_all(u64::MAX, sink)
         .map_err(|error| unusable(volume, &path(pool, volume), &format!("cannot be copied: {error}")))
 }

@@ -1,0 +1,58 @@
+//! The Transfers service. It gives a host the data that the desired state offers to that host, and nothing else.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use drover_pki::IdentityKind;
+use drover_proto::v1::transfers_server::Transfers;
+use drover_proto::v1::{ReadTransferRequest, Transfer, TransferPiece};
+use drover_proto::{ApiError, Code};
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Request, Response, Status};
+
+use crate::context::Context;
+use crate::storage::parts::{files_of, pieces};
+use crate::util::pause::pause_point;
+
+/// The service for the agent behind the context.
+pub(crate) struct Offers(pub(crate) Arc<Context>);
+
+fn not_offered(context: &Context) -> ApiError {
+    let message = format!("{} does not offer this data to the caller", context.config.name);
+    ApiError::new(Code::Denied, message)
+}
+
+fn find_offer(context: &Context, job: &str, host: &str) -> Result<Transfer, ApiError> {
+    let desired = context.desired.lock().expect("the lock is never poisoned");
+    let mut offers = desired.offers.iter();
+    let offer = offers.find(|offer| offer.to == host && offer.job_id() == job);
+    offer.cloned().ok_or_else(|| not_offered(context))
+}
+
+#[tonic::async_trait]
+impl Transfers for Offers {
+    type ReadTransferStream = Pin<Box<dyn Stream<Item = Result<TransferPiece, Status>> + Send>>;
+
+    async fn read_transfer(
+        &self,
+        request: Request<ReadTransferRequest>,
+    ) -> Result<Response<Self::ReadTransferStream>, Status> {
+        let context = self.0.clone();
+        let caller = context.credentials.unrevoked_caller(&request)?.identity;
+        if caller.kind != IdentityKind::Host {
+            return Err(not_offered(&context).into());
+        }
+        let ReadTransferRequest { job, file, offset } = request.into_inner();
+        let offer = find_offer(&context, &job, &caller.name)?;
+        let file = files_of(&offer).into_iter().find(|known| known.name == file);
+        let source = file.ok_or_else(|| not_offered(&context))?.source;
+        pause_point("agent.before_transfer_send").await;
+        let content = context.storage.open_part(&source).await?;
+        // An offer ends with its move, after which a VM may write to the volume.
+        let stream = pieces(&source, content, offset).map(move |piece| {
+            let offered = find_offer(&context, &job, &offer.to);
+            offered.and(piece).map_err(Status::from)
+        });
+        Ok(Response::new(Box::pin(stream)))
+    }
+}

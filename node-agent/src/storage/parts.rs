@@ -1,0 +1,200 @@
+//! The files of which a transfer consists, and reading them as pieces. Both hosts derive the files from their own desired
+//! state, so no path comes from the peer.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::pin::Pin;
+
+use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MEMORY, SNAPSHOT_STATE};
+use drover_proto::v1::{Transfer, TransferPiece, Volume};
+use drover_proto::{ApiError, Code};
+use futures_util::stream::try_unfold;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio_stream::Stream;
+
+use super::content::Content;
+use super::pools::explained;
+use super::snapshots::disk_name;
+use crate::host::priority;
+
+/// Most data in a piece, bytes.
+pub const PIECE_BYTES_MAX: usize = 1 << 20;
+/// Zeros at the end of a piece are left out in blocks of this size.
+static ZEROS: [u8; 4096] = [0; 4096];
+/// Bounds a snapshot's state and manifest, and the firmware in its memory file, bytes.
+const OVERHEAD_BYTES_MAX: u64 = 1 << 30;
+
+/// A file in a pool.
+#[derive(Clone, Debug)]
+pub enum Part {
+    /// The content of a volume.
+    Volume(Volume),
+    /// A file of a snapshot.
+    SnapshotFile {
+        /// The snapshot's pool.
+        pool: String,
+        /// The ID under which the pool stores the snapshot.
+        id: String,
+        /// The file's name.
+        name: String,
+    },
+}
+
+impl Part {
+    /// The name of its pool.
+    pub fn pool(&self) -> &str {
+        match self {
+            Self::Volume(volume) => &volume.pool,
+            Self::SnapshotFile { pool, .. } => pool,
+        }
+    }
+}
+
+pub(super) fn no_transfers() -> ApiError {
+    ApiError::new(Code::ProtocolVersion, "this storage does not support transfers")
+}
+
+/// A file that a transfer copies.
+pub(crate) struct FileCopy {
+    /// See `ReadTransferRequest.file`.
+    pub(crate) name: String,
+    pub(crate) source: Part,
+    pub(crate) target: Part,
+    /// The sizes that it may have.
+    pub(crate) bytes: RangeInclusive<u64>,
+    /// Its share of the job's progress, bytes.
+    pub(crate) share: u64,
+}
+
+/// The files in the order of copying. The manifest is last, because it completes a snapshot.
+pub(crate) fn files_of(transfer: &Transfer) -> Vec<FileCopy> {
+    let Some(snapshot) = &transfer.snapshot else {
+        let copy = |volume: &Volume| {
+            Some(FileCopy {
+                name: "volume".to_owned(),
+                source: Part::Volume(volume.clone()),
+                target: Part::Volume(volume.move_target()?),
+                bytes: volume.size_bytes..=volume.size_bytes,
+                share: volume.size_bytes,
+            })
+        };
+        return transfer.volume.iter().filter_map(copy).collect();
+    };
+    let copy = |name: &str, bytes: RangeInclusive<u64>, share: u64| {
+        let part = |pool: &str, id: String| Part::SnapshotFile {
+            pool: pool.to_owned(),
+            id,
+            name: name.to_owned(),
+        };
+        FileCopy {
+            name: name.to_owned(),
+            source: part(&snapshot.from_pool, snapshot.from_id.clone()),
+            target: part(&snapshot.to_pool, format!("s{}", snapshot.number)),
+            bytes,
+            share,
+        }
+    };
+    let disks = snapshot.disks.iter().map(|disk| {
+        let bytes = disk.size_bytes;
+        copy(&disk_name(disk.slot), bytes..=bytes, bytes)
+    });
+    let memory = snapshot.memory_bytes;
+    let others = [
+        copy(
+            SNAPSHOT_MEMORY,
+            0..=memory.saturating_add(OVERHEAD_BYTES_MAX),
+            memory,
+        ),
+        copy(SNAPSHOT_STATE, 0..=OVERHEAD_BYTES_MAX, 0),
+        copy(SNAPSHOT_MANIFEST, 0..=OVERHEAD_BYTES_MAX, 0),
+    ];
+    disks.chain(others).collect()
+}
+
+/// The pieces of a file.
+pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Result<TransferPiece, ApiError>> + Send>>;
+
+/// Reads the data of `part` from `offset` on. A thread reads one piece ahead, so a slow peer holds none.
+pub(crate) fn pieces(part: &Part, content: Option<Box<dyn Content>>, offset: u64) -> Pieces {
+    let reader = Reader {
+        content,
+        volume_bytes: match part {
+            Part::Volume(volume) => Some(volume.size_bytes),
+            Part::SnapshotFile { .. } => None,
+        },
+        stored: None,
+        at: offset,
+        extent_end: 0,
+    };
+    Box::pin(try_unfold(Some(reader.start()), step))
+}
+
+type Reading = JoinHandle<io::Result<(TransferPiece, Reader)>>;
+
+async fn step(reading: Option<Reading>) -> Result<Option<(TransferPiece, Option<Reading>)>, ApiError> {
+    let Some(reading) = reading else {
+        return Ok(None);
+    };
+    let read = reading.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    let (piece, reader) = read.map_err(|error| {
+        let message = format!("the data cannot be read: {}", explained(&error));
+        ApiError::new(Code::DiskUnusable, message)
+    })?;
+    let is_last = piece.offset + piece.data.len() as u64 == piece.size_bytes;
+    Ok(Some((piece, (!is_last).then(|| reader.start()))))
+}
+
+struct Reader {
+    content: Option<Box<dyn Content>>,
+    /// A volume is larger than its file if no VM has used it since a resize.
+    volume_bytes: Option<u64>,
+    /// The size of `content`, once it is known.
+    stored: Option<u64>,
+    at: u64,
+    /// The end of the data that was found last. Finding it may take as long as the extent is.
+    extent_end: u64,
+}
+
+impl Reader {
+    fn start(mut self) -> Reading {
+        spawn_blocking(move || priority::as_normal(move || self.read_piece().map(|piece| (piece, self))))
+    }
+
+    fn read_piece(&mut self) -> io::Result<TransferPiece> {
+        if let (None, Some(content)) = (self.stored, &self.content) {
+            self.stored = Some(content.bytes()?);
+        }
+        let stored = self.stored.unwrap_or(0);
+        let size_bytes = self.volume_bytes.unwrap_or(stored);
+        let end = stored.min(size_bytes);
+        let without_data = |offset| TransferPiece {
+            size_bytes,
+            offset,
+            data: Vec::new(),
+        };
+        let Some(content) = &mut self.content else {
+            return Ok(without_data(size_bytes));
+        };
+        if self.at >= self.extent_end {
+            match content.next_data(self.at, end)? {
+                Some(extent) if extent.0 < end => (self.at, self.extent_end) = extent,
+                _ => return Ok(without_data(size_bytes)),
+            }
+        }
+        // A piece may cover several small extents.
+        let offset = self.at;
+        let mut data = vec![0; (end - offset).min(PIECE_BYTES_MAX as u64) as usize];
+        content.read(&mut data, offset)?;
+        self.at += data.len() as u64;
+        let mut blocks = data.chunks(ZEROS.len());
+        let Some(last) = blocks.rposition(|block| block != &ZEROS[..block.len()]) else {
+            return Ok(without_data(self.at));
+        };
+        data.truncate((last + 1) * ZEROS.len());
+        Ok(TransferPiece {
+            size_bytes,
+            offset,
+            data,
+        })
+    }
+}
