@@ -3,11 +3,11 @@
 use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, GetSnapshotRequest, ListSnapshotsRequest, RestoreVmRequest,
-    Snapshot,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetSnapshotRequest, ListSnapshotsRequest,
+    MoveSnapshotRequest, RestoreVmRequest, Snapshot,
 };
 use drover_proto::{ApiError, Code};
-use drover_views::{SnapshotView, VmView};
+use drover_views::{OperationView, SnapshotView, VmView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -24,6 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(get_snapshot))
         .routes(routes!(create_snapshot))
         .routes(routes!(delete_snapshot))
+        .routes(routes!(move_snapshot))
         .routes(routes!(restore_snapshot))
 }
 
@@ -100,6 +101,33 @@ async fn delete_snapshot(call: Call, At(id): At<String>, _: Input<Nothing>) -> A
         name: id,
     };
     answer(call.api.delete_snapshot(call.with(request))).await
+}
+
+/// The destination of a snapshot.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"pool": "local-host2"}))]
+struct SnapshotDestination {
+    /// Name of the pool to which the snapshot moves.
+    pool: String,
+}
+
+/// Move a snapshot to another pool
+///
+/// The request returns immediately; `GET /operations/{id}` shows the progress.
+#[utoipa::path(post, path = "/snapshots/{id}/move", request_body = SnapshotDestination, responses((status = 200, body = OperationView)))]
+async fn move_snapshot(
+    call: Call,
+    At(id): At<String>,
+    Input(to): Input<SnapshotDestination>,
+) -> Answer<OperationView> {
+    let request = MoveSnapshotRequest {
+        request_id: call.id(),
+        vm: vm_of(&call, &id).await?,
+        name: id,
+        pool: to.pool,
+    };
+    answer(call.api.move_snapshot(call.with(request))).await
 }
 
 /// The options of restoring a snapshot.

@@ -1076,6 +1076,10 @@ impl Controller for Service {
         Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
     }
 
+    async fn move_snapshot(&self, _: Request<v1::MoveSnapshotRequest>) -> Answer<v1::OperationRecord> {
+        Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
+    }
+
     async fn cancel_volume_move(&self, _: Request<v1::CancelVolumeMoveRequest>) -> Answer<v1::Volume> {
         Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
     }

@@ -313,6 +313,10 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     program
         .refused("POST /snapshots/{id}/restore", &[&id], "snapshot_not_ready")
         .await;
+    let refused = program
+        .call("POST /snapshots/{id}/move", &[&id], json!({"pool": "fast"}))
+        .await;
+    assert_eq!(refused.refusal(409).0, "snapshot_not_ready");
     program.read("DELETE /snapshots/{id}", &[&id]).await;
 
     let new = json!({"vm": "web", "to": "host2", "max_throttle_percent": 50});

@@ -120,6 +120,7 @@ impl Tour {
             ForecastMigration MigrateVmRequest { vm: team, to: "host2" };
             MigrateVm MigrateVmRequest { vm: team, to: "host2" } => NoHostFits;
             MigrateVm MigrateVmRequest { vm: team, pool: "far" } => Denied;
+            MoveSnapshot MoveSnapshotRequest { vm: team, name: snap(team), pool: "far" } => Denied;
         }
         let request = message!(MigrateVmRequest {
             vm: OTHER,

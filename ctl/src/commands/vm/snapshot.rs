@@ -1,14 +1,14 @@
-//! `ctl vm snapshot create|list|show|restore|delete`.
+//! `ctl vm snapshot create|list|show|restore|move|delete`.
 //!
 //! A snapshot belongs to the cluster: this process only watches it. Ctrl-C asks for its end and goes on watching until that has come; a second
 //! one stops watching. What is restored goes on without us: there Ctrl-C only stops waiting.
 
 use clap::Subcommand;
 use drover_proto::{Code, rpc, v1};
-use drover_views::{SnapshotView, VmView};
+use drover_views::{OperationView, SnapshotView, VmView};
 
 use crate::commands::Session;
-use crate::commands::operation::follow::{Started, with_wait_hint};
+use crate::commands::operation::follow::{self, Started, with_wait_hint};
 use crate::commands::operation::legacy::Job;
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
@@ -58,6 +58,22 @@ pub enum SnapshotCommand {
         #[arg(long, requires = "clone")]
         new_addresses: bool,
         /// Do not wait until the VM runs
+        #[arg(long)]
+        no_wait: bool,
+        /// How long to wait
+        #[command(flatten)]
+        timeout: TimeoutArg,
+    },
+    /// Move a snapshot to another pool, also on another host
+    Move {
+        /// Name of the VM
+        vm: String,
+        /// Name or ID of the snapshot
+        snapshot: String,
+        /// Name of the target pool
+        #[arg(long)]
+        pool: String,
+        /// Do not wait until the snapshot has moved; print its operation
         #[arg(long)]
         no_wait: bool,
         /// How long to wait
@@ -124,6 +140,21 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             let sentence = format!("{}, restored from {snapshot}", view.sentence());
             session.out.done(&view, &sentence)
         }
+        SnapshotCommand::Move {
+            vm,
+            snapshot,
+            pool,
+            no_wait,
+            timeout,
+        } => {
+            let request = v1::MoveSnapshotRequest {
+                request_id: String::new(),
+                vm,
+                name: snapshot,
+                pool,
+            };
+            move_to_pool(session, request, (!no_wait).then(|| timeout.deadline())).await
+        }
         SnapshotCommand::Delete { vm, snapshot, wait } => {
             let deleted = delete(session, &vm, &snapshot).await?;
             if wait.no_wait {
@@ -149,6 +180,37 @@ pub async fn create(session: &Session, vm: &str, name: String) -> Result<Snapsho
 
 async fn get(session: &Session, vm: &str, name: &str) -> Result<SnapshotView> {
     Ok(session.client.snapshot(vm, name).await?.into())
+}
+
+/// Moves a snapshot, and waits for that if there is a deadline.
+async fn move_to_pool(
+    session: &Session,
+    request: v1::MoveSnapshotRequest,
+    deadline: Option<Deadline>,
+) -> Result<()> {
+    let v1::MoveSnapshotRequest { vm, name, pool, .. } = &request;
+    let operation = session.client.ask::<rpc::MoveSnapshot>(request.clone()).await?;
+    let id = operation.id.clone();
+    let Some(deadline) = deadline else {
+        let sentence = with_wait_hint(
+            &format!("moving {name} of {vm} to pool {pool}"),
+            Some(id.as_str()),
+        );
+        return session.out.done(&OperationView::from(operation), &sentence);
+    };
+    let wait = Wait {
+        sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
+        ..Wait::new(
+            session.out,
+            format!("{name} of {vm} to move to pool {pool}"),
+            deadline,
+        )
+    };
+    follow::until_succeeded(&session.client, &id, wait).await?;
+    let view = get(session, vm, name).await?;
+    session
+        .out
+        .done(&view, &format!("{name} of {vm} moved to pool {pool}"))
 }
 
 /// Deletes a snapshot, or cancels one in progress.

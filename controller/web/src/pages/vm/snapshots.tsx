@@ -27,7 +27,7 @@ const TONES: Record<SnapshotPhase, Tone> = {
   unspecified: "warn",
 };
 
-type Question = { what: "take" } | { what: "restore" | "clone" | "delete"; snapshot: Snapshot };
+type Question = { what: "take" } | { what: "restore" | "clone" | "move" | "delete"; snapshot: Snapshot };
 
 /** A snapshot of a deleted VM may have the same name as one of the current VM. */
 function nameOf({ id, name, vm_deleted }: Snapshot): string {
@@ -84,6 +84,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
       </Loaded>
       {question?.what === "take" && <TakeDialog vm={vm} onClose={close} />}
       {question?.what === "clone" && <CloneDialog snapshot={question.snapshot} onClose={close} />}
+      {question?.what === "move" && <MoveDialog snapshot={question.snapshot} onClose={close} />}
       {question?.what === "restore" && (
         <Confirm
           title={`Restore ${vm.name} from ${question.snapshot.name}?`}
@@ -162,6 +163,15 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
         <Button
           little
           look="quiet"
+          label={`Move ${name}`}
+          why={forbidden("operator") ?? notReady}
+          onClick={() => ask({ what: "move", snapshot })}
+        >
+          Move
+        </Button>
+        <Button
+          little
+          look="quiet"
           label={`Delete ${name}`}
           why={operator}
           onClick={() => ask({ what: "delete", snapshot })}
@@ -188,6 +198,21 @@ function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
     >
       <p>The guest pauses for a moment, then continues while its memory and disks are stored.</p>
       <TextField label="Name" hint="Leave empty to use the snapshot's ID" value={name} onValue={setName} />
+    </FormDialog>
+  );
+}
+
+function MoveDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => void }) {
+  const [pool, setPool] = useState("");
+  const submit = async () => {
+    await change("POST", "/snapshots/{id}/move", { path: { id: snapshot.id }, body: { pool } });
+    touch(`vm/${snapshot.vm}`);
+    say(`${snapshot.name} is being moved to pool ${pool}`);
+  };
+  return (
+    <FormDialog title={`Move ${nameOf(snapshot)}`} submit="Move" onSubmit={submit} onClose={onClose}>
+      <p>The snapshot is in pool {snapshot.pool}. Restores wait until it has moved.</p>
+      <TextField label="Target pool" value={pool} onValue={setPool} required />
     </FormDialog>
   );
 }

@@ -11,7 +11,7 @@ use super::{Run, cleanup};
 use crate::commands::vm::{Goal, await_goal, snapshot};
 use crate::failure::Result;
 
-/// Also deletes the snapshot, because a volume that is part of one cannot move.
+/// Also deletes the snapshot, because below feature level 3 a volume that is part of one cannot move.
 pub async fn check(run: &Run, probe: &mut Probe<'_>) -> Result<Finding> {
     let restored = match take_and_restore(run, probe).await {
         Err(failure) if failure.code == Code::SnapshotUnavailable.as_str() => Err(skipped(failure.message)),
