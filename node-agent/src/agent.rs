@@ -293,6 +293,9 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         supports_volume_moves: true,
         supports_transfers: true,
         local_pool: config.local_pool_name().unwrap_or_default(),
+        more_local_pools: config.more_local_pool_names(),
+        configured_pools: config.pools.keys().cloned().collect(),
+        restores_across_pools: true,
         snapshots: true,
         installation: installation.to_owned(),
         ..HostSpec::default()

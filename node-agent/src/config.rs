@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
-use drover_proto::pool_mark::local_pool_name;
+use drover_proto::pool_mark::{LOCAL_KIND, local_pool_name};
 use serde::Deserialize;
 
 use crate::host::firmware;
@@ -68,6 +68,9 @@ pub struct Config {
     /// The folder of this host's own pool. Loading adds it to `pools`, under [`Config::local_pool_name`].
     #[serde(default)]
     pub local_pool: Option<PathBuf>,
+    /// The folders of further pools of this host, by kind, such as `nvme`. Loading adds each to `pools` as KIND-HOST.
+    #[serde(default)]
+    pub local_pools: BTreeMap<String, PathBuf>,
     /// Allow volumes on NBD exports, which this host must be able to reach.
     #[serde(default = "yes")]
     pub exports: bool,
@@ -160,6 +163,11 @@ impl Config {
                 ),
             });
         }
+        config.add_local_pools().map_err(|problem| ConfigError::Value {
+            path: path.to_owned(),
+            field: "local_pools",
+            problem,
+        })?;
         for folder in config.pools.values_mut().chain(&mut config.firmware_dirs) {
             *folder = base.join(&folder);
         }
@@ -175,6 +183,29 @@ impl Config {
     /// The name of this host's own pool, if it has one.
     pub fn local_pool_name(&self) -> Option<String> {
         self.local_pool.as_ref().map(|_| local_pool_name(&self.name))
+    }
+
+    /// The names of the pools in `local_pools`, in the order of their kinds.
+    pub(crate) fn more_local_pool_names(&self) -> Vec<String> {
+        let kinds = self.local_pools.keys();
+        kinds.map(|kind| format!("{kind}-{}", self.name)).collect()
+    }
+
+    fn add_local_pools(&mut self) -> Result<(), String> {
+        let names = self.more_local_pool_names();
+        for ((kind, folder), name) in self.local_pools.iter().zip(names) {
+            if !is_name(kind) || kind.contains('-') || kind == LOCAL_KIND {
+                return Err(format!(
+                    "invalid kind {kind:?}, expected characters of a-z and 0-9; for the kind {LOCAL_KIND:?} use `local_pool`"
+                ));
+            }
+            if !is_name(&name) || self.pools.insert(name.clone(), folder.clone()).is_some() {
+                return Err(format!(
+                    "the name {name:?} must have at most 63 characters, and must not be in `pools`"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn check(&self) -> Result<(), (&'static str, String)> {
@@ -241,6 +272,15 @@ mod tests {
             "images_dir": "/images", "vmm": "bin/drover-vmm",
             "tls": {"ca": "ca.pem", "cert": "host1.pem", "key": "host1.key"}
         })
+    }
+
+    #[test]
+    fn local_pools_are_named_after_their_kind_and_host() {
+        let mut value = sample();
+        value["local_pools"] = serde_json::json!({"nvme": "/mnt/nvme"});
+        assert_eq!(read(&value).unwrap().pools["nvme-host1"], Path::new("/mnt/nvme"));
+        value["local_pools"] = serde_json::json!({"fast-ssd": "/mnt/ssd"});
+        assert!(read(&value).unwrap_err().contains("invalid kind \"fast-ssd\""));
     }
 
     fn read(value: &serde_json::Value) -> Result<Config, String> {

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::v1::HostSpec;
+
 /// Name of the marker file, in the pool's root folder.
 pub const MARK_FILE: &str = ".drover-pool";
 /// Maximum number of bytes read from a marker file.
@@ -19,6 +21,22 @@ pub struct Mark {
 /// The name of a host's own pool. It is valid only if the host's name has at most 57 characters.
 pub fn local_pool_name(host: &str) -> String {
     format!("local-{host}")
+}
+
+/// The kind of the pool that [`local_pool_name`] names.
+pub const LOCAL_KIND: &str = "local";
+
+/// The kind and the host in the name of a local pool, KIND-HOST. A kind has no hyphen, so two hosts never share a name.
+pub fn kind_and_host(pool: &str) -> Option<(&str, &str)> {
+    pool.split_once('-')
+}
+
+impl HostSpec {
+    /// The names of the host's local pools, usable or not. `local_pool` is first.
+    pub fn local_pools(&self) -> impl Iterator<Item = &str> {
+        let names = std::iter::once(&self.local_pool).chain(&self.more_local_pools);
+        names.map(String::as_str).filter(|name| !name.is_empty())
+    }
 }
 
 impl Mark {

@@ -391,6 +391,7 @@ impl Client {
             snapshot: snapshot.to_owned(),
             clone: clone.to_owned(),
             new_addresses: false,
+            pool: String::new(),
         };
         self.restore(request)
     }
@@ -403,6 +404,7 @@ impl Client {
             snapshot: snapshot.to_owned(),
             clone: clone.to_owned(),
             new_addresses: true,
+            pool: String::new(),
         })
     }
 

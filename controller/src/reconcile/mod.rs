@@ -26,6 +26,7 @@ pub mod migrations;
 mod operations;
 mod overdue_starts;
 pub mod placement;
+mod pool_space;
 pub mod quarantine;
 mod recovery;
 pub mod restarts;
@@ -105,6 +106,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
         cluster_shutdown::ClusterShutdown::default(),
     );
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
+    start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));
     start(&mut tasks, consensus, lease_changes::LeaseChanges::default());
     start(
         &mut tasks,

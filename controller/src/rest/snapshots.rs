@@ -139,6 +139,8 @@ struct Restoration {
     clone: Option<String>,
     /// Give the clone NICs with new MAC and IP addresses, and ask its guest to release the old NICs.
     new_addresses: bool,
+    /// Pool for the clone's volumes. Default: their original pools, as far as a host that is up has them.
+    pool: Option<String>,
 }
 
 /// Start a VM from a snapshot, in place or as a new VM
@@ -150,6 +152,7 @@ async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Rest
         snapshot: id,
         clone: how.clone.unwrap_or_default(),
         new_addresses: how.new_addresses,
+        pool: how.pool.unwrap_or_default(),
     };
     answer(call.api.restore_vm(call.with(request))).await
 }

@@ -10,7 +10,7 @@
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
-use drover_proto::v1::{Forecast, Network, Receipt, VmSpec};
+use drover_proto::v1::{Forecast, HostSpec, Network, Receipt, VmSpec};
 
 /// The level that this version supports.
 pub const FEATURE_LEVEL: u32 = 3;
@@ -110,6 +110,10 @@ pub const FIRMWARE: u32 = drover_proto::boot::FEATURE_LEVEL;
 /// Volumes move between pools, and hosts have pools of their own.
 pub const VOLUME_MOVES: u32 = 2;
 
+/// A host has several local pools, a pool that only one host has counts as local, placement considers their space, and a clone
+/// can get another pool. Every new obstacle to a failover causes an event.
+pub const LOCAL_POOLS: u32 = 3;
+
 /// Each user has request ids of its own.
 pub const USERS_REQUEST_IDS: u32 = 2;
 
@@ -204,6 +208,10 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(|spec| spec.supports_transfers) => {
             TRANSFERS
         }
+        Kind::RegisterHost(spec) if describes_pools(spec) => LOCAL_POOLS,
+        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(describes_pools) => LOCAL_POOLS,
+        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(describes_pools) => LOCAL_POOLS,
+        Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
         Kind::RegisterHost(spec) if spec.kvm_cpu.is_some() => KVM_CPUS,
         Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
             KVM_CPUS
@@ -289,6 +297,10 @@ pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
         }
     }
     receipt
+}
+
+fn describes_pools(spec: &HostSpec) -> bool {
+    spec.restores_across_pools || !spec.more_local_pools.is_empty() || !spec.configured_pools.is_empty()
 }
 
 fn has_details(receipt: &Receipt) -> bool {

@@ -58,6 +58,7 @@ pub use requests::revision::{Revised, revision};
 pub use requests::subjects::action_and_subject;
 pub use requests::validate::export;
 pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
+pub use scheduling::failover::{failover_obstacle, vms_without_failover};
 pub use state::codec::DecodeError;
 pub use state::collections::rows_visited;
 pub use state::dependents::{check_image_unused, snapshot_reads};
@@ -67,6 +68,7 @@ pub use state::{
     migration_number, occupies, snapshot_number,
 };
 pub use storage::images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
+pub use storage::pool_space::pool_space_update;
 pub use storage::snapshots::{labels_of_snapshot, start_purpose};
 pub use storage::volume_content::{
     check_content_unchanged, content_hosts, exported_snapshot, volume_content,

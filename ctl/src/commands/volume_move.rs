@@ -80,13 +80,20 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     session.client.volume_again(begun).await
 }
 
-/// Warns if the VM is highly available, but has volumes that only one host reaches.
+/// Warns if the VM is highly available, but no other host could start it.
 pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
-    let is_concerned =
-        |spec: &&v1::VmSpec| spec.restart() == v1::RestartPolicy::OnFailure && !spec.disks.is_empty();
+    let is_concerned = |spec: &&v1::VmSpec| spec.restart() == v1::RestartPolicy::OnFailure;
     let Some(spec) = vm.spec.as_ref().filter(is_concerned) else {
         return;
     };
+    if let Some(why) = (session.client.vm(&spec.name).await.ok()).and_then(|now| now.no_failover) {
+        let warning = format!("warning: {} cannot fail over: {}", spec.name, why.message);
+        return session.out.note(&warning);
+    }
+    // Older controllers report no obstacle.
+    if spec.disks.is_empty() {
+        return;
+    }
     let volumes = session.client.volumes().await.unwrap_or_default().into_iter();
     let volumes = volumes.filter(|volume| spec.disks.iter().any(|disk| disk.volume == volume.name));
     for pool in volumes.map(|volume| volume.pool).collect::<BTreeSet<_>>() {

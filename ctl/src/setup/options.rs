@@ -64,7 +64,7 @@ impl HostOptions {
             for pool in spec
                 .pools
                 .iter()
-                .filter(|pool| **pool != spec.local_pool && is_folder(pool))
+                .filter(|pool| spec.local_pools().all(|own| own != pool.as_str()) && is_folder(pool))
             {
                 self.pools
                     .entry(pool.clone())

@@ -80,6 +80,9 @@ impl Detailed for ClusterView {
             let spare = self.no_spare.as_ref().map_or_else(all, |why| why.message.clone());
             fields.push(("spare", spare));
         }
+        if let Some(why) = &self.no_failover {
+            fields.push(("failover", why.message.clone()));
+        }
         fields
     }
 }

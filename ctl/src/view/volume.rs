@@ -21,6 +21,7 @@ impl Tabular for VolumeView {
             self.size(),
             match &self.moving {
                 Some(moving) => format!("moving to {}", moving.pool),
+                None if self.unavailable_reason.is_some() => "unavailable".to_owned(),
                 None => self.state.to_string(),
             },
             joined(&self.vms, ","),

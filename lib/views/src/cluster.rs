@@ -33,6 +33,9 @@ pub struct ClusterView {
     pub no_spare: Option<ReasonView>,
     /// Whether `no_spare` was computed.
     pub spare_known: bool,
+    /// Names the highly available VMs that no other host could start, and why; null if there are none, or if `spare_known`
+    /// is false.
+    pub no_failover: Option<ReasonView>,
     /// Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
     pub ca_until_s: Option<u64>,
     /// Whether the controllers renew their own certificates and those of the hosts.
@@ -238,6 +241,7 @@ impl From<v1::Cluster> for ClusterView {
             },
             no_spare: ReasonView::from_proto(cluster.no_spare),
             spare_known: cluster.spare_known,
+            no_failover: ReasonView::from_proto(cluster.no_failover),
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,
             awaited_hosts: cluster.recovery.map(|recovery| recovery.hosts),

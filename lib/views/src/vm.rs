@@ -56,6 +56,9 @@ pub struct VmView {
     pub without_lease: bool,
     /// Descriptions of the placement rules that the VM's host violates. Computed only when a single VM is shown.
     pub broken_rules: Vec<String>,
+    /// Reason why no other host could start this highly available VM; null if one could, or if the VM is not highly
+    /// available. Computed only when a single VM is shown.
+    pub no_failover: Option<ReasonView>,
     /// Whether the VM is being deleted.
     pub deleting: bool,
     /// Objects that remain after the deletion of the VM; null except in the answer to a deletion, and until all
@@ -482,6 +485,7 @@ impl From<v1::Vm> for VmView {
             restarts: vm.restarts,
             without_lease: vm.without_lease,
             broken_rules: vm.broken_rules,
+            no_failover: ReasonView::from_proto(vm.no_failover),
             deleting: vm.deleting,
             left_behind: vm.left_behind.map(LeftBehindView::from),
             restarting: vm.restarting,
@@ -599,6 +603,7 @@ impl VmView {
             ("rules", list(&spec.rules, ", ")),
             ("broken rules", list(&self.broken_rules, "; ")),
         ];
+        rows.extend((self.no_failover.as_ref()).map(|why| ("no failover", why.message.clone())));
         rows.extend(spec.migration_policy.row());
         rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
         rows

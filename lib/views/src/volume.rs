@@ -128,6 +128,9 @@ pub struct VolumeView {
     pub size_bytes: u64,
     /// Current state of the volume.
     pub state: VolumeState,
+    /// Reason why no VM can use the volume now, whatever `state` is: the only host of its pool is down, or cannot use the
+    /// pool. Null otherwise.
+    pub unavailable_reason: Option<String>,
     /// Reason why the import failed; null if it did not fail.
     pub reason: Option<ReasonView>,
     /// The move to another pool; null if none is in progress.
@@ -181,6 +184,7 @@ impl From<v1::Volume> for VolumeView {
     fn from(volume: v1::Volume) -> Self {
         let v1::Volume {
             unplaced: _,
+            unavailable_reason,
             name,
             pool,
             size_bytes,
@@ -220,6 +224,7 @@ impl From<v1::Volume> for VolumeView {
             read_only,
             size_bytes,
             state,
+            unavailable_reason: some(unavailable_reason),
             reason: ReasonView::from_proto(reason),
             moving: moving.map(|moving| VolumeMoveView {
                 pool: moving.pool,

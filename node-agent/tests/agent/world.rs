@@ -58,6 +58,7 @@ impl World {
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let config = Config {
             local_pool: None,
+            local_pools: Default::default(),
             cluster_id: "test".into(),
             name: "host1".into(),
             data_dir: dir.path().join("data"),

@@ -99,6 +99,7 @@ impl Host {
             post_copy: true,
             pools,
             local_pool: None,
+            local_pools: Default::default(),
             exports: true,
             numa: false,
             networks: NetworksConfig {

@@ -76,6 +76,11 @@ pub(crate) async fn register_host(
             spec.local_pool.clear();
         }
         spec.supports_transfers &= state.feature_level() >= drover_state::levels::TRANSFERS;
+        if state.feature_level() < drover_state::levels::LOCAL_POOLS {
+            spec.more_local_pools.clear();
+            spec.configured_pools.clear();
+            spec.restores_across_pools = false;
+        }
         if state.feature_level() < drover_state::levels::REVOCATIONS
             || spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX
         {

@@ -153,8 +153,8 @@ handlers! {
     CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name }));
     DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
     RestoreVm => change_if(Some(admission::restore), |asked| {
-        let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses } = asked;
-        Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses })
+        let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool } = asked;
+        Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses, pool })
     });
     CreateNetwork => change(|asked| Kind::CreateNetwork(CreateNetwork { network: asked.network }));
     DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));

@@ -95,6 +95,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
             ..recovery
         }),
         no_spare,
+        no_failover: copy.as_ref().and_then(drover_state::vms_without_failover),
         shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),
         spare_known: with_spare,
         ca_until_s: api.consensus.certificates().ca_s,

@@ -141,6 +141,7 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
         Some(Vm {
             operation: state.operation_of_vm(vm),
             broken_rules: drover_state::broken_rules(state, vm),
+            no_failover: drover_state::failover_obstacle(state, vm),
             // A stale "off" would let a second machine take over.
             power: if request.allow_stale {
                 0

@@ -77,6 +77,7 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     let volume = volume.map(|volume| Volume {
         operation: String::new(),
         kept_for: Vec::new(),
+        unavailable_reason: String::new(),
         ..volume
     });
     let create = Kind::CreateVolume(CreateVolume { volume });

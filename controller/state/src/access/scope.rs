@@ -193,6 +193,10 @@ impl Scoped for rpc::DeleteSnapshot {
 
 impl Scoped for rpc::RestoreVm {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        // As for a migration, choosing a pool needs a role for the whole cluster.
+        if !request.pool.is_empty() {
+            return Scope::Cluster;
+        }
         let mut targets = vec![snapshot(state, &request.vm, "snapshot", &request.snapshot)];
         if request.clone.is_empty() {
             targets.push(vm(state, "vm", &request.vm));
@@ -224,6 +228,10 @@ impl Scoped for rpc::RestoreVm {
 
 impl Scoped for rpc::CloneVm {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        // As for a migration, choosing a pool needs a role for the whole cluster.
+        if !request.pool.is_empty() {
+            return Scope::Cluster;
+        }
         let mut targets = vec![vm(state, "vm", &request.vm)];
         if let Some(spec) = state.vm(&request.vm).and_then(|source| source.spec.as_ref()) {
             // `apply` leaves out the labels that the caller may not give.

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, VmNic, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
+use crate::hosts::host_name;
 use crate::levels::{OPERATIONS, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
@@ -16,6 +17,7 @@ use crate::scheduling::affinity::group_members;
 use crate::state::dependents::snapshot_reads;
 use crate::state::{State, host_of};
 use crate::storage::images::{image_on, is_download};
+use crate::storage::local_pools::pool_owner;
 use crate::storage::snapshots::labels_of_snapshot;
 
 /// A VM, or something that VMs have.
@@ -184,7 +186,7 @@ pub(super) fn moved_volumes<'a>(state: &'a State, vm: &Vm, to: &str) -> Vec<Targ
     let moves = |volume: &&Volume| match host(to) {
         _ if volume.is_on_export() => false,
         Some(to) => !to.pools.contains(&volume.pool),
-        None => host(host_of(vm)).is_some_and(|from| from.local_pool == volume.pool),
+        None => pool_owner(state, &volume.pool).is_some_and(|owner| host_name(owner) == host_of(vm)),
     };
     let disks = vm
         .spec

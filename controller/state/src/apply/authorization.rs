@@ -108,7 +108,8 @@ fn check_role(
         Kind::RestoreVm(of) => check!(RestoreVm {
             vm: of.vm,
             snapshot: of.snapshot,
-            clone: of.clone
+            clone: of.clone,
+            pool: of.pool
         }),
         Kind::PlanMigration(of) => check!(MigrateVm {
             vm: of.vm,

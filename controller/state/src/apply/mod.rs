@@ -25,6 +25,7 @@ mod departures;
 mod devices;
 mod drains;
 mod failed_starts;
+mod failover_events;
 mod grace_period;
 mod hosts;
 mod join_tokens;
@@ -37,6 +38,7 @@ mod operations;
 mod outages;
 mod policy;
 mod pool_reports;
+mod pool_space;
 mod pools;
 mod quarantine;
 mod recovery;
@@ -156,7 +158,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         Ok(()) => {
             let response = tx
                 .check_unchanged(command)
-                .and_then(|()| tx.with_operations(command))
+                .and_then(|()| tx.with_failover_event(command))
                 .inspect(|_| tx.note_decision(command.kind.as_ref()))
                 .unwrap_or_else(|fault| refusal(&fault));
             tx.update_gateways(command.kind.as_ref());

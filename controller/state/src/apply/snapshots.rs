@@ -25,6 +25,7 @@ use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, snapshot_number, spec_of};
+use crate::storage::restore_pools::with_new_pools;
 use crate::storage::snapshot_moves::{destination_for_restore, pool_for_new_volume};
 use crate::storage::snapshots::{self, files_id, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
@@ -256,6 +257,7 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::SnapshotNotReady, message).field("snapshot"));
         }
+        let snapshot = with_new_pools(self.state, asked, snapshot)?;
         let clone = !asked.clone.is_empty();
         let name = if clone { &asked.clone } else { &asked.vm };
         let destination = destination_for_restore(self.state, &snapshot, clone)?;

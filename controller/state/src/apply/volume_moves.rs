@@ -108,7 +108,11 @@ impl Tx<'_> {
     pub(super) fn report_move(&mut self, report: &ReportVolumeRequest) -> Applied {
         let volume = self.known_volume(&report.volume)?;
         match report.news() {
-            VolumeUpdate::Filled => Ok(self.commit_move(&report.volume, &report.host)),
+            VolumeUpdate::Filled => {
+                let moved = self.commit_move(&report.volume, &report.host);
+                self.note_moved_volume(&report.volume);
+                Ok(moved)
+            }
             VolumeUpdate::Failed if self.state.move_host(volume) == Some(&report.host) => {
                 let unsaid = || reason(Code::Internal, "its host gave no reason");
                 let why = report.reason.as_ref().map_or_else(unsaid, bounded);

@@ -1,22 +1,26 @@
 //! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/internals/node-agent.md).
 
+use std::collections::BTreeMap;
+
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, RestartPolicy, VmSpec,
-    Volume, VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, VmSpec, Volume,
+    VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
+use crate::levels::LOCAL_POOLS;
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::dependents::{check_volume_resizable, check_volume_unused};
 use crate::state::{content_to_fill, spec_of, specs_of};
-use crate::storage::local_pools::{has_local_disks, instead_of_default, local_pool};
+use crate::storage::local_pools::unavailable_reason;
+use crate::storage::pool_choice::{HostPools, instead_of_default};
 use crate::storage::volumes;
 
 /// The feature level from which on events give sizes in MiB. Events are replicated state.
@@ -53,6 +57,13 @@ impl Tx<'_> {
         if !self.state.hosts().any(|host| has_pool(host, &volume.pool)) {
             let message = format!("no host has a pool {}", quoted(&volume.pool));
             return Err(ApiError::new(Code::PoolNotFound, message).field("volume.pool"));
+        }
+        if self.state.feature_level >= LOCAL_POOLS
+            && !volume.unplaced
+            && let Some(why) = unavailable_reason(self.state, &volume.pool)
+        {
+            let message = format!("{why}; wait for it, or choose another pool");
+            return Err(ApiError::new(Code::HostDown, message).field("volume.pool"));
         }
         let mut volume = self.new_volume(volume);
         if !volume.image.is_empty() {
@@ -236,27 +247,20 @@ impl Tx<'_> {
 
     /// A VMM on `host` is about to get these disks, and may create their files.
     pub(super) fn place_volumes(&mut self, spec: &VmSpec, host: &str) {
-        let pool = self.state.host(host).and_then(local_pool).map(str::to_owned);
+        let state = &*self.state;
+        let placed = state
+            .host(host)
+            .map(|host| HostPools::new(state, host).place(spec));
+        let mut pools: BTreeMap<String, String> = (placed.into_iter().flatten())
+            .map(|(volume, pool)| (volume.to_owned(), pool.to_owned()))
+            .collect();
         for disk in &spec.disks {
             if let Some(volume) = self.state.volumes.get_mut(&disk.volume)
                 && std::mem::take(&mut volume.unplaced)
-                && let Some(pool) = &pool
+                && let Some(pool) = pools.remove(&disk.volume)
             {
-                volume.pool.clone_from(pool);
+                volume.pool = pool;
             }
-        }
-    }
-
-    /// Tells the owner of a highly available VM that it depends on one host.
-    pub(super) fn note_local_disks(&mut self, name: &str) {
-        let spec = self.state.vm(name).map(spec_of);
-        if spec.is_some_and(|spec| {
-            spec.restart() == RestartPolicy::OnFailure && has_local_disks(self.state, spec)
-        }) {
-            let message = format!(
-                "{name} has volumes in a local pool and cannot fail over; `ctl volume move` moves them to a shared pool"
-            );
-            self.vm_event("vm.no_failover", name, message);
         }
     }
 

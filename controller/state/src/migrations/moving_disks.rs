@@ -9,7 +9,9 @@ use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
 use crate::operations::conflicts::{AttachedVolume, Intent, check_free};
 use crate::state::State;
-use crate::storage::local_pools::{is_local, local_pool};
+use crate::storage::local_pools::pool_owner;
+use crate::storage::pool_choice::HostPools;
+use crate::storage::pool_space::wanted_bytes;
 use crate::storage::volume_moves::{
     check_no_snapshots, check_no_vm_stranded, check_unused_by_others, supports_moves,
 };
@@ -19,7 +21,7 @@ use crate::vms::slots::assign_slots;
 /// The disks that a migration may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Selection<'a> {
-    /// Those in the source's local pool. Any other pool may be missing on the target only for a while.
+    /// Those in pools that only the source has. Any other pool may be missing on the target only for a while.
     Local,
     /// Those that the target cannot reach.
     Unreachable,
@@ -64,12 +66,13 @@ pub(crate) fn moving_disks(
     }
     let mut spec = spec.clone();
     assign_slots(&mut spec);
-    let mut moved = Vec::new();
+    let (mut moved, mut pools) = (Vec::new(), HostPools::new(state, to));
     for disk in &spec.disks {
         let Some(volume) = state.volume(&disk.volume) else {
             continue;
         };
         let reached = check_pool_of(volume, to);
+        let bytes = wanted_bytes(state, volume);
         let pool = match selection {
             _ if volume.is_on_export() => None,
             Selection::Volume(name, pool) => (name == volume.name).then_some(pool),
@@ -78,8 +81,8 @@ pub(crate) fn moving_disks(
             }
             // Every host has a pool on Ceph, except for a while.
             _ if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
-            Selection::Local if !is_local(state, &volume.pool) => None,
-            Selection::Local | Selection::Unreachable => default_pool(to),
+            Selection::Local if pool_owner(state, &volume.pool).is_none() => None,
+            Selection::Local | Selection::Unreachable => pools.best(bytes, &volume.pool).or(default_pool(to)),
         };
         let Some(pool) = pool.filter(|pool| *pool != volume.pool) else {
             reached?;
@@ -90,6 +93,7 @@ pub(crate) fn moving_disks(
         }
         check_movable(state, &spec.name, disk, volume)?;
         check_no_vm_stranded(state, &volume.name, pool, &spec.name)?;
+        pools.take(pool, bytes);
         moved.push(MovedDisk {
             volume: volume.name.clone(),
             slot: disk.slot,
@@ -101,14 +105,14 @@ pub(crate) fn moving_disks(
     Ok(moved)
 }
 
-/// Where a host puts the disks that come to it: its own pool, else the default one, else its only one.
+/// Where a host without local pools puts the disks that come to it: the default pool, else its only one.
 fn default_pool(host: &Host) -> Option<&str> {
     let only = match host.spec.as_ref().map(|spec| spec.pools.as_slice()) {
         Some([only]) => Some(only.as_str()),
         _ => None,
     };
     let default = has_pool(host, POOL_DEFAULT).then_some(POOL_DEFAULT);
-    local_pool(host).or(default).or(only)
+    default.or(only)
 }
 
 /// A highly available VM leaves shared storage only on request.

@@ -294,6 +294,8 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
         );
         return Err(invalid("spec.local_pool", message));
     }
+    spec.configured_pools = sorted_names("spec.configured_pools", &spec.configured_pools, HOST_POOLS_MAX)?;
+    spec.more_local_pools = more_local_pools(&spec)?;
     networks::check_host(&mut spec)?;
     spec.vmm = spec.vmm.as_ref().map(vmm_build);
     spec.post_copy = spec.post_copy.chars().take(POST_COPY_CHARS_MAX).collect();
@@ -327,6 +329,18 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     spec.images.sort_by(|a, b| a.name.cmp(&b.name));
     spec.images.dedup_by(|a, b| a.name == b.name);
     Ok(spec)
+}
+
+fn more_local_pools(spec: &HostSpec) -> Result<Vec<String>, ApiError> {
+    const FIELD: &str = "spec.more_local_pools";
+    let pools = sorted_names(FIELD, &spec.more_local_pools, HOST_POOLS_MAX)?;
+    for pool in &pools {
+        if drover_proto::pool_mark::kind_and_host(pool).is_none_or(|(_, host)| host != spec.name) {
+            let message = format!("{FIELD} has {}, expected KIND-{}", quoted(pool), spec.name);
+            return Err(invalid(FIELD, message));
+        }
+    }
+    Ok(pools)
 }
 
 /// A short list of names, sorted. Each VM may have a copy of those of optional CPU features: see [`crate::vms::cpu`].

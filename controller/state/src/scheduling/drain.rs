@@ -15,7 +15,7 @@ use crate::scheduling::admission::{enforce, missing_capacity};
 pub use crate::scheduling::leaving::leave_order;
 use crate::scheduling::leaving::{assign_to, simulate_drains};
 use crate::state::{State, spec_of};
-use crate::storage::local_pools::is_local;
+use crate::storage::local_pools::pool_owner;
 
 /// Recent migrations that the estimate is based on.
 const RECENT_MIGRATIONS: usize = 8;
@@ -84,7 +84,7 @@ pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator
     let specs: Vec<_> = vms.map(spec_of).collect();
     let disks = specs.iter().flat_map(|spec| &spec.disks);
     let volumes = disks.filter_map(|disk| state.volume(&disk.volume));
-    let local = volumes.filter(|volume| is_local(state, &volume.pool));
+    let local = volumes.filter(|volume| pool_owner(state, &volume.pool).is_some());
     let limit = host_limit(state, host);
     let disks_ms = local.map(|volume| copy_ms(volume.size_bytes).max(limited_ms(volume.size_bytes, limit)));
     let memory_ms = specs.iter().map(|spec| limited_ms(spec.memory_mib << 20, limit));

@@ -5,6 +5,7 @@ pub(crate) mod affinity;
 pub mod balance;
 pub mod drain;
 pub mod evacuation;
+pub(crate) mod failover;
 mod leaving;
 pub mod placement;
 pub(crate) mod purpose;

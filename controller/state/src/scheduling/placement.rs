@@ -5,7 +5,8 @@
 //! share of memory wins, then the one with the most free vCPUs, then the first by name.
 //!
 //! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins. Even
-//! before preferences, hosts are avoided whose data folder is slow, or on which the VM has just failed.
+//! before preferences, hosts are avoided whose data folder is slow, on which the VM has just failed, or whose local pools lack
+//! room for the volumes that the VM brings.
 //!
 //! What it does not do: it never moves running VMs.
 
@@ -30,7 +31,7 @@ use crate::scheduling::affinity::{Rules, broken_rules};
 pub use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
 use crate::storage::images::check_images;
-use crate::storage::{snapshots, volumes};
+use crate::storage::{pool_choice, restore_pools, snapshots, volumes};
 use crate::vms::boot;
 use crate::vms::cpu::check_cpu;
 
@@ -38,6 +39,7 @@ use crate::vms::cpu::check_cpu;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
     risk: Reverse<usize>,
+    disk_shortage: Reverse<u32>,
     unmet_preferences: Reverse<u32>,
     memory_free_permille: u64,
     vcpus_free: u32,
@@ -230,10 +232,12 @@ fn evaluate_host(
     if !matches!(purpose, Purpose::Restore { .. }) {
         check_images(state, spec, host)?;
     }
-    match purpose {
-        Purpose::Migrate { from } => drop(moving_disks(state, spec, (from, host), Selection::Local)?),
-        _ => volumes::check_pools(state, spec, host)?,
-    }
+    let moved = match purpose {
+        Purpose::Migrate { from } => moving_disks(state, spec, (from, host), Selection::Local)?,
+        _ => volumes::check_pools(state, spec, host).map(|()| Vec::new())?,
+    };
+    score.disk_shortage = Reverse(pool_choice::shortage_on(state, host, spec, &moved));
+    restore_pools::check_agent(state, spec, purpose, host)?;
     networks::check_networks(state, spec, host)?;
     check_cpu(state, spec, purpose, host)?;
     check_device_model(state, spec, purpose, host)?;
@@ -267,7 +271,7 @@ pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
     }
 }
 
-fn check_cordon(host: &Host) -> Result<(), ApiError> {
+pub(crate) fn check_cordon(host: &Host) -> Result<(), ApiError> {
     let refusal = |cordon| ApiError::typed(Code::NoHostFits, cordon_message(host_name(host), cordon));
     host.cordon.as_ref().map_or(Ok(()), |cordon| Err(refusal(cordon)))
 }
@@ -394,6 +398,7 @@ fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
     let vcpus_free = cpus.saturating_mul(VCPUS_PER_CPU_MAX).saturating_sub(usage.vcpus);
     Some(Score {
         risk: Reverse(0),
+        disk_shortage: Reverse(0),
         unmet_preferences: Reverse(0),
         memory_free_permille: memory_left.saturating_mul(1_000) / memory_mib.max(1),
         vcpus_free: vcpus_free.checked_sub(spec.vcpus)?,
@@ -460,11 +465,18 @@ pub(crate) fn target_checks(
 }
 
 fn describe(moved: &[MovedDisk]) -> String {
-    let Some(first) = moved.first() else {
+    if moved.is_empty() {
         return "has the pools of all volumes".to_owned();
+    }
+    let into_pool = |disks: &[MovedDisk]| {
+        let volumes: Vec<String> = disks.iter().map(|disk| disk.volume.clone()).collect();
+        format!("{} into pool {}", listed(&volumes), disks[0].to_pool)
     };
-    let volumes: Vec<String> = moved.iter().map(|disk| disk.volume.clone()).collect();
-    format!("takes {} into pool {}", listed(&volumes), first.to_pool)
+    let groups = moved.chunk_by(|one, next| one.to_pool == next.to_pool);
+    format!(
+        "takes {}",
+        groups.map(into_pool).collect::<Vec<_>>().join(" and ")
+    )
 }
 
 /// Scores every host for the VM, or explains why it is not suitable.

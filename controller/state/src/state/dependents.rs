@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::pool_mark::local_pool_name;
 use drover_proto::text::Text;
 use drover_proto::v1::{LeftBehind, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
@@ -12,7 +11,7 @@ use crate::levels::{IDENTITIES, TEAM_VOLUMES};
 use crate::operations::kinds::CLONE;
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
-use crate::storage::local_pools::is_local;
+use crate::storage::local_pools::pools_lost_with;
 use crate::storage::snapshots::{is_unchanged, is_usable, snapshot_spec};
 
 /// The VMs and snapshots that need an object, as words for a message.
@@ -109,7 +108,7 @@ pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
     refuse_if_used(code, &format!("image {name}"), &found, remedy)
 }
 
-/// Refuses a host that has VMs, pinned VMs, active migrations, or data in its own pool.
+/// Refuses a host that has VMs, pinned VMs, active migrations, or data in pools that only it has.
 pub(crate) fn check_host_unused(state: &State, name: &str) -> Result<(), ApiError> {
     let vms = |fits: &dyn Fn(&Vm) -> bool| -> Vec<String> {
         let found = state.vms().filter(|vm| fits(vm));
@@ -125,7 +124,8 @@ pub(crate) fn check_host_unused(state: &State, name: &str) -> Result<(), ApiErro
         true => format!("migrate them with `ctl host drain {name}`"),
         false => format!("after it is off, run `ctl host confirm-off {name}`"),
     };
-    let is_own = |pool: &str| pool == local_pool_name(name) && is_local(state, pool);
+    let own = pools_lost_with(state, name);
+    let is_own = |pool: &str| own.contains(pool);
     let volumes = state.volumes.values().filter(|volume| is_own(&volume.pool));
     let snapshots = state
         .snapshots()

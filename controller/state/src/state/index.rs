@@ -8,8 +8,8 @@ use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm
 
 use crate::state::collections::{Map, Row, Tag};
 use crate::state::rows::{
-    awaits_removal, blackout_of, content_to_fill, host_of, is_ended, migration_number, occupies, spec_bytes,
-    spec_of, specs_of,
+    awaits_removal, blackout_of, content_to_fill, host_of, is_ended, is_importing, migration_number,
+    occupies, spec_bytes, spec_of, specs_of,
 };
 
 /// The tags of VMs.
@@ -192,6 +192,8 @@ pub(crate) struct HostFacts {
     /// The TSC rates of the hosts without TSC scaling, for each CPU vendor.
     pub(crate) unscaled_rates: OnceLock<BTreeMap<Option<String>, crate::vms::run_cpu::UnscaledRates>>,
     pub(crate) addresses: OnceLock<BTreeMap<Ipv4Addr, String>>,
+    /// The only host of each pool; `None` if it has several.
+    pub(crate) pool_hosts: OnceLock<BTreeMap<String, Option<String>>>,
 }
 
 /// A cache is no part of the state's value.
@@ -216,9 +218,43 @@ impl Row for Host {
     }
 }
 
+/// What the free space of a pool does not show yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PoolLoad {
+    /// Size of the volumes that are being imported or moved into the pool, in bytes.
+    pub(crate) incoming_bytes: u64,
+    /// Number of volumes that wait in the pool for their first VM.
+    pub(crate) unused_volumes: u32,
+}
+
+/// `sign` is 1 or -1. The sums wrap, like those of [`VmTotals`].
+fn add_load(loads: &mut Map<String, PoolLoad>, volume: &Volume, sign: i32) {
+    let moves_to = volume.moving.as_ref().map(|moving| &moving.pool);
+    if let Some(pool) = moves_to.or(is_importing(volume).then_some(&volume.pool)) {
+        let bytes = volume.size_bytes.cast_signed().wrapping_mul(sign.into());
+        loads.adjust(pool.clone(), |load| {
+            load.incoming_bytes = load.incoming_bytes.wrapping_add_signed(bytes);
+        });
+    }
+    if !volume.initialized && !volume.unplaced {
+        loads.adjust(volume.pool.clone(), |load| {
+            load.unused_volumes = load.unused_volumes.wrapping_add_signed(sign);
+        });
+    }
+}
+
 impl Row for Volume {
     type By = By;
-    type Totals = ();
+    /// By pool.
+    type Totals = Map<String, PoolLoad>;
+
+    fn count(loads: &mut Self::Totals, old: Option<&Self>, new: Option<&Self>) {
+        for (volume, sign) in [(old, -1), (new, 1)] {
+            if let Some(volume) = volume {
+                add_load(loads, volume, sign);
+            }
+        }
+    }
 
     fn tags(&self) -> Vec<Tag<'_, By>> {
         Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""))

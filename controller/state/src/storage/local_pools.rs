@@ -1,53 +1,102 @@
-//! Pools that belong to one host, and where a new volume goes in a cluster without a default pool.
+//! Which pools belong to one host. `pool_choice` chooses among them.
+//!
+//! An agent declares its local pools, and only these get volumes without being named. Any other folder pool that only one host
+//! is configured with is just as lost with that host. So it counts as local for the data that it already contains: migrations
+//! take it along, and it prevents a failover and the host's removal.
 
-use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{Host, HostState, VmSpec, Volume};
+use drover_proto::pool_mark::kind_and_host;
+use drover_proto::v1::{Host, HostSpec, HostState, VmSpec};
 
 use crate::hosts::{has_pool, host_name};
-use crate::limits::POOL_DEFAULT;
+use crate::levels::LOCAL_POOLS;
 use crate::state::State;
 
-/// The host's own pool, if it is usable.
+/// The local pools that the host has declared and can use.
+pub(crate) fn local_pools(host: &Host) -> impl Iterator<Item = &str> {
+    let declared = host.spec.iter().flat_map(HostSpec::local_pools);
+    declared.filter(move |pool| has_pool(host, pool))
+}
+
+/// The first of [`local_pools`].
 pub(crate) fn local_pool(host: &Host) -> Option<&str> {
-    let pool = host.spec.as_ref()?.local_pool.as_str();
-    has_pool(host, pool).then_some(pool)
+    local_pools(host).next()
 }
 
-/// Whether the pool belongs to a host.
+/// Whether a host has declared the pool as local.
 pub(crate) fn is_local(state: &State, pool: &str) -> bool {
-    // Its name contains the host's.
-    let owner = pool.strip_prefix("local-").and_then(|host| state.host(host));
-    owner
-        .and_then(|host| host.spec.as_ref())
-        .is_some_and(|spec| spec.local_pool == pool)
+    declaring_host(state, pool).is_some()
 }
 
-/// The local pool that replaces a missing default pool for a new volume: that of the host with the most free memory, since the
-/// volume's VM will run there.
-pub(crate) fn instead_of_default<'a>(state: &'a State, volume: &Volume) -> Option<&'a str> {
-    if volume.pool != POOL_DEFAULT || state.hosts().any(|host| has_pool(host, POOL_DEFAULT)) {
+fn declaring_host<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
+    let host = state.host(kind_and_host(pool)?.1)?;
+    let declares = host.spec.as_ref()?.local_pools().any(|own| own == pool);
+    declares.then_some(host)
+}
+
+/// The host with which the pool would be lost; `None` for a shared pool.
+pub(crate) fn pool_owner<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
+    if let Some(host) = declaring_host(state, pool) {
+        return Some(host);
+    }
+    if state.feature_level() < LOCAL_POOLS || state.ceph_pools.contains_key(pool) {
         return None;
     }
-    let usages = state.usages();
-    let rank = |host: &&Host| {
-        let spec = host.spec.iter();
-        let has_image = (spec.clone().flat_map(|spec| &spec.images)).any(|image| image.name == volume.image);
-        let memory_mib: u64 = spec
-            .filter_map(|spec| spec.capacity)
-            .map(|has| has.memory_mib)
-            .sum();
-        let used_mib = usages.get(host_name(host)).map_or(0, |usage| usage.memory_mib);
-        let is_open = host.cordon.is_none() && host.quarantined_ms == 0;
-        let is_up = host.state() == HostState::Up;
-        Reverse((is_up, has_image, is_open, memory_mib.saturating_sub(used_mib)))
+    let facts = state.hosts.totals();
+    let only = facts.pool_hosts.get_or_init(|| only_hosts(state)).get(pool)?;
+    state.host(only.as_deref()?)
+}
+
+fn only_hosts(state: &State) -> BTreeMap<String, Option<String>> {
+    let mut hosts: BTreeMap<String, Option<String>> = BTreeMap::new();
+    for host in state.hosts() {
+        for pool in named_pools(host) {
+            let only = (!hosts.contains_key(pool)).then(|| host_name(host).to_owned());
+            hosts.insert(pool.to_owned(), only);
+        }
+    }
+    hosts
+}
+
+/// All pools of the host. Those that it cannot use at the moment count, so that an outage makes no shared pool local.
+fn named_pools(host: &Host) -> BTreeSet<&str> {
+    let mut pools = BTreeSet::new();
+    if let Some(spec) = &host.spec {
+        pools.extend(spec.local_pools());
+        pools.extend(
+            spec.pools
+                .iter()
+                .chain(&spec.configured_pools)
+                .map(String::as_str),
+        );
+    }
+    pools
+}
+
+/// The pools that would be lost with the host, usable or not.
+pub(crate) fn pools_lost_with<'a>(state: &'a State, name: &str) -> BTreeSet<&'a str> {
+    let mut pools = state.host(name).map(named_pools).unwrap_or_default();
+    pools.retain(|pool| pool_owner(state, pool).is_some_and(|owner| host_name(owner) == name));
+    pools
+}
+
+/// Why the pool's only host cannot reach it; `None` if it can, or if the pool is shared.
+pub(crate) fn unavailable_reason(state: &State, pool: &str) -> Option<String> {
+    let owner = pool_owner(state, pool)?;
+    let problem = match owner.state() {
+        HostState::Up if has_pool(owner, pool) => return None,
+        HostState::Up => "cannot use it",
+        _ => "is down",
     };
-    let hosts = state.hosts().filter(|host| local_pool(host).is_some());
-    local_pool(hosts.min_by_key(rank)?)
+    Some(format!(
+        "{}, the only host with pool {pool}, {problem}",
+        host_name(owner)
+    ))
 }
 
 /// Whether the VM has disks that would have to move with it.
 pub(crate) fn has_local_disks(state: &State, spec: &VmSpec) -> bool {
     let mut volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
-    volumes.any(|volume| is_local(state, &volume.pool))
+    volumes.any(|volume| pool_owner(state, &volume.pool).is_some())
 }

@@ -2,6 +2,9 @@
 
 pub(crate) mod images;
 pub(crate) mod local_pools;
+pub(crate) mod pool_choice;
+pub(crate) mod pool_space;
+pub(crate) mod restore_pools;
 pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
 pub(crate) mod transfers;

@@ -3,6 +3,7 @@
 use drover_proto::v1::{StepState, Volume};
 
 use crate::state::{State, is_importing, spec_of};
+use crate::storage::local_pools::unavailable_reason;
 
 impl State {
     /// All volumes, by name, with the VMs that use them.
@@ -32,6 +33,9 @@ impl State {
             vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
             pending_reason: (self.move_pending_reason(volume))
                 .unwrap_or_else(|| self.import_pending_reason(volume)),
+            unavailable_reason: unavailable_reason(self, &volume.pool)
+                .filter(|_| !volume.unplaced)
+                .unwrap_or_default(),
             ..volume.clone()
         }
     }

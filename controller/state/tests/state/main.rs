@@ -27,6 +27,7 @@ mod indexes;
 mod join_tokens;
 mod leases;
 mod lifecycle;
+mod local_pools;
 mod losses;
 mod memory;
 mod migration;

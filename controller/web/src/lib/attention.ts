@@ -55,6 +55,14 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
       href: "/hosts",
     });
   }
+  if (cluster.no_failover) {
+    matters.push({
+      tone: "warn",
+      title: "Some highly available VMs cannot fail over",
+      detail: cluster.no_failover.message,
+      href: "/vms",
+    });
+  }
   const ends = certificate("The cluster's CA", ca_until_s, nowMs, null);
   if (ends) matters.push(ends);
   for (const { name, certificate_until_s } of members) {

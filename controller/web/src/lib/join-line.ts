@@ -1,7 +1,7 @@
 // The command that makes a machine a host like the others.
 
 import type { Host, Pool } from "../api/types";
-import { localPoolName } from "./storage";
+import { isNamedAfter } from "./storage";
 
 /** Stands for a pool's folder, which hosts do not report. */
 export const FOLDER = "FOLDER";
@@ -9,14 +9,14 @@ export const FOLDER = "FOLDER";
 /** Stands for the machine's bridge to a network, which hosts do not report either. */
 export const BRIDGE = "BRIDGE";
 
-/** The pools of `hosts` that a new machine has to mount: neither a host's own pool nor those on Ceph. */
+/** The pools of `hosts` that a new machine has to mount: neither a host's local pools nor those on Ceph. */
 export function mountedPools(
   hosts: readonly Pick<Host, "name" | "pools">[],
   pools: readonly Pick<Pool, "name" | "kind">[],
 ): string[] {
   const onCeph = pools.filter(({ kind }) => kind === "ceph").map(({ name }) => name);
   return hosts.flatMap((host) =>
-    host.pools.filter((pool) => pool !== localPoolName(host.name) && !onCeph.includes(pool)),
+    host.pools.filter((pool) => !isNamedAfter(pool, host.name) && !onCeph.includes(pool)),
   );
 }
 

@@ -3,23 +3,24 @@
 import type { Pool, Volume } from "../api/types";
 import type { State } from "./states";
 
-/** Name of the pool on a host's own disk. */
-export function localPoolName(host: string): string {
-  return `local-${host}`;
+/** Whether the pool is named like a local pool of `host`: KIND-HOST. */
+export function isNamedAfter(pool: string, host: string): boolean {
+  return pool.includes("-") && pool.slice(pool.indexOf("-") + 1) === host;
 }
 
-/** Whether only one host has the pool. Without `pools`, which some users may not read, only the own pool of `host` is recognized. */
+/** Whether only one host has the pool. Without `pools`, which some users may not read, its name decides. */
 export function isLocal(
   pool: string,
   pools: readonly Pick<Pool, "name" | "shared">[] | null,
   host: string | null,
 ): boolean {
   if (pools) return pools.some(({ name, shared }) => name === pool && !shared);
-  return host !== null && pool === localPoolName(host);
+  return host !== null && isNamedAfter(pool, host);
 }
 
-export function volumeState({ state, moving }: Pick<Volume, "state" | "moving">): State {
+export function volumeState({ state, moving, unavailable_reason }: Volume): State {
   if (moving) return { tone: "busy", word: `moving to ${moving.pool}` };
+  if (unavailable_reason) return { tone: "bad", word: "unavailable" };
   if (state === "filling") return { tone: "busy", word: "importing" };
   return { tone: state === "ready" ? "good" : "bad", word: state };
 }

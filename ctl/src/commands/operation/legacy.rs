@@ -178,6 +178,7 @@ pub async fn clone(session: &Session, vm: &str, name: &str, timeout: Option<Dura
             snapshot: id.clone(),
             clone: name.to_owned(),
             new_addresses: true,
+            pool: String::new(),
         };
         client.ask::<rpc::RestoreVm>(request).await?;
         let restore = Job::Restore {

@@ -9,8 +9,8 @@ use drover_proto::{Code, rpc, v1};
 use drover_views::{OperationView, StepState, VmView};
 
 use crate::client::Client;
-use crate::commands::Session;
 use crate::commands::operation::{follow, legacy};
+use crate::commands::{Session, parse_name};
 use crate::failure::{Exit, Result};
 use crate::units::parse_duration;
 use crate::wait::{Deadline, Wait};
@@ -22,6 +22,9 @@ pub struct CloneArgs {
     vm: String,
     /// Name of the new VM
     name: String,
+    /// Pool for the new VM's volumes [default: the pools of the original's volumes]
+    #[arg(long, value_parser = parse_name)]
+    pool: Option<String>,
     /// Do not wait until the clone runs; print its operation
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
@@ -38,6 +41,7 @@ pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
         vm: vm.clone(),
         clone: name.clone(),
         waits_for_host: args.timeout.is_some(),
+        pool: args.pool.clone().unwrap_or_default(),
     };
     match session.client.ask::<rpc::CloneVm>(request).await {
         Ok(operation) if args.no_wait => {
@@ -48,6 +52,9 @@ pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
         Ok(operation) => cloned(session, &operation.id, args).await?,
         Err(failure) if failure.code != Code::ProtocolVersion.as_str() => return Err(failure),
         Err(failure) if args.no_wait => return Err(failure.followed_by("--no-wait needs feature level 3")),
+        Err(failure) if args.pool.is_some() => {
+            return Err(failure.followed_by("--pool needs feature level 3"));
+        }
         Err(_) => Box::pin(legacy::clone(session, vm, name, args.timeout)).await?,
     }
     let view = VmView::from(session.client.vm(name).await?);

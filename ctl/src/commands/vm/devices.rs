@@ -79,6 +79,7 @@ pub async fn attach_disk(session: &Session, name: &str, disk: NewDisk, args: &Wa
         disk: Some(disk.into()),
     };
     let vm = session.client.ask::<rpc::AttachDisk>(request).await?;
+    crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
     attached(session, vm, name, &what, args).await
 }
 
@@ -102,6 +103,7 @@ pub async fn attach_nic(session: &Session, name: &str, nic: NewNic, args: &WaitA
         nic: Some(nic.into()),
     };
     let vm = session.client.ask::<rpc::AttachNic>(request).await?;
+    crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
     // What was added last, with the addresses that were chosen.
     let added = vm.spec.as_ref().and_then(|spec| spec.nics.last()).cloned();
     let what = DeviceRef::Nic(added.unwrap_or_default());

@@ -5,11 +5,12 @@
 
 use clap::Subcommand;
 use drover_proto::{Code, rpc, v1};
+use drover_views::requests::check_clone_pool_supported;
 use drover_views::{OperationView, SnapshotView, VmView};
 
-use crate::commands::Session;
 use crate::commands::operation::follow::{self, Started, with_wait_hint};
 use crate::commands::operation::legacy::Job;
+use crate::commands::{Session, parse_name};
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
 
@@ -57,6 +58,9 @@ pub enum SnapshotCommand {
         /// Give the new VM its own NICs and addresses; its guest is asked to release the old NICs
         #[arg(long, requires = "clone")]
         new_addresses: bool,
+        /// Pool for the new VM's volumes [default: their original pools, if a host that is up has them]
+        #[arg(long, requires = "clone", value_parser = parse_name)]
+        pool: Option<String>,
         /// Do not wait until the VM runs
         #[arg(long)]
         no_wait: bool,
@@ -126,11 +130,12 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             snapshot,
             clone,
             new_addresses,
+            pool,
             no_wait,
             timeout,
         } => {
             let clone = clone.unwrap_or_default();
-            let accepted = restore(session, &vm, &snapshot, &clone, new_addresses).await?;
+            let accepted = restore(session, &vm, &snapshot, &clone, new_addresses, pool).await?;
             if no_wait {
                 let sentence = format!("starting {} from snapshot {snapshot} of {vm}", accepted.name);
                 let sentence = with_wait_hint(&sentence, accepted.operation.as_deref());
@@ -230,13 +235,18 @@ pub async fn restore(
     snapshot: &str,
     clone: &str,
     new_addresses: bool,
+    pool: Option<String>,
 ) -> Result<VmView> {
+    if pool.is_some() {
+        check_clone_pool_supported(session.client.feature_level().await?)?;
+    }
     let request = v1::RestoreVmRequest {
         request_id: String::new(),
         vm: vm.to_owned(),
         snapshot: snapshot.to_owned(),
         clone: clone.to_owned(),
         new_addresses,
+        pool: pool.unwrap_or_default(),
     };
     Ok(session.client.ask::<rpc::RestoreVm>(request).await?.into())
 }

@@ -416,11 +416,9 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         }
         error
     })?;
-    if vm
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.restart != before.restart)
-    {
+    if vm.spec.as_ref().is_some_and(|spec| {
+        (spec.restart, &spec.host, &spec.rules) != (before.restart, &before.host, &before.rules)
+    }) {
         crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
     }
     if memory_target_mib.is_some() && !wait.no_wait {

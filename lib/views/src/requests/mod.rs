@@ -31,7 +31,9 @@ pub use self::migration::MigrationRequest;
 pub use self::migration_policy::MigrationPolicyChange;
 pub use self::network::{NetworkChange, NewNetwork};
 pub use self::new_migration::NewMigration;
-pub use self::newer_fields::{check_autostart_supported, check_migration_policy_supported};
+pub use self::newer_fields::{
+    check_autostart_supported, check_clone_pool_supported, check_migration_policy_supported,
+};
 pub use self::operation::{NewClone, NewOperation, OperationFailure, OperationOutcome};
 pub use self::pool::NewPool;
 pub use self::rules::NewPlacementRule;

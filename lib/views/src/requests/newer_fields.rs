@@ -16,6 +16,11 @@ pub fn check_migration_policy_supported(feature_level: u32) -> Result<(), ApiErr
     check_supported("migration_policy", feature_level)
 }
 
+/// Refuses a pool for a clone in a cluster whose feature level does not have it.
+pub fn check_clone_pool_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("pool", feature_level)
+}
+
 fn check_supported(field: &str, feature_level: u32) -> Result<(), ApiError> {
     if feature_level >= LEVEL {
         return Ok(());

@@ -14,16 +14,23 @@ pub struct NewClone {
     /// Wait for a host if none fits the clone. Default: the operation fails.
     #[serde(default)]
     pub waits_for_host: bool,
+    /// Pool for the clone's volumes. Default: the pools of the original's volumes.
+    pub pool: Option<String>,
 }
 
 impl NewClone {
     /// The request that clones the VM `vm`.
     pub fn request(self, vm: String) -> v1::CloneVmRequest {
-        let Self { name, waits_for_host } = self;
+        let Self {
+            name,
+            waits_for_host,
+            pool,
+        } = self;
         v1::CloneVmRequest {
             request_id: String::new(),
             vm,
             clone: name,
+            pool: pool.unwrap_or_default(),
             waits_for_host,
         }
     }

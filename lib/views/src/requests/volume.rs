@@ -34,6 +34,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
         } = new;
         let volume = v1::Volume {
             unplaced: false,
+            unavailable_reason: String::new(),
             name,
             pool: pool.unwrap_or_default(),
             size_bytes: size_bytes.unwrap_or_default(),

@@ -36,6 +36,7 @@ const LIVE_KEYS: [(&str, &[&str]); 6] = [
             "matched",
             "certificate_until_s",
             "no_spare",
+            "no_failover",
         ],
     ),
     (

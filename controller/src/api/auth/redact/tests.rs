@@ -215,6 +215,7 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
             snapshot: format!("{team}-snapshot"),
             clone: dice.pick(&["", clone.as_str()]).into(),
             new_addresses: false,
+            pool: String::new(),
         }),
         13 => Kind::MoveVolume(v1::MoveVolumeRequest {
             name: volume.into(),
@@ -295,6 +296,7 @@ fn check_reads(seed: u64, state: &State, visible: &Visible<'_>) -> usize {
         let spec = vm.spec.as_ref().unwrap();
         let shown = Vm {
             broken_rules: drover_state::broken_rules(state, vm),
+            no_failover: drover_state::failover_obstacle(state, vm),
             ..vm.clone()
         };
         had_secrets.push(check(seed, visible, Ok(shown)));

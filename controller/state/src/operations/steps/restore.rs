@@ -133,6 +133,7 @@ pub(crate) fn as_clone(request: &CloneVmRequest, snapshot: &str) -> Kind {
         snapshot: snapshot.to_owned(),
         clone: request.clone.clone(),
         new_addresses: true,
+        pool: request.pool.clone(),
     })
 }
 

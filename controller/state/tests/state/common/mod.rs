@@ -380,6 +380,7 @@ pub fn restore(vm: &str, snapshot: &str, clone: &str) -> Kind {
         snapshot: snapshot.into(),
         clone: clone.into(),
         new_addresses: false,
+        pool: String::new(),
     })
 }
 
@@ -390,6 +391,7 @@ pub fn clone_anew(vm: &str, snapshot: &str, clone: &str) -> Kind {
         snapshot: snapshot.into(),
         clone: clone.into(),
         new_addresses: true,
+        pool: String::new(),
     })
 }
 

@@ -117,6 +117,7 @@ function StateCell({ volume }: { volume: Volume }) {
     progress && `${percent(progress.bytes_done, progress.bytes_total)} %`,
     pending_reason && `Waiting: ${pending_reason}`,
     reason?.message,
+    volume.unavailable_reason,
     move_failure && !moving && `Not moved: ${move_failure.message}`,
   ]
     .filter(Boolean)

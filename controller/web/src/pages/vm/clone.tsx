@@ -17,6 +17,7 @@ import { DialogButton } from "../../parts/dialog-button";
 import { NameField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { CancelButton, OperationProgress, PROGRESS_MS } from "../../parts/operation";
+import { PoolField } from "../../parts/pool-field";
 
 interface Started {
   /** ID of the operation. */
@@ -25,9 +26,10 @@ interface Started {
   name: string;
 }
 
-async function start(vm: string, name: string): Promise<Started> {
+async function start(vm: string, name: string, pool: string): Promise<Started> {
   try {
-    const { id } = await change("POST", "/vms/{vm}/clone", { path: { vm }, body: { name } });
+    const body = { name, ...(pool !== "" && { pool }) };
+    const { id } = await change("POST", "/vms/{vm}/clone", { path: { vm }, body });
     touch(`operation/${id}`);
     return { id, name };
   } catch (error) {
@@ -64,11 +66,12 @@ interface CloneDialogProps {
 
 function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
   const [name, setName] = useState("");
+  const [pool, setPool] = useState("");
   return (
     <FormDialog
       title={`Clone ${vm}`}
       submit="Clone"
-      onSubmit={() => start(vm, name).then(onStarted)}
+      onSubmit={() => start(vm, name, pool).then(onStarted)}
       onClose={onClose}
     >
       <p>
@@ -76,6 +79,7 @@ function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
         and keys, and its NICs must be set up in the guest.
       </p>
       <NameField label="Name of the new VM" value={name} onValue={setName} />
+      {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
     </FormDialog>
   );
 }

@@ -15,6 +15,7 @@ import { FormDialog } from "../../parts/dialog";
 import { Check, TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { Panel } from "../../parts/panel";
+import { PoolField } from "../../parts/pool-field";
 import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { say } from "../../parts/toasts";
@@ -220,8 +221,9 @@ function MoveDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => 
 function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => void }) {
   const [name, setName] = useState("");
   const [hasNewAddresses, setNewAddresses] = useState(true);
+  const [pool, setPool] = useState("");
   const submit = async () => {
-    const body = { clone: name, new_addresses: hasNewAddresses };
+    const body = { clone: name, new_addresses: hasNewAddresses, ...(pool !== "" && { pool }) };
     await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
     navigate(at`/vms/${name}`);
   };
@@ -229,6 +231,7 @@ function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () =>
     <FormDialog title={`New VM from ${nameOf(snapshot)}`} submit="Create" onSubmit={submit} onClose={onClose}>
       <p>The new VM resumes from the snapshot, with its own volumes.</p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
+      {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
       <Check checked={hasNewAddresses} onValue={setNewAddresses}>
         {snapshot.vm_deleted
           ? "Assign new addresses instead of those of the deleted VM"

@@ -60,6 +60,7 @@ export function Standing({ vm }: { vm: Vm }) {
           The VM is migrating.
         </Notice>
       )}
+      {vm.no_failover && <Notice tone="warn">No failover: {vm.no_failover.message}</Notice>}
       {vm.broken_rules.length > 0 && (
         <Notice tone="warn">
           The VM's host does not meet these placement rules: {vm.broken_rules.join(", ")}

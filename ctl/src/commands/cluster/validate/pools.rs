@@ -54,12 +54,11 @@ fn report_unusable(hosts: &[v1::Host], pool: &str, report: &mut Report) {
     }
 }
 
-/// The host's own pool, if it is usable.
+/// The host's first local pool that is usable.
 fn local_pool(host: &v1::Host) -> Option<&str> {
     let spec = host.spec.as_ref()?;
-    spec.pools
-        .contains(&spec.local_pool)
-        .then_some(spec.local_pool.as_str())
+    spec.local_pools()
+        .find(|own| spec.pools.iter().any(|pool| pool == own))
 }
 
 struct PoolTest<'a> {

@@ -8,6 +8,7 @@
 mod create;
 mod obstacles;
 mod plan;
+mod pool;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -50,9 +51,9 @@ pub struct ImportArgs {
     /// Give the NICs new MACs, e.g. while the original VM still runs
     #[arg(long)]
     pub new_macs: bool,
-    /// Pool for the volumes
-    #[arg(long, default_value = "default", value_parser = parse_name)]
-    pub pool: String,
+    /// Pool for the volumes [default: the pool "default", or else a local pool of one host]
+    #[arg(long, value_parser = parse_name)]
+    pub pool: Option<String>,
     /// Id or name of the VM to import, if the descriptor has several
     #[arg(long, value_name = "ID")]
     pub vm: Option<String>,
@@ -115,6 +116,11 @@ pub async fn run(session: &Session, args: &ImportArgs) -> Result<()> {
         configuration: args.configuration.as_deref(),
     })?;
     let mut plan = Plan::new(args, &package, machine)?;
+    if args.pool.is_none()
+        && let Some(pool) = pool::instead_of_default(session, &plan).await?
+    {
+        plan.pool = pool;
+    }
     if args.dry_run {
         session.out.show(&plan)?;
     }

@@ -163,7 +163,7 @@ impl Plan {
             memory_mib: memory_mib.ok_or_else(|| missing("memory size", "--memory"))?,
             autostart: args.autostart,
             boot,
-            pool: args.pool.clone(),
+            pool: args.pool.as_deref().unwrap_or(super::pool::DEFAULT).to_owned(),
             disks,
             cdrom,
             nics: nics(args, &machine.nics),

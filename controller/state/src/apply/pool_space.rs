@@ -1,0 +1,16 @@
+//! Records the space of a host's own pools. `crate::storage::pool_space` says when the leader proposes it.
+
+use drover_proto::v1::NotePoolSpace;
+
+use super::{Applied, Tx, applied};
+use crate::storage::local_pools::pools_lost_with;
+
+impl Tx<'_> {
+    pub(super) fn note_pool_space(&mut self, note: &NotePoolSpace) -> Applied {
+        let own = pools_lost_with(self.state, &note.host).into_iter();
+        let spaces = own.filter_map(|pool| note.pools.iter().find(|space| space.pool == pool));
+        let spaces = spaces.cloned().collect();
+        self.known_host("host", &note.host)?.pool_space = spaces;
+        Ok(applied())
+    }
+}

@@ -1,0 +1,186 @@
+//! Why a highly available VM could not start on another host if its own were lost. Derived from the state alone.
+//!
+//! Hosts are judged as if they were empty: `admission` answers whether their free capacity suffices. Affinity rules do not
+//! count, because the members of a group lose their host together.
+
+use std::collections::BTreeMap;
+
+use drover_proto::text::Text;
+use drover_proto::v1::{
+    Host, HostState, Obstacle, PlacementRuleKind, Reason, RestartPolicy, Vm, VmDisk, VmSpec,
+};
+use drover_proto::{ApiError, Code, text};
+
+use crate::fields::listed;
+use crate::hosts::host_name;
+use crate::limits::REASON_BYTES_MAX;
+use crate::reasons::{obstacle_of, vm_name};
+use crate::scheduling::affinity::Rules;
+use crate::scheduling::placement::{check_cordon, check_data_folder, check_feasible_on, quarantine_message};
+use crate::scheduling::purpose::Purpose;
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::storage::images::check_images;
+use crate::storage::local_pools::pool_owner;
+use crate::vms::boot::check_cd;
+use crate::vms::checks::is_highly_available;
+use crate::vms::cpu::check_cpu;
+
+/// Hosts whose obstacles a message names.
+const HOSTS_NAMED_MAX: usize = 3;
+/// VMs that the cluster's message names. The search ends there, because each of them may cost a pass over all hosts.
+const VMS_NAMED_MAX: usize = 8;
+/// Suitable hosts that are remembered for VMs with the same needs.
+const HINTS_MAX: usize = 4;
+
+/// The hosts that may take a VM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Candidates {
+    /// All, whatever their condition is.
+    Registered,
+    /// Those that take new VMs now.
+    Open,
+}
+
+/// Why no other host could start the VM now; `None` if one could, or if the VM is not highly available.
+pub fn failover_obstacle(state: &State, vm: &Vm) -> Option<Reason> {
+    let why = obstacle(state, vm, Candidates::Open, &mut Vec::new())?;
+    Some(why.into_reason(Code::NoHostFits.as_str()))
+}
+
+/// Names the VMs that should run and have a [`failover_obstacle`]; `None` if there are none.
+pub fn vms_without_failover(state: &State) -> Option<Reason> {
+    // Without hints, each VM would pass the same unsuitable hosts again.
+    let mut hints: BTreeMap<Vec<&String>, Vec<&Host>> = BTreeMap::new();
+    let vms = state.vms().filter(|vm| is_highly_available(vm));
+    let mut found = vms.filter_map(|vm| {
+        let known = hints.entry(needs(state, spec_of(vm))).or_default();
+        let why = obstacle(state, vm, Candidates::Open, known)?;
+        Some(text![vm_name(vm), " cannot fail over: ", why])
+    });
+    let mut named: Vec<Text> = found.by_ref().take(VMS_NAMED_MAX).collect();
+    if named.is_empty() {
+        return None;
+    }
+    if found.next().is_some() {
+        named.push("More VMs cannot fail over; `ctl vm show` says why".into());
+    }
+    Some(Text::join(named, ". ").into_reason(Code::NoHostFits.as_str()))
+}
+
+/// The names of the things that only some hosts may have.
+fn needs<'a>(state: &'a State, spec: &'a VmSpec) -> Vec<&'a String> {
+    let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    let labels = (spec.rules.iter()).filter(|rule| rule.kind() == PlacementRuleKind::HostLabel);
+    let mut names = vec![&spec.kernel, &spec.initrd, &spec.cdrom, &spec.cpu_profile];
+    names.extend(volumes.map(|volume| &volume.pool));
+    names.extend(spec.nics.iter().map(|nic| &nic.network));
+    names.extend(labels.map(|rule| &rule.name));
+    names
+}
+
+/// Names the VM's volumes that would be lost with a host, if it has any.
+pub(crate) fn local_volumes(state: &State, spec: &VmSpec) -> Option<Text> {
+    let describe = |disk: &VmDisk| {
+        let volume = state.volume(&disk.volume)?;
+        pool_owner(state, &volume.pool)?;
+        let content = if disk.uefi_variables {
+            " (UEFI variables)"
+        } else {
+            ""
+        };
+        Some(format!("volume {}{content} in pool {}", volume.name, volume.pool))
+    };
+    let volumes: Vec<String> = spec.disks.iter().filter_map(describe).collect();
+    (!volumes.is_empty()).then(|| {
+        let remedy = "`ctl volume move` moves a volume to a shared pool";
+        format!("only one host has {}; {remedy}", listed(&volumes)).into()
+    })
+}
+
+/// [`failover_obstacle`] among `candidates`. The hosts in `hints` are tried first, and suitable ones are added.
+pub(crate) fn obstacle<'a>(
+    state: &'a State,
+    vm: &Vm,
+    candidates: Candidates,
+    hints: &mut Vec<&'a Host>,
+) -> Option<Text> {
+    let spec = spec_of(vm);
+    if spec.restart() != RestartPolicy::OnFailure {
+        return None;
+    }
+    let pin = (!spec.host.is_empty()).then(|| {
+        let remedy = "`ctl vm set VM --any-host` unpins it";
+        Text::from(format!("it is pinned to {}; {remedy}", spec.host))
+    });
+    let bonds: Vec<Text> = local_volumes(state, spec).into_iter().chain(pin).collect();
+    if !bonds.is_empty() {
+        return Some(Text::join(bonds, "; "));
+    }
+    let without_affinity = VmSpec {
+        name: spec.name.clone(),
+        rules: (spec.rules.iter())
+            .filter(|rule| rule.kind() != PlacementRuleKind::Affinity && !rule.preferred)
+            .cloned()
+            .collect(),
+        ..VmSpec::default()
+    };
+    let rules = Rules::new(state, &without_affinity, Purpose::Start);
+    let check = |host: &Host| {
+        if candidates == Candidates::Open {
+            check_open(host)?;
+        }
+        rules.check(state, host)?;
+        check_feasible_on(state, spec, Purpose::Start, host)?;
+        check_images(state, spec, host)?;
+        check_cpu(state, spec, Purpose::Start, host)?;
+        check_cd(state, spec, Purpose::Start, host)
+    };
+    // A VM without a run needs two hosts: the first suitable one counts as its own.
+    let mut own = occupies(vm).then(|| host_of(vm));
+    for host in hints.clone().into_iter().chain(state.hosts()) {
+        if own == Some(host_name(host)) || check(host).is_err() {
+            continue;
+        }
+        if hints.iter().all(|hint| host_name(hint) != host_name(host)) {
+            hints.insert(0, host);
+            hints.truncate(HINTS_MAX);
+        }
+        if own.replace(host_name(host)).is_some() {
+            return None;
+        }
+    }
+    let others = state.hosts().filter(|host| own != Some(host_name(host)));
+    Some(explain(
+        others.filter_map(|host| Some((host, check(host).err()?))),
+    ))
+}
+
+/// Messages continue after the host's name.
+fn check_open(host: &Host) -> Result<(), ApiError> {
+    if host.state() != HostState::Up {
+        return Err(ApiError::new(Code::HostDown, "down"));
+    }
+    if host.quarantined_ms != 0 {
+        return Err(ApiError::typed(
+            Code::HostDown,
+            quarantine_message(host_name(host)),
+        ));
+    }
+    check_data_folder(host)?;
+    check_cordon(host)
+}
+
+fn explain<'a>(mut refusals: impl Iterator<Item = (&'a Host, ApiError)>) -> Text {
+    let first = refusals.by_ref().take(HOSTS_NAMED_MAX);
+    let mut named: Vec<Text> = first
+        .map(|(host, fault)| text![host_name(host), ": ", obstacle_of(&fault)])
+        .collect();
+    if named.is_empty() {
+        return Text::obstacle(Obstacle::Unspecified, "the cluster has no other host");
+    }
+    if refusals.next().is_some() {
+        named.push("and more hosts".into());
+    }
+    let hosts = Text::placement(Text::join(named, "; "));
+    text!["no other host is suitable: ", hosts].truncated(REASON_BYTES_MAX)
+}
