@@ -84,6 +84,42 @@ impl Location {
         let name = name.to_owned();
         Ok(found.map(|(path, extent)| Member { name, path, extent }))
     }
+
+    /// The manifest of the descriptor with this stem, in any letter case. A folder may hold other packages, so only in an
+    /// archive does a manifest of any name count.
+    fn find_manifest(&self, stem: &str) -> Result<Option<Member>> {
+        let names: Vec<String> = match self {
+            Self::Archive(_, members) => match with_ending(members, ".mf")[..] {
+                [only] => return self.find(only),
+                _ => members.keys().cloned().collect(),
+            },
+            // In a folder that cannot be listed, only the exact names are found.
+            Self::Folder(folder) => (fs::read_dir(Path::new(".").join(folder)).into_iter().flatten())
+                .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+                .collect(),
+        };
+        for stem in [stem, without_copy_number(stem)] {
+            let exact = format!("{stem}.mf");
+            let similar = names
+                .iter()
+                .filter(|name| name.eq_ignore_ascii_case(&exact))
+                .min();
+            for name in [Some(&exact), similar].into_iter().flatten() {
+                if let Some(member) = self.find(name)? {
+                    return Ok(Some(member));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The stem without the number that a browser adds to a repeated download, as in `shop (1)` or `shop(1)`.
+fn without_copy_number(stem: &str) -> &str {
+    match stem.strip_suffix(')').and_then(|rest| rest.rsplit_once('(')) {
+        Some((original, number)) if number.parse::<u32>().is_ok() => original.trim_end(),
+        _ => stem,
+    }
 }
 
 /// A package that somebody else has packed could link to any file of this machine, so no link is followed.
@@ -124,18 +160,13 @@ impl Package {
             .name
             .rsplit_once('.')
             .map_or(&*descriptor.name, |(stem, _)| stem);
-        let mut manifest_name = format!("{stem}.mf");
-        if let Location::Archive(_, members) = &location
-            && let [only] = with_ending(members, ".mf")[..]
-        {
-            only.clone_into(&mut manifest_name);
-        }
-        let manifest = match location.find(&manifest_name)? {
+        let manifest = match location.find_manifest(stem)? {
             Some(member) => Manifest::parse(&member.read_text()?)?,
             None => Manifest::default(),
         };
         let text = descriptor.read_text()?;
-        if let Some(mut verifier) = manifest.verifier(std::slice::from_ref(&descriptor.name)) {
+        let original = descriptor.name.replacen(stem, without_copy_number(stem), 1);
+        if let Some(mut verifier) = manifest.verifier(&[descriptor.name.clone(), original]) {
             verifier.update(&text);
             verifier.finish()?;
         }

@@ -48,6 +48,12 @@ fn first_disk(script: &str, file: &str) -> Result<(String, bool)> {
 fn a_disk_is_found_and_verified_however_the_package_was_packed() {
     for (script, file) in [
         (":", "shop.ovf"),
+        ("mv shop.mf SHOP.MF", "shop.ovf"),
+        ("mv shop.ovf 'shop (1).ovf'", "shop (1).ovf"),
+        (
+            "mv shop.ovf 'shop(2).ovf'; mv shop.mf 'shop(2).mf'",
+            "shop(2).ovf",
+        ),
         ("tar --format=ustar -cf a.ova shop*", "a.ova"),
         ("tar --format=v7 -cf a.ova shop*", "a.ova"),
         ("tar --format=pax -cf download ./shop*", "download"),
@@ -67,6 +73,13 @@ fn a_disk_is_found_and_verified_however_the_package_was_packed() {
         first_disk("rm shop.mf", "shop.ovf").unwrap(),
         ("root".to_owned(), false)
     );
+}
+
+#[test]
+fn a_renamed_descriptor_is_verified_and_a_foreign_manifest_is_ignored() {
+    let changed = first_disk("echo >>shop.ovf; mv shop.ovf 'shop (1).ovf'", "shop (1).ovf");
+    assert!(changed.unwrap_err().to_string().contains("has the digest"));
+    assert!(!first_disk("mv shop.mf other.mf", "shop.ovf").unwrap().1);
 }
 
 #[test]
